@@ -1,5 +1,5 @@
 //! The in-flight attempts of one request. There is normally one; another starts if its node is unresponsive, or
-//! if a read is hedged.
+//! if the request is hedged.
 //!
 //! ```text
 //!   sent --no packet within 150 ms--> unresponsive: another node is tried, but this one may still reply

@@ -268,6 +268,15 @@ impl ClusterMap {
         }
     }
 
+    /// Measures the latency of the owners of `partition`, and connects to them if necessary.
+    pub(crate) fn ping_owners(&self, partition: PartitionId) {
+        for (_, node) in self.owners(partition) {
+            if let Reachability::Up(connection) = node.reachability(partition) {
+                connection.ping_if_due();
+            }
+        }
+    }
+
     /// Returns the nodes to try when no replica of `partition` is reachable, in preference list order.
     fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = &Arc<RemoteNode>> {
         PreferenceList::of(&self.layout, partition).fallbacks.into_iter().filter_map(|id| self.node(id))

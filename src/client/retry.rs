@@ -9,6 +9,7 @@
 //!     connection lost, overloaded, stopping  try the next node; after the last, back off and start over
 //!     no packets at all .................... also try the next node; the first reply wins (`attempts`)
 //!     a read waits for a slow node ......... also try an owner with a better rank, within the hedge budget
+//!     an update waits for a slow node ...... also try an owner with a better rank
 //! ```
 //!
 //! All attempts of a write carry the same write ID, so a retry after a lost reply is not applied twice. While other
@@ -35,9 +36,9 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::admin::request_name;
-use crate::attempts::{Attempts, FinishedAttempt};
+use crate::attempts::{Attempts, FinishedAttempt, LIVENESS_CHECK_INTERVAL};
 use crate::cluster_map::{Candidate, ClusterMap, NodeChoice, NodeScope, TriedNodes};
-use crate::connection::{RequestKind, random_seed};
+use crate::connection::{NodeConnection, RequestKind, random_seed};
 use crate::error::ClientError;
 use crate::node::CONNECT_GRACE;
 use crate::shared::ClientInner;
@@ -81,8 +82,8 @@ pub(crate) struct RetryingRequest<'a> {
     /// The nodes to which the request has been sent in the current round of retries.
     tried: TriedNodes,
     in_flight: Attempts,
-    /// The time at which a read is next considered for a hedge. Always `None` for a write, because executing it twice
-    /// can leave a sibling.
+    /// The time at which the request is next considered for a hedge. Always `None` for a `Put`, because executing it
+    /// twice can leave a sibling.
     hedge_at: Option<Instant>,
     attempts: u32,
     rounds: u32,
@@ -209,12 +210,34 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Returns the owner to which a waiting read should also be sent, or else schedules the next check.
+    /// Schedules the first check for a hedge, and makes sure that the owners can be ranked.
+    fn prepare_hedge(&mut self, map: &ClusterMap, now: Instant) {
+        let mut tracker = self.shared.dialer.latency.lock();
+        if self.request_kind.kind == Kind::Update {
+            self.hedge_at = Some(now + LIVENESS_CHECK_INTERVAL);
+        } else if !self.request_kind.kind.is_write() {
+            tracker.add_hedge_token();
+            self.hedge_at = Some(now + tracker.hedge_check_delay(Duration::ZERO));
+        }
+        if tracker.lacks_comparison() && map.replicas() > 1 {
+            drop(tracker);
+            map.ping_owners(self.partition);
+        }
+    }
+
+    /// Returns the owner to which a waiting request should also be sent, or else schedules the next check.
     fn pick_hedge(&mut self, map: &ClusterMap, now: Instant) -> Option<Candidate> {
         let current = &self.in_flight.single()?.connection;
-        if current.rank() != PeerRank::Normal
+        let (rank, is_update) = (current.rank(), self.request_kind.kind == Kind::Update);
+        // Once other requests have moved, their coordinator outbids the slow one in every round. An update that stayed
+        // would only time out, so it moves regardless of the budget.
+        let should_hedge = |other: &NodeConnection| match is_update {
+            true => rank >= PeerRank::Slow && other.rank() < rank,
+            false => current.try_hedge_to(other),
+        };
+        if rank != PeerRank::Normal
             && let NodeChoice::Ready(other) = map.pick(self.partition, &self.tried, NodeScope::Owners)
-            && current.try_hedge_to(&other.connection)
+            && should_hedge(&other.connection)
         {
             return Some(other);
         }
@@ -241,10 +264,8 @@ impl<'a> RetryingRequest<'a> {
         }
         self.attempts += 1;
         let now = Instant::now();
-        if self.attempts == 1 && !is_write {
-            let mut tracker = self.shared.dialer.latency.lock();
-            tracker.add_hedge_token();
-            self.hedge_at = Some(now + tracker.hedge_check_delay(Duration::ZERO));
+        if self.attempts == 1 {
+            self.prepare_hedge(map, now);
         }
         let remaining = self.deadline.saturating_duration_since(now);
         let until = if map.untried(&self.tried, self.scope()) <= 1 { self.deadline } else { now + remaining / 2 };

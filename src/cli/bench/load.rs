@@ -20,8 +20,8 @@ const IN_FLIGHT_OPEN: usize = 1024;
 #[derive(Debug, Clone, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 pub(super) struct LoadArgs {
-    /// Relative weights of the operations get, put, delete, scan, range, rmw (read-modify-write), insert and add, such as
-    /// get=95,put=5. A range reads 1 to 100 consecutive items of one key, and a scan lists 1 to 100 item addresses.
+    /// Relative weights of the operations get, put, delete, scan, range, rmw (read-modify-write), insert and add, such
+    /// as get=95,put=5. A range reads 1 to 100 consecutive items of one key, and a scan lists 1 to 100 item addresses.
     /// An add increments one shared counter, and needs a .cas table.
     #[arg(long, value_name = "WEIGHTS", default_value = "get=50,put=50", conflicts_with = "workload")]
     mix: OpMix,
@@ -78,8 +78,8 @@ pub(super) struct LoadArgs {
     /// Number of single-threaded client processes that share the load.
     #[arg(long, value_name = "N", default_value_t = 1)]
     processes: u16,
-    /// Table to read and write. The data is not deleted after the run. If the name ends in .cas, puts and deletes are
-    /// conditional on the last revision unless --replace is set, and inserts on the absence of the item.
+    /// Table to read and write. The data is not deleted after the run. If the name ends in .cas, puts and deletes
+    /// are conditional on the last revision unless --replace is set, and inserts on the absence of the item.
     #[arg(long, value_name = "TABLE", default_value = "bench")]
     table: String,
 }

@@ -1,5 +1,7 @@
 //! The repeat flag on the attempts of a write.
 
+use std::time::Duration;
+
 use quorate_protocol::wire::{FailureCode, Kind};
 
 use crate::node::Reachability;
@@ -59,4 +61,20 @@ async fn late_reply_to_first_attempt_is_ignored_after_a_repeat() {
     written.unwrap();
     let requests = cluster.take_requests(Kind::Put);
     assert!(requests.iter().any(|request| request.node == owners[0].id && request.is_repeat), "{requests:?}");
+}
+
+#[tokio::test]
+async fn update_that_waits_for_a_slow_owner_is_repeated_at_another() {
+    let cluster = FakeCluster::start().await;
+    let item = Address::new("table.cas".into(), "key".into(), "".into()).unwrap();
+    let owners = cluster.owners(&item);
+    let client = connected_client(&cluster, &item).await;
+    // The first owner still acknowledges packets. Fake nodes cannot apply an update.
+    owners[0].set_behavior(Behavior::Unresponsive);
+    owners[1..].iter().for_each(|owner| owner.set_behavior(Behavior::Rejects(FailureCode::BadInput)));
+    let update = client.add(item, 1).timeout(Duration::from_secs(3600)).send();
+    let error = within("the second attempt", update).await.unwrap_err();
+    assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "the first attempt is still open: {error}");
+    let repeats: Vec<_> = cluster.take_requests(Kind::Update).iter().map(|request| request.is_repeat).collect();
+    assert_eq!(repeats, [false, true]);
 }

@@ -109,6 +109,8 @@ enum SampleKind {
 #[derive(Debug, Default)]
 struct Baseline {
     latency: Option<Duration>,
+    /// The number of peers from which `latency` was computed.
+    peers: usize,
     update_at: Instant,
 }
 
@@ -165,6 +167,15 @@ impl<P: Ord + Copy> LatencyTracker<P> {
             (true, None) => PeerRank::Slow,
             (_, Some(_)) => PeerRank::Stalled,
         }
+    }
+
+    /// Returns whether a baseline rests on a single peer, as when all requests are for one item. It then rises with
+    /// that peer's latency, so the peer is never found to be slow unless the caller pings all owners.
+    #[must_use]
+    pub fn lacks_comparison(&self) -> bool {
+        let [read, ping] = &self.baselines;
+        // Pings add no peers to the baseline of reads, so they continue for as long as reads could be hiding a delay.
+        ping.peers == 1 || read.peers == 1 && read.late_after() > LATE_MIN
     }
 
     /// Returns the peers that are slow or stalled.
@@ -231,6 +242,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
             let mut bounds: Vec<Duration> = estimates.map(|estimate| estimate.mean + estimate.deviation * 4).collect();
             let lower_median = (bounds.len() - 1) / 2;
             baseline.latency = Some(*bounds.select_nth_unstable(lower_median).1);
+            baseline.peers = bounds.len();
             baseline.update_at = now.after(BASELINE_INTERVAL);
         }
     }

@@ -71,6 +71,26 @@ fn stuttering_peer_gets_no_requests_until_it_recovers() {
 }
 
 #[test]
+fn only_peer_in_use_is_found_slow_by_pinging_another() {
+    for kind in [Read, Ping] {
+        let mut tracker = LatencyTracker::default();
+        for now in (0..1_000).step_by(200) {
+            let compares = tracker.lacks_comparison();
+            if matches!(kind, Read) {
+                tracker.record_read(0, now, at(now));
+            }
+            for (peer, latency, pings) in [(1, 1, compares), (0, 100, compares || matches!(kind, Ping))] {
+                if pings && tracker.try_ping(peer, at(now)) {
+                    tracker.record_reply(peer, PING_CORRELATION, 0, at(now + latency));
+                }
+            }
+            tracker.record_reply(0, now, 0, at(now + 100));
+        }
+        assert!(tracker.slow_peers(at(1_000)).eq([0]), "{tracker:?}");
+    }
+}
+
+#[test]
 fn comparable_peer_keeps_its_requests() {
     assert_eq!(ModelClient::warmed_up(Read).run(9_000, Read, |_, now| 1 + now % 4), 3_000);
 }

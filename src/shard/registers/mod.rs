@@ -102,7 +102,16 @@ impl RegisterCoordinator {
         address: Address,
         update: Option<UpdateRequest>,
     ) -> Result<(), Failure> {
-        let (partition, key) = match cx.env_mut().route(source, &address, frame.clone())? {
+        let destination = cx.env_mut().route(source, &address, frame.clone())?;
+        // Votes and forwarded requests for a single item would otherwise measure only one of its owners.
+        if cx.env().peers.latency.lacks_comparison()
+            && let Destination::Local(partition, ..) | Destination::Remote(partition, _) = destination
+        {
+            let (now, env) = (cx.now().instant, cx.env_mut());
+            let owners = *env.owners(partition);
+            owners.peers().for_each(|peer| env.ping(peer, partition, now));
+        }
+        let (partition, key) = match destination {
             Destination::Local(partition, hash, header) if !prefers_other_owner(cx, partition, &header) => {
                 (partition, ItemKey::new(&address, hash))
             }

@@ -157,7 +157,7 @@ impl EtcdClient {
         response.message(field::RESPONSE_HEADER)?.integer(field::HEADER_REVISION)
     }
 
-    /// Writes `value` if `known` is current, and returns whether it did. The same transaction brings `known` up to date.
+    /// Writes `value` if `known` is current, and returns whether it did. The same transaction updates `known`.
     pub(crate) async fn compare_exchange(&self, key: &[u8], known: &mut EtcdItem, value: Vec<u8>) -> Result<bool> {
         let request = conditional_put(key, known.revision, &value)
             .with_message(field::TXN_FAILURE, &range_request(key).nested_in(field::OP_RANGE));
