@@ -112,6 +112,7 @@ pub enum CheckError {
 enum Event {
     Read { value: Option<i64>, revision: u64 },
     Decided { write: Write, outcome: Outcome, revision: u64 },
+    Omitted,
     Unknown(Write),
     NotApplied(Write),
 }
@@ -135,6 +136,12 @@ impl RegisterHistory {
     pub fn read(&mut self, period: RangeInclusive<u64>, value: Option<i64>, revision: u64) {
         let (began, ended) = period.into_inner();
         self.operations.push(Operation { began, ended, event: Event::Read { value, revision } });
+    }
+
+    /// Records that a listing omitted the item, which is a read of an absent item without its revision.
+    pub fn omit(&mut self, period: RangeInclusive<u64>) {
+        let (began, ended) = period.into_inner();
+        self.operations.push(Operation { began, ended, event: Event::Omitted });
     }
 
     /// Records a write that is about to be sent. Unless it is finished, it may apply at any later time, or never.

@@ -31,8 +31,9 @@ struct State {
     highest: u64,
     /// Whether an optional step made the last change, and its revision has not been seen.
     is_unseen: bool,
-    /// The number of replies that have been explained.
+    /// The number of replies with a revision that have been explained, and the number of those without one.
     replies: usize,
+    omissions: usize,
 }
 
 impl State {
@@ -89,6 +90,13 @@ impl State {
         let next = match operation.event {
             _ if is_impossible => None,
             Event::NotApplied(_) => None,
+            Event::Omitted => {
+                return self.value.is_none().then_some(Self {
+                    omissions: self.omissions + 1,
+                    is_unseen: false,
+                    ..self
+                });
+            }
             Event::Unknown(ref write) => return Some(self.apply(index, write, None)?.1),
             Event::Read { value, revision } => self.observe(revision).filter(|_| value == self.value),
             Event::Decided { ref write, outcome, revision } if is_applied(outcome) => {
@@ -152,7 +160,7 @@ impl<'a> Specification for Register<'a> {
     fn apply(&(search, step): &Self::Operation, state: &State) -> (bool, State) {
         search.steps_left.update(|left| left.saturating_sub(1));
         let next = match step {
-            _ if state.replies == search.replies => Some(*state),
+            _ if state.replies + state.omissions == search.replies => Some(*state),
             _ if search.steps_left.get() == 0 => None,
             Step::Execute(index) if state.replies < search.predecessors[index] => None,
             Step::Execute(index) => {
@@ -165,10 +173,12 @@ impl<'a> Specification for Register<'a> {
 }
 
 pub(super) fn check(operations: &[Operation], steps_max: u64) -> Result<usize, CheckError> {
-    let replies = replies_by_revision(operations);
+    let mut replies = replies_by_revision(operations);
+    let predecessors = count_predecessors(operations, &replies);
+    replies.extend((0..operations.len()).filter(|&index| matches!(operations[index].event, Event::Omitted)));
     let search = Search {
         operations,
-        predecessors: count_predecessors(operations, &replies),
+        predecessors,
         replies: replies.len(),
         steps_left: Cell::new(steps_max),
         explained: vec![Cell::new(false); operations.len()],
@@ -200,7 +210,7 @@ fn replies_by_revision(operations: &[Operation]) -> Vec<usize> {
         Event::Read { revision, .. } | Event::Decided { revision, .. } => {
             Some((revision, possible_write(&operations[index]).is_none()))
         }
-        Event::Unknown(_) | Event::NotApplied(_) => None,
+        Event::Omitted | Event::Unknown(_) | Event::NotApplied(_) => None,
     };
     let mut replies: Vec<usize> = (0..operations.len()).filter(|index| key(index).is_some()).collect();
     replies.sort_by_key(key);

@@ -51,6 +51,15 @@ fn old_value_is_rejected_once_the_new_one_was_acknowledged_or_read() {
 }
 
 #[test]
+fn listing_may_omit_only_an_absent_item() {
+    let mut history = after(put(1)).with_write(4..=5, put(2), Outcome::Applied, 20);
+    history.omit(2..=3);
+    assert!(!history.passes());
+    history.begin_write(1, delete());
+    assert!(history.passes());
+}
+
+#[test]
 fn outcome_must_match_the_condition() {
     for (history, is_present) in [(after(put(1)), true), (after(delete()), false)] {
         for (condition, holds) in [
