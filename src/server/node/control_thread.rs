@@ -361,6 +361,7 @@ impl ControlPlane {
                     absent_after: ABSENT_AFTER,
                     accept_loss: self.accept_loss,
                     skew_max: HLC_AHEAD_MAX,
+                    receipt_window: HLC_AHEAD_MAX,
                 },
                 hello: self.shared.hello(),
                 accept_policy: self.cx.accept_policy.clone(),

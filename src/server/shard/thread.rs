@@ -170,7 +170,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     let links = ShardLinks::new(cx, &view);
     let driver = ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock);
     drop(ready.send(Ok(())));
-    let exit = driver.run().await;
+    let exit = Box::pin(driver.run()).await;
     accepting.abort();
     exit
 }

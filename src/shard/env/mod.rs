@@ -88,6 +88,9 @@ pub struct ShardConfig {
     ///
     /// [`HLC_AHEAD_MAX`]: quorate_protocol::types::limits::HLC_AHEAD_MAX
     pub skew_max: Duration,
+    /// Time for which a linearizable item keeps a receipt, and by which a write ID may be ahead. Only the simulator
+    /// uses a value other than `skew_max`.
+    pub receipt_window: Duration,
 }
 
 /// The state that a shard's state machines share in order to route requests and communicate with other nodes: the

@@ -313,23 +313,27 @@ impl Proposer {
         self.start_vote(cx, Phase::Accept(id), tally, frame);
     }
 
-    /// Applies expiry and then the batch to `base`, and returns the resulting state.
+    /// Applies expiry and the batch to `base`, and returns the resulting state.
     fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> RegisterState {
         let (env, clock) = (cx.env(), self.clock(cx));
         let mut state = RegisterState::of(base, env.purge.horizon);
         inject_state_bug(cx, base, &clock, &mut state);
         // Expiry is permanent, so it needs a clock that other members have confirmed.
-        if env.is_clock_trusted(cx.now()) {
-            state.expire(&clock);
+        let may_expire = env.is_clock_trusted(cx.now());
+        let expire = |state: &mut RegisterState| may_expire && state.expire(&clock);
+        expire(&mut state);
+        for request in &mut self.batch {
+            request.evaluate(env, &mut state, &clock);
+            // A value can have expired on its way here, and the next request must not see it.
+            expire(&mut state);
         }
-        self.batch.iter_mut().for_each(|request| request.evaluate(env, &mut state, &clock));
         state
     }
 
     fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
         let (env, now) = (cx.env(), cx.env().corrected_wall_time(cx.now()));
         let default_expiry = env.view.default_expiry(self.address.table(), now);
-        RegisterClock { now, cut: env.purge.cut, receipt_window: env.config.skew_max, default_expiry }
+        RegisterClock { now, cut: env.purge.cut, receipt_window: env.config.receipt_window, default_expiry }
     }
 
     fn header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {

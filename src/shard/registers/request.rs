@@ -111,7 +111,7 @@ impl RegisterRequest {
                 let message = format!(
                     "the write ID is too old to be recognized, or more than {} s in the future; a write ID for a .cas \
                      table must start with the current time, as a UUIDv7 does; read the item to see its state",
-                    cx.env().config.skew_max.as_secs()
+                    cx.env().config.receipt_window.as_secs()
                 );
                 return self.fail(cx, monitor, &Failure::new(FailureCode::OutcomeUnknown, message));
             }

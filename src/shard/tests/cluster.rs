@@ -155,6 +155,7 @@ impl TestCluster {
             absent_after: ABSENT_AFTER,
             accept_loss: self.accept_loss,
             skew_max: HLC_AHEAD_MAX,
+            receipt_window: HLC_AHEAD_MAX,
         };
         let node = &mut self.nodes[at];
         let mut seed = [0; 32];
