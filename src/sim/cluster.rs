@@ -20,6 +20,7 @@ use crate::bugs::SimBug;
 use crate::checkers::black_box::ClientHistory;
 use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
+use crate::checkers::registers::ProposalOracle;
 use crate::checkers::violation::{Checker, Violation};
 use crate::event::SimEvent;
 use crate::event_queue::EventQueue;
@@ -29,6 +30,7 @@ use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
 use crate::report::SimStats;
 use crate::rng::SimRng;
+use crate::workload::registers::attempts::RegisterRequests;
 use crate::workload::sessions::{TABLES, Workload};
 
 /// The maximum drift of a wall clock, in microseconds per second. It adds to the clock's offset.
@@ -63,7 +65,9 @@ pub(crate) struct SimCluster {
     pub(crate) nodes: Vec<SimNode>,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
+    pub(crate) register_requests: RegisterRequests,
     pub(crate) oracle: Oracle,
+    pub(crate) proposals: ProposalOracle,
     pub(crate) violation: Option<Violation>,
     pub(crate) client_history: ClientHistory,
     pub(crate) stats: SimStats,
@@ -130,6 +134,8 @@ impl SimCluster {
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), seed),
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),
+            register_requests: RegisterRequests::default(),
+            proposals: ProposalOracle::default(),
             violation: None,
             client_history: ClientHistory::default(),
             stats: SimStats::default(),

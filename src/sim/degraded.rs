@@ -44,11 +44,11 @@ pub(crate) fn try_degrade(sim: &mut SimCluster, node_idx: u16) -> bool {
 /// Removes one item's record, its digest index row or both without any error, as a bug in the storage engine would.
 ///
 /// The replica does not notice the loss and still counts toward R. An item is therefore removed only if W other owners
-/// have it, so that every read quorum still finds it.
+/// have it, so that every read quorum still finds it. Linearizable items do not tolerate such a loss.
 pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     let Some((partition, key)) = sim.nodes[at].disk.random_item(&mut sim.disk_rng) else { return };
-    let Some(item_idx) = sim.oracle.index_of(&key) else { return };
+    let Some(item_idx) = sim.oracle.index_of(&key).filter(|at| !sim.oracle.items[*at].is_register()) else { return };
     let (item, record) = (&sim.oracle.items[item_idx], sim.nodes[at].disk.stored(partition, &key));
     let has_same = |node: &&SimNode| !node.is_degraded() && node.disk.stored_durably(partition, &key) == record;
     let others = owners(sim, item).filter(|node| node.view.me != sim.nodes[at].view.me).filter(has_same).count();
@@ -66,7 +66,8 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
 
 /// Marks the nodes whose data loss has been repaired as intact again, so that the simulator can destroy data on others.
 pub(crate) fn clear_repaired(sim: &mut SimCluster) {
-    let oldest_request = sim.workload.operations.values().map(|it| it.started_at).min().unwrap_or(sim.now);
+    let starts = sim.workload.operations.values().map(|it| it.started_at);
+    let oldest_request = starts.chain(sim.register_requests.oldest_start()).min().unwrap_or(sim.now);
     for at in 0..sim.nodes.len() {
         let node = &sim.nodes[at];
         // A request from before the loss may still count the lost copy.

@@ -612,6 +612,12 @@ fn corrupt_record(rng: &mut SimRng, key: &Bytes, record: &Bytes, bug: Option<Sim
     let Some(at) = with_value.filter(|_| bug == Some(SimBug::ChecksumCorruptValue) || rng.chance(700_000)) else {
         return Some(record.slice(..record.len() / 2));
     };
+    if item.register().is_some() {
+        // The only value is at the end of the record.
+        let mut corrupt = record.to_vec();
+        *corrupt.last_mut()? ^= 1 << rng.below(8);
+        return Some(corrupt.into());
+    }
     let mut versions: Vec<Version> = item.versions().to_vec();
     let version = versions.get_mut(at)?;
     let mut value = version.value.to_vec();

@@ -85,6 +85,7 @@ pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
 pub use report::{RunReport, SimStats};
+pub use workload::registers::options::RegisterOptions;
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -96,7 +97,7 @@ use self::scenarios::apply_scenario;
 #[must_use]
 pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
     let mut options = SimOptions::generate(seed, overrides);
-    apply_scenario(&mut options);
+    apply_scenario(&mut options, overrides);
     options.bug.take_if(|_| overrides.control);
     let mut run = Simulation::new(options);
     run.sim.trace_enabled = overrides.trace;

@@ -8,6 +8,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any};
 
 use crate::bugs::SimBug;
+use crate::checkers::registers;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
@@ -58,6 +59,9 @@ pub(crate) fn send(
             trace::format_frame(&parse_frame(&bytes))
         ))
     });
+    if sim.register_requests.started > 0 {
+        registers::check_sent(sim, shard_id.node, parse_frame(&bytes));
+    }
     let shards = sim.nodes[usize::from(to)].shards.len();
     let to_shard = u16::try_from(partition.as_index() % shards).expect("at most 4 shards");
     let epoch = sim.network.link(LinkId::data(shard_id.node, to)).epoch;
@@ -76,7 +80,7 @@ pub(crate) fn send(
     }
     transmit(sim, &in_flight);
     if sim.options.nemesis.kinds.contains(&Fault::Replay)
-        && matches!(parse_frame(&in_flight.bytes).kind(), Some(Kind::Merge | Kind::Hint))
+        && matches!(parse_frame(&in_flight.bytes).kind(), Some(Kind::Merge | Kind::Hint | Kind::Prepare | Kind::Accept))
     {
         sim.network.recorded.push(in_flight);
     }

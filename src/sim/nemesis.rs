@@ -236,7 +236,7 @@ fn swap_disk(sim: &mut SimCluster, node_idx: u16, duration_ns: u64, change: impl
 
 /// Cuts a node's power and schedules a restart, unless that would exceed the fault tolerance.
 fn lose_power(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
-    if sim.options.durability != Durability::Sync && !degraded::try_degrade(sim, node_idx) {
+    if !sim.options.tolerates_power_loss() && !degraded::try_degrade(sim, node_idx) {
         return;
     }
     process::stop(sim, node_idx, "power loss");

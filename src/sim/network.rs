@@ -269,9 +269,9 @@ impl SimNetwork {
             + usize::from(bulk);
         let arrival = arrival.max(self.stream_arrivals[stream] + 1);
         self.stream_arrivals[stream] = arrival;
-        // A put that is sent twice has to be marked as a repeat. QUIC never duplicates one without the sender knowing.
-        let is_put = || !in_flight.garbage && parse_frame(&in_flight.bytes).kind() == Some(Kind::Put);
-        if self.rng.chance(self.options.duplicate) && !is_put() {
+        // A write that is sent twice must be marked as a repeat. QUIC never duplicates one without the sender knowing.
+        let is_write = || !in_flight.garbage && parse_frame(&in_flight.bytes).kind().is_some_and(Kind::is_write);
+        if self.rng.chance(self.options.duplicate) && !is_write() {
             return Delivery::ArrivesTwice(arrival, arrival + self.rng.below(path.latency * 20 + 1));
         }
         Delivery::Arrives(arrival)

@@ -5,17 +5,21 @@
 
 use core::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use quorate_protocol::membership::MembershipConfig;
 use quorate_protocol::replica::{LOG_BYTES_MAX, RETRY_WINDOW_MS};
 use quorate_protocol::types::Durability;
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 
 use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
+use crate::workload::registers::{self, options::RegisterOptions};
 
 /// User-supplied settings that override the simulation options derived from the seed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub struct Overrides {
     /// The number of nodes in the cluster.
     pub nodes: Option<u16>,
@@ -25,6 +29,8 @@ pub struct Overrides {
     pub no_faults: bool,
     /// The only kinds of faults that the nemesis may inject.
     pub faults: Option<FaultSet>,
+    /// Whether all clients use a linearizable table.
+    pub registers: bool,
     /// The bug to inject.
     pub bug: Option<SimBug>,
     /// Whether this is a control run, which uses the settings designed to expose `bug` but does not inject the bug. Any
@@ -142,6 +148,8 @@ pub struct LoadOptions {
     pub ttl_ms_max: u64,
     /// The maximum number of independent requests that a simulated client sends concurrently as one batch.
     pub batch_max: u64,
+    /// The clients of the linearizable table.
+    pub registers: RegisterOptions,
 }
 
 /// The latency and fault rates of the simulated network. Probabilities are in parts per million.
@@ -396,7 +404,7 @@ const CLOCK_SKEW_MS_MAX: u64 = 6 * 60 * 1000;
 const CLOCK_SKEW_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
 
 /// The largest clock skew in runs with expiring values.
-const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
+pub(crate) const CLOCK_SKEW_MS_MAX_WITH_TTL: u64 = 5_000;
 
 /// The maximum cluster size in runs with an injected bug.
 const BUG_NODES_MAX: u16 = 6;
@@ -477,6 +485,7 @@ impl SimOptions {
                 options.durability = Durability::Sync;
             }
         }
+        registers::options::adjust_options(&mut options, overrides);
         if overrides.no_faults {
             options.disable_faults();
         }
@@ -498,6 +507,31 @@ impl SimOptions {
         let load = &mut self.load;
         (load.operations, load.keys, load.deleters) = (load.operations / 2, load.keys.min(10), load.deleters + 2);
         (load.think_us_max, load.batch_max) = (2_000_000, 1);
+    }
+
+    /// Leaves only the register clients, and allows as many nodes to lose data as a majority quorum tolerates.
+    pub(crate) const fn remove_ordinary_clients(&mut self) {
+        (self.load.operations, self.load.object_clients) = (0, 0);
+        (self.r, self.w) = (self.n / 2 + 1, self.n / 2 + 1);
+    }
+
+    /// Returns whether any number of nodes may lose power. Linearizable items allow that under every durability, but a
+    /// sole owner would stay unverified until an operator accepts the loss.
+    pub(crate) fn tolerates_power_loss(&self) -> bool {
+        let has_only_registers = self.load.operations == 0 && self.load.object_clients == 0;
+        let has_partners = self.n > 1
+            && !self
+                .nemesis
+                .kinds
+                .iter()
+                .any(|it| matches!(it, Fault::ShrinkCluster | Fault::CorruptValue | Fault::CorruptHeader));
+        self.durability == Durability::Sync || has_only_registers && has_partners
+    }
+
+    /// Returns the time for which nodes keep receipts. As in the server, it is no shorter than the tolerated skew.
+    pub(crate) fn receipt_window(&self) -> Duration {
+        let window = self.load.registers.receipt_window_ms.map_or(HLC_AHEAD_MAX, Duration::from_millis);
+        window.max(Duration::from_millis(self.nemesis.clock_skew_ms_max))
     }
 
     /// Returns whether N > 1 and both R and W are a majority, which is the quorum that object requests use.
@@ -631,6 +665,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         expiring: SimRng::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
         ttl_ms_max: SimRng::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
         batch_max: SimRng::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
+        registers: RegisterOptions::default(),
     }
 }
 

@@ -14,7 +14,7 @@ use quorate_shard::{Now, Output, Shard, ShardConfig, Source, SourceId};
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::{Checker, Violation};
-use crate::checkers::{convergence, deletes, disk_state};
+use crate::checkers::{convergence, deletes, disk_state, registers};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::disk::{PendingRead, ShardDisk};
 use crate::event::SimEvent;
@@ -90,6 +90,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             accept_loss: false,
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
+            receipt_window: sim.options.receipt_window(),
         };
         let mut reads = Vec::new();
         let bug = sim.options.bug.filter(|bug| *bug == SimBug::UseStaleTree);
@@ -392,6 +393,7 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
         return drop_unsynced(sim, node_idx);
     } else {
         disk.make_durable(to);
+        registers::handle_synced(sim);
     }
     sim.push_input_all(node_idx, || ShardInput::Durable(to));
     if sim.options.durability != Durability::Interval {
@@ -524,7 +526,7 @@ pub(crate) fn drop_unsynced(sim: &mut SimCluster, node_idx: u16) {
 /// Returns the time by which a shard must answer a get or put. Returns `u64::MAX` for other requests: replica reads and
 /// writes wait for the disk, and the sending node enforces their deadline.
 fn request_deadline(arrived: Instant, frame: &Frame) -> u64 {
-    if !matches!(frame.kind(), Some(Kind::Get | Kind::Put)) {
+    if !matches!(frame.kind(), Some(Kind::Get | Kind::Put | Kind::Update)) {
         return u64::MAX;
     }
     let ms = match frame.header.budget_ms {

@@ -35,6 +35,20 @@ pub struct SimStats {
     pub black_box_runs: u64,
     /// The number of strict-quorum item reads that were checked against the client-visible history.
     pub black_box_reads: u64,
+    /// The number of histories of linearizable items that were checked.
+    pub register_histories: u64,
+    /// The number of those histories that end early, because the run exceeded the fault tolerance.
+    pub register_histories_cut_short: u64,
+    /// The number of replies in those histories.
+    pub register_replies: u64,
+    /// The number of conditional writes that were answered from a receipt.
+    pub register_replays: u64,
+    /// The number of conditional writes that needed a new write ID.
+    pub register_renumbers: u64,
+    /// The number of conditional writes that a resolve canceled.
+    pub register_cancellations: u64,
+    /// The number of copies of linearizable items that were purged during the load.
+    pub registers_purged_under_load: u64,
     /// The number of successful scans.
     pub scans: u64,
     /// The number of successful range reads.
@@ -110,6 +124,13 @@ impl SimStats {
         self.puts += run.puts;
         self.black_box_runs += run.black_box_runs;
         self.black_box_reads += run.black_box_reads;
+        self.register_histories += run.register_histories;
+        self.register_histories_cut_short += run.register_histories_cut_short;
+        self.register_replies += run.register_replies;
+        self.register_replays += run.register_replays;
+        self.register_renumbers += run.register_renumbers;
+        self.register_cancellations += run.register_cancellations;
+        self.registers_purged_under_load += run.registers_purged_under_load;
         self.scans += run.scans;
         self.ranges += run.ranges;
         self.failures += run.failures;
@@ -162,12 +183,15 @@ impl RunReport {
     /// Returns the shell command that reproduces this run.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        let Overrides { nodes, operations, no_faults, faults, bug, control, trace: _ } = self.overrides;
+        let Overrides { nodes, operations, no_faults, faults, registers, bug, control, trace: _ } = self.overrides;
         let mut command = format!("cargo run --profile sim -p quorate-sim -- --seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
+        if registers {
+            command.push_str(" --registers");
+        }
         if control {
             command.push_str(" --control");
         }
@@ -245,7 +269,7 @@ impl RunReport {
 /// Strips the type name and braces from the `Debug` output of a struct.
 fn debug_fields(debug: &str) -> String {
     let inside = debug.split_once(" { ").map_or(debug, |(_, inside)| inside);
-    inside.trim_end_matches(" }").to_owned()
+    inside.strip_suffix(" }").unwrap_or(inside).to_owned()
 }
 
 /// Appends a word-wrapped paragraph with the label `name` to `text`.

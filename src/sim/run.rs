@@ -16,7 +16,9 @@ use crate::event::{MS, SimEvent};
 use crate::options::SimOptions;
 use crate::report::SimStats;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
-use crate::workload::objects::ObjectWorkload;
+use crate::workload::objects::{ItemResponse, ObjectWorkload};
+use crate::workload::registers::RegisterWorkload;
+use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{gossip, links, nemesis, process, purge};
 
@@ -39,6 +41,7 @@ pub(crate) struct Simulation {
     pub(crate) sim: SimCluster,
     pub(crate) admins: AdminWorkload,
     object_workload: ObjectWorkload,
+    register_workload: RegisterWorkload,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
     /// The stats at the start of the quiet phase, after the replicas have converged.
@@ -51,6 +54,7 @@ impl Simulation {
         Self {
             admins: AdminWorkload::new(&options),
             object_workload: ObjectWorkload::new(options.seed),
+            register_workload: RegisterWorkload::new(&options),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
             heal_deadline: 0,
@@ -65,10 +69,14 @@ impl Simulation {
         for session in 0..self.sim.workload.sessions.len() {
             self.sim.events.push(50 * MS, SimEvent::SessionStep { session });
         }
+        self.register_workload.start(&mut self.sim);
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
         while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
+        if self.sim.violation.is_none() {
+            self.register_workload.check_histories(&mut self.sim);
+        }
         self.sim.stats.black_box_runs = u64::from(black_box::is_within_tolerance(&self.sim));
         self.sim.stats.virtual_ms = self.sim.now / MS;
         self.sim.stats.items = self.sim.oracle.items.len() as u64;
@@ -131,6 +139,15 @@ impl Simulation {
             SimEvent::Request { node, operation, attempt, bytes } => {
                 requests::deliver_request(sim, node, operation, attempt, &bytes);
             }
+            SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
+            SimEvent::Response { operation: id @ attempts::FIRST_ID.., attempt, bytes } => {
+                let result = attempts::handle_response(sim, id, attempt, &bytes);
+                self.deliver(result);
+            }
+            SimEvent::Timeout { operation: id @ attempts::FIRST_ID.., attempt } => {
+                let result = attempts::handle_timeout(sim, id, attempt);
+                self.deliver(result);
+            }
             SimEvent::Response { operation, attempt, bytes } => {
                 responses::handle_response(sim, &self.object_workload, operation, attempt, &bytes);
             }
@@ -156,13 +173,27 @@ impl Simulation {
         }
     }
 
+    /// Passes the result of a request for a linearizable table to its sender.
+    fn deliver(&mut self, result: Option<(Sender, ItemResponse)>) {
+        match result {
+            Some((Sender::Client(client), response)) => {
+                self.register_workload.handle_response(&mut self.sim, client, response);
+            }
+            Some((Sender::Session(session), response)) => {
+                self.object_workload.deliver_response(session, || response);
+                requests::schedule_next_step(&mut self.sim, session);
+            }
+            None => {}
+        }
+    }
+
     fn next_phase(&mut self) {
         let sim = &mut self.sim;
         gossip::check_total_rate(sim);
         let after = match sim.phase {
             RunPhase::Load => {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
-                let done = done && !objects::is_object_load_active(sim);
+                let done = done && !objects::is_object_load_active(sim) && !self.register_workload.is_busy(sim);
                 if !done && sim.now < LOAD_NS_MAX {
                     50 * MS
                 } else {
@@ -207,9 +238,12 @@ impl Simulation {
                 sim.phase = RunPhase::Check;
                 schedule_audits(sim);
                 self.object_workload.start_audit(sim);
+                self.register_workload.start_audit(sim);
                 50 * MS
             }
-            RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() => {
+            RunPhase::Check
+                if is_audited(sim) && !self.object_workload.is_auditing() && !self.register_workload.is_busy(sim) =>
+            {
                 sim.phase = RunPhase::Done;
                 disk_state::check_acked_writes(sim);
                 return;
@@ -238,7 +272,7 @@ fn is_audited(sim: &SimCluster) -> bool {
 
 fn schedule_audits(sim: &mut SimCluster) {
     let members: Vec<u16> = (0..sim.options.nodes).filter(|at| !sim.nodes[usize::from(*at)].removed).collect();
-    for item in 0..sim.oracle.items.len() {
+    for item in (0..sim.oracle.items.len()).filter(|item| !sim.oracle.items[*item].is_register()) {
         let mut at = sim.workload.rng.index(members.len());
         for _ in 0..AUDITS_PER_ITEM {
             sim.workload.audits.push_back((item, members[at], 0));

@@ -9,10 +9,11 @@ use quorate_protocol::types::Durability;
 use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
-use crate::options::{Fault, SimOptions};
+use crate::options::{Fault, Overrides, SimOptions};
+use crate::workload::registers;
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
-pub(crate) fn apply_scenario(options: &mut SimOptions) {
+pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
     let Some(bug) = options.bug else { return };
     match bug {
         // Without retries, every merge that has no new version comes from a read, so the bug affects only write-backs.
@@ -49,6 +50,11 @@ pub(crate) fn apply_scenario(options: &mut SimOptions) {
         }
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
+    }
+    // The scenario of any bug can run with register clients instead of its own.
+    if overrides.registers {
+        options.remove_ordinary_clients();
+        options.load.registers.duration_ms_max = 60_000;
     }
 }
 
@@ -219,8 +225,74 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_rebalancing(options, &[Fault::ChangeLayout, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);
         }
+        _ => register_scenario(options, shard_bug),
+    }
+}
+
+/// Adjusts the simulation options so that a bug injected into linearizable items is likely to be detected.
+fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
+        InjectedBug::AcceptBelowPromise
+        | InjectedBug::KeepOwnBase
+        | InjectedBug::ReuseForeignBallot
+        | InjectedBug::FailOnOwnCopy
+        | InjectedBug::VoteBeforeFsync
+        | InjectedBug::VoteByDurability
+        | InjectedBug::OwnPromiseLast
+        | InjectedBug::JoinDropsPromise
+        | InjectedBug::OmitCallerReceipts
+        | InjectedBug::OmitFailureReceipts
+        | InjectedBug::IgnoreReceiptHorizon
+        | InjectedBug::ReportUnknownAsNotApplied => with_registers(options, &[Fault::Partition]),
+        // Reads meet rounds whose messages are delayed.
+        InjectedBug::JoinRunningRound | InjectedBug::ReadIgnoresPromise | InjectedBug::RangeIgnoresPromise => {
+            with_registers(options, &[Fault::Delay, Fault::Reset, Fault::OneWayCut]);
+            (options.load.registers.reads, options.network.reorder) = (800_000, 300_000);
+        }
+        InjectedBug::ExpireWithoutWrite => {
+            with_registers(options, &[Fault::ClockJump]);
+            (options.load.registers.expiring, options.nemesis.clock_skew_ms_max) = (1_000_000, 1_000);
+        }
+        // With N = 1, different replica sets have no common owner.
+        InjectedBug::VoteCurrentSetOnly => {
+            with_registers(options, &[]);
+            with_single_replica_rebalancing(options, &[Fault::ChangeLayout]);
+        }
+        InjectedBug::VoteWhileUnverified | InjectedBug::RecoverFromOneOwner => {
+            with_registers(options, &[Fault::RestoreBackup, Fault::CorruptWal, Fault::OneWayCut]);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 1_500);
+            (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
+        }
+        InjectedBug::SkipCorruptRegister => {
+            with_registers(options, &[Fault::CorruptValue, Fault::ReadErrors, Fault::OneWayCut]);
+            (options.r, options.w) = (2, 2);
+        }
+        // Deleted items are idle until they are purged, and are then used again.
+        InjectedBug::BallotBelowCut
+        | InjectedBug::PurgeRecentPromise
+        | InjectedBug::ForgetPurgedReceipts
+        | InjectedBug::ForgetPurgedRevision
+        | InjectedBug::RecoverFromLaterEpoch => {
+            with_registers(options, &[]);
+            (options.purge_tick_ms, options.load.think_us_max, options.disk.read_us_max) = (80, 500_000, 20_000);
+            (options.load.registers.deletes, options.load.registers.active_items) = (800_000, 20);
+        }
         _ => {}
     }
+}
+
+/// Configures three nodes that all coordinate writes to one linearizable item, with only the given faults.
+fn with_registers(options: &mut SimOptions, kinds: &[Fault]) {
+    options.disable_faults();
+    (options.nodes, options.initial_nodes, options.shards, options.partitions) = (3, 3, vec![1; 3], 8);
+    with_faults(options, kinds, Durability::Os);
+    (options.network.latency_us_min, options.network.latency_us_max, options.disk.sync_us_max) = (100, 2_000, 3_000);
+    (options.nemesis.interval_ms, options.nemesis.duration_ms_max, options.nemesis.clock_skew_ms_max) = (200, 300, 0);
+    (options.load.operations, options.load.think_us_max) = (800, 100_000);
+    registers::options::add_clients(options);
+    options.remove_ordinary_clients();
+    let registers = &mut options.load.registers;
+    (registers.clients, registers.active_items, registers.routed, registers.stalled) = (8, 1, 0, 200_000);
 }
 
 /// Configures six nodes between which partitions can move, with only the given faults.

@@ -6,7 +6,7 @@
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, ReadRequest, decode_control};
+use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, PrepareRequest, ReadRequest, Vote, decode_control};
 
 /// Describes a disk write for the simulation log. Covers writes of items, hints and a partition's replica sets, and
 /// returns `None` for derived data.
@@ -39,9 +39,11 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
     let Some(kind) = frame.kind() else { return "garbage".to_owned() };
     let body = frame.body.clone();
     let description = match kind {
-        Kind::Merge => MergeRequest::decode(body).ok().and_then(|MergeRequest { address, record }| {
+        Kind::Merge | Kind::Accept => MergeRequest::decode(body).ok().and_then(|MergeRequest { address, record }| {
             Some(format!("{address:?} {}", format_item(&Siblings::decode(&record).ok()?)))
         }),
+        Kind::Prepare => PrepareRequest::decode(body).ok().map(|it| format!("{:?} {:?}", it.address, it.ballot)),
+        Kind::Vote => Vote::decode(body).ok().map(|vote| format!("granted: {}", vote.granted)),
         Kind::Read => ReadRequest::decode(body).ok().map(|read| format!("{:?}", read.address)),
         Kind::Error => decode_control::<Failure>(&body, "error").ok().map(|failure| failure.message),
         _ => None,
@@ -49,11 +51,16 @@ pub(crate) fn format_frame(frame: &Frame) -> String {
     format!("#{:x} {kind:?} {}", frame.header.correlation, description.unwrap_or_default())
 }
 
-fn format_item(item: &Siblings) -> String {
+pub(crate) fn format_item(item: &Siblings) -> String {
     let versions = item.versions().iter().map(|it| {
         let kind = if it.tombstone { "delete" } else { "value" };
         format!("{kind} {} of {} at {}", it.dot, it.write_id, it.hlc.to_bits())
     });
+    if item.register().is_some() {
+        let ballots =
+            format!("ballot {:x}, promised {:x}", item.proposal_id().ballot.to_bits(), item.promised().to_bits());
+        return versions.chain([ballots]).collect::<Vec<_>>().join(", ");
+    }
     let receipts = item.receipts().entries().iter().map(|it| format!("receipt {}", it.dot));
     versions.chain(receipts).chain([format!("version vector {:?}", item.vector())]).collect::<Vec<_>>().join(", ")
 }

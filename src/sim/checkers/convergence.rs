@@ -150,7 +150,7 @@ fn differing_item(sim: &SimCluster) -> Option<String> {
     let item = sim.oracle.items.iter().find(differs)?;
     let describe = |owner: &u16| {
         let description = copy(item, *owner).map(|(_, copy)| match copy {
-            Ok(copy) => format!("{:?}", copy.context()),
+            Ok(copy) => crate::trace::format_item(&copy),
             Err(error) => error.to_string(),
         });
         format!("n{}: {}", owner + 1, description.unwrap_or_else(|| "absent".to_owned()))
@@ -225,7 +225,7 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
         u64::from(sim.options.partitions) * u64::from(sim.options.nodes) * u64::from(sim.options.has_rebalancing());
     let frames_max = FRAMES_SLACK + (exchanges + config_updates) * FRAMES_PER_EXCHANGE;
     let bytes_max = (FRAMES_SLACK + exchanges + config_updates) * BYTES_PER_EXCHANGE;
-    let requests = sim.workload.started.max(1);
+    let requests = (sim.workload.started + sim.register_requests.started).max(1);
     let message = match busy {
         Some((node_idx, count)) => {
             format!("n{node_idx} still has requests in flight long after the load ended (count: {count})")

@@ -23,7 +23,7 @@ const fn enabled(checker: Checker, scope: &'static str) -> CheckerCoverage {
 }
 
 /// The status of every checker, ordered by checker number.
-pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
+pub const CHECKER_COVERAGE: [CheckerCoverage; 14] = [
     enabled(Checker::AckedWrites, "strict reads during and after the load, and the contents of the disks"),
     enabled(Checker::Siblings, "every committed record and every reply"),
     enabled(Checker::Convergence, "records, Merkle trees (also at startup), hints, verification, expiry and purging"),
@@ -39,6 +39,8 @@ pub const CHECKER_COVERAGE: [CheckerCoverage; 12] = [
     enabled(Checker::Durability, "every copy listed in an acknowledgment, at that time and after the run"),
     enabled(Checker::Detector, "after all faults are healed; `sim::detector` measures the detection time"),
     enabled(Checker::BlackBox, "every get and range, while the run is within the documented fault tolerance"),
+    enabled(Checker::Linearizability, "every reply to a register client, until a node is cloned or a loss is accepted"),
+    enabled(Checker::Consensus, "every committed proposal and every reply to a write, within the same limits"),
 ];
 
 /// Returns whether `source` contains anything other than line comments and blank lines.

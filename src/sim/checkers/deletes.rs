@@ -30,6 +30,10 @@ pub(crate) fn check_commit(
 ) -> Result<(), Violation> {
     let hint = ItemKey::from_hint_bytes(mutation.key.clone()).and_then(|key| key.hint_parts());
     let key = hint.as_ref().map_or(&mutation.key, |(_, key)| key.as_bytes());
+    if let Some(at) = sim.oracle.index_of(key).filter(|at| sim.oracle.items[*at].is_register()) {
+        super::registers::check_commit(sim, node_idx, at, mutation, before);
+        return Ok(());
+    }
     let (identity, node) = (sim.identity(node_idx), &sim.nodes[usize::from(node_idx)]);
     let is_fenced = is_fenced(sim, node);
     sim.oracle.clock_range = sim.clock_range();
@@ -125,7 +129,7 @@ fn copies_of(sim: &SimCluster, item: &ItemHistory) -> Vec<(u16, Siblings)> {
 
 /// Returns whether a node is too many tombstone GC rounds behind to pass data on. Its disk is checked again if it is
 /// later allowed to replicate.
-fn is_fenced(sim: &SimCluster, node: &SimNode) -> bool {
+pub(super) fn is_fenced(sim: &SimCluster, node: &SimNode) -> bool {
     !sim.purge.epoch.accepts(node.purge_epoch)
 }
 

@@ -101,6 +101,11 @@ pub(crate) struct ItemHistory {
 }
 
 impl ItemHistory {
+    /// Returns whether the item is linearizable. Its versions are then tracked by `registers` instead.
+    pub(crate) fn is_register(&self) -> bool {
+        self.address.table().is_linearizable()
+    }
+
     pub(crate) fn record(&mut self, version: &Version, context: WriteContext) {
         let index = self.versions.len();
         let is_lww = version.policy(self.initial_policy) == ConflictPolicy::LastWriterWins;

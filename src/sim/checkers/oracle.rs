@@ -169,6 +169,11 @@ impl Oracle {
         at
     }
 
+    /// Returns the index of a linearizable item, and starts tracking the item if it is new.
+    pub(crate) fn register_index(&mut self, address: &Address, layout: &Layout) -> usize {
+        self.get_or_insert_item(address, layout, ConflictPolicy::Siblings)
+    }
+
     /// Returns the index of the item with the given storage key.
     pub(crate) fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.by_key.get(key).copied()

@@ -30,6 +30,10 @@ pub enum Checker {
     Detector,
     /// Checker 12: as observed by clients, no acknowledged strict write is lost or undone.
     BlackBox,
+    /// Checker 13: as observed by clients, every item of a `.cas` table is linearizable.
+    Linearizability,
+    /// Checker 14: no proposal skips a chosen one, and a conditional write has exactly the reported effect.
+    Consensus,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -70,6 +74,8 @@ impl Checker {
             Self::Durability => "every copy reported as stored or fsynced really is stored or fsynced",
             Self::Detector => "a healthy member is not considered unreachable for long, and gossip stays bounded",
             Self::BlackBox => "as clients see it, no acknowledged strict write is lost or undone",
+            Self::Linearizability => "as clients see it, every item of a .cas table is linearizable",
+            Self::Consensus => "no proposal skips a chosen one, and a write has exactly the reported effect",
         }
     }
 }

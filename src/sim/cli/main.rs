@@ -73,6 +73,9 @@ struct SimArgs {
     /// src/sim/options.rs.
     #[arg(long, value_name = "KINDS", conflicts_with = "no_faults")]
     faults: Option<FaultSet>,
+    /// Make all clients use a linearizable (.cas) table [default: in some seeds].
+    #[arg(long, conflicts_with = "detector")]
+    registers: bool,
     /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.
     #[arg(long = "inject-bug", value_name = "NAME", value_parser = parse_bug)]
     bug: Option<SimBug>,
@@ -104,8 +107,8 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
     if args.detector {
         return detector::run(args.seed.unwrap_or(1));
     }
-    let SimArgs { nodes, operations, no_faults, faults, bug, control, trace, .. } = *args;
-    let overrides = Overrides { nodes, operations, no_faults, faults, bug, control, trace };
+    let SimArgs { nodes, operations, no_faults, faults, registers, bug, control, trace, .. } = *args;
+    let overrides = Overrides { nodes, operations, no_faults, faults, registers, bug, control, trace };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }

@@ -113,6 +113,11 @@ impl fmt::Display for SwarmSummary {
             "black-box checker: seeds within the fault tolerance {runs} of {}, strict reads {reads}",
             self.seeds
         )?;
+        writeln!(
+            f,
+            "linearizability checker: histories {} ({} cut short by faults beyond the tolerance), replies {}",
+            stats.register_histories, stats.register_histories_cut_short, stats.register_replies
+        )?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {
             writeln!(f, "failed: seed {seed}")?;
         }

@@ -6,12 +6,14 @@
 //! | `requests` | Selection and sending of a session's next request, which is reported to the oracle |
 //! | `responses` | Checking of responses, handling of timeouts, and retries of failed writes |
 //! | `range` | Range reads and partition listings, and checks of their pages |
+//! | `registers` | Clients of a linearizable table, and their histories |
 //! | `objects` | Object operations and garbage collection, using the production code |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
 pub(crate) mod layout_changes;
 pub(crate) mod objects;
 pub(crate) mod range;
+pub(crate) mod registers;
 pub(crate) mod requests;
 pub(crate) mod responses;
 pub(crate) mod sessions;

@@ -20,14 +20,19 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
-use quorate_model::item_store::ItemStore;
+use quorate_model::item_store::{Attempt, ItemStore};
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{BucketName, ObjectError, ObjectLabels, ObjectName, ObjectStore, PartSelection};
+use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version;
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest};
+use quorate_protocol::wire::{
+    Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, UpdateReply,
+    UpdateRequest,
+};
 
+use super::registers::attempts::{self, RegisterRequest};
 use super::requests;
 use super::sessions::{OperationKind, SessionKind};
 use crate::bugs::SimBug;
@@ -70,26 +75,29 @@ const AUDIT_ATTEMPTS_MAX: usize = 5;
 #[error("the simulated request failed or timed out")]
 pub(crate) struct RequestFailed;
 
-/// The simulated cluster's response to a get, put or range request from the object store.
+/// The simulated cluster's response to a request from the object store or a register client.
 #[derive(Debug)]
 pub(crate) enum ItemResponse {
     Get(GetReply),
     Put(PutReply),
     Range(RangeReply),
+    Scan(ScanReply),
+    Update(Result<UpdateReply, WriteError<RequestFailed>>),
     Failed,
 }
 
-/// A get, put or range request from the object store to the simulated cluster.
+/// A request from the object store to the simulated cluster.
 #[derive(Debug)]
 enum ItemRequest {
     Get(GetRequest),
     Put(PutRequest),
     Range(RangeRequest),
+    Update(UpdateRequest, Attempt),
 }
 
 /// An [`ItemStore`] that queues its requests for the simulated cluster, so that async code can run in the simulator.
 #[derive(Debug, Clone)]
-struct SimItemStore(Arc<Mutex<RequestQueue>>);
+struct SimItemStore(Arc<Mutex<RequestQueue>>, Arc<RegisterSession>);
 
 /// The requests and responses in transit between the async object store code and the simulated cluster.
 #[derive(Debug)]
@@ -199,6 +207,27 @@ impl ItemStore for SimItemStore {
     }
 }
 
+impl RegisterStore for SimItemStore {
+    async fn send_update(
+        &self,
+        request: &UpdateRequest,
+        attempt: Attempt,
+    ) -> Result<UpdateReply, WriteError<RequestFailed>> {
+        match self.request(ItemRequest::Update(request.clone(), attempt)).await {
+            ItemResponse::Update(result) => result,
+            other => unreachable!("an update was answered with {other:?}"),
+        }
+    }
+
+    fn session(&self) -> &RegisterSession {
+        &self.1
+    }
+
+    fn local_error(_: Failure) -> RequestFailed {
+        RequestFailed
+    }
+}
+
 /// A running operation of the simulated object store workload. It yields the number of object chunks that it
 /// garbage-collected, or a description of an invariant violation.
 type ObjectTask = Pin<Box<dyn Future<Output = Result<u64, String>> + Send>>;
@@ -275,8 +304,8 @@ impl ObjectWorkload {
         let next = session_state.store.queue().waiting.pop_front();
         let (id, request) = next.expect("a pending object task has a queued request");
         session_state.store.queue().in_flight = Some(id);
-        let op_kind = to_operation(sim, request);
-        if let OperationKind::Get { item, .. } = op_kind {
+        if let ItemRequest::Get(get) = &request {
+            let item = object_item(sim, &get.address);
             session_state.store.queue().read_destroyed_item |= sim.oracle.items[item].destroyed;
         }
         session_state.requests_left -= 1;
@@ -284,8 +313,7 @@ impl ObjectWorkload {
             (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
         }
         self.sessions.insert(session_idx, session_state);
-        let node = requests::choose_node(sim, session_idx);
-        requests::start_operation(sim, session_idx, op_kind, node);
+        send_request(sim, session_idx, request);
     }
 
     /// Passes a response to a simulated client's running object store task. Does nothing if the client does not use
@@ -310,7 +338,11 @@ impl ObjectWorkload {
             gc_by_majority: session_kind == SessionKind::ObjectGc && sim.options.bug == Some(SimBug::CollectByMajority),
             read_destroyed_item: false,
         };
-        ObjectSession { store: SimItemStore(Arc::new(Mutex::new(queue))), task: None, requests_left: u64::MAX }
+        ObjectSession {
+            store: SimItemStore(Arc::new(Mutex::new(queue)), Arc::default()),
+            task: None,
+            requests_left: u64::MAX,
+        }
     }
 
     fn choose_task(&mut self, sim: &SimCluster, session_idx: usize, store: &SimItemStore) -> ObjectTask {
@@ -352,8 +384,16 @@ pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
     sim.options.load.object_clients > 0 && sim.now < OBJECT_LOAD_NS
 }
 
-fn to_operation(sim: &mut SimCluster, request: ItemRequest) -> OperationKind {
-    match request {
+fn send_request(sim: &mut SimCluster, session_idx: usize, request: ItemRequest) {
+    let mut send = |request| attempts::send_for_session(sim, session_idx, request);
+    let op_kind = match request {
+        ItemRequest::Update(update, attempt) => return send(RegisterRequest::Update(update, attempt)),
+        ItemRequest::Get(get) if get.address.table().is_linearizable() => {
+            return send(RegisterRequest::Get(get.address));
+        }
+        ItemRequest::Range(range) if range.first.table().is_linearizable() => {
+            return send(RegisterRequest::Range(range));
+        }
         ItemRequest::Get(GetRequest { address, r, .. }) => OperationKind::Get { item: object_item(sim, &address), r },
         ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
             let item = object_item(sim, &address);
@@ -362,7 +402,9 @@ fn to_operation(sim: &mut SimCluster, request: ItemRequest) -> OperationKind {
         ItemRequest::Range(RangeRequest { first, until, limit, .. }) => {
             requests::new_range(sim, first, until, false, limit)
         }
-    }
+    };
+    let node = requests::choose_node(sim, session_idx);
+    requests::start_operation(sim, session_idx, op_kind, node);
 }
 
 fn object_item(sim: &mut SimCluster, address: &Address) -> usize {

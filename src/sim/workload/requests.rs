@@ -21,7 +21,7 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 
 /// The time that a client keeps waiting for a response after the request's time budget has run out.
-const TIMEOUT_SLACK_NS: u64 = 200 * MS;
+pub(super) const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// The maximum delay before a simulated client resends an already completed write to test deduplication, in
 /// milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
@@ -31,7 +31,7 @@ const LATE_RETRY_MS_MAX: u64 = 5_000;
 const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
 /// The special attempt number of a write that a simulated client resends after the write has completed or been
 /// abandoned. The client ignores the response.
-const LATE_ATTEMPT: u32 = u32::MAX;
+pub(super) const LATE_ATTEMPT: u32 = u32::MAX;
 
 /// Starts a simulated client's next operation or batch of operations, unless the client is busy or the workload has
 /// ended.
@@ -356,7 +356,8 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
 
 /// Delivers a client request to one of a node's shards, unless the request is too old or the node is down.
 pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, attempt: u32, bytes: &Bytes) {
-    let age = sim.purge.epoch.as_u32() - sim.workload.start_epochs[&operation].as_u32();
+    // A request for a linearizable item has no start epoch, because it is safe at any age.
+    let age = sim.workload.start_epochs.get(&operation).map_or(0, |start| sim.purge.epoch.as_u32() - start.as_u32());
     if age >= RETRY_EPOCHS_MAX || attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
         return;
     }
@@ -460,7 +461,7 @@ fn expected_items(sim: &SimCluster, in_page: impl Fn(&ItemHistory) -> bool) -> V
 
 /// Returns the process that receives a request for `node`. If the node has been cloned, this can be either of its two
 /// processes.
-fn choose_process(sim: &mut SimCluster, node: u16) -> u16 {
+pub(super) fn choose_process(sim: &mut SimCluster, node: u16) -> u16 {
     match sim.cloned_node {
         Some(of) if of == node && sim.workload.rng.chance(400_000) => sim.clone_index(),
         _ => node,
