@@ -54,8 +54,10 @@ impl Peers {
         }
     }
 
+    /// Records the failure detector's verdict. Only a change resets the measurements, because a peer that becomes
+    /// suspected is reported as still reachable.
     pub(crate) fn set_reachable(&mut self, peer: PeerIndex, reachable: bool) {
-        if let Some(state) = self.states.get_mut(peer.as_index()) {
+        if let Some(state) = self.states.get_mut(peer.as_index()).filter(|state| state.unreachable == reachable) {
             state.unreachable = !reachable;
             state.unresponsive_since = None;
             self.latency.forget(peer);
@@ -107,5 +109,23 @@ impl Peers {
             .clamp(FALLBACK_DELAY_MIN, FALLBACK_DELAY_MAX);
         let unresponsive_for = state.unresponsive_since.map_or(Duration::ZERO, |since| now.since(since));
         (base * round_trips).saturating_sub(unresponsive_for).max(FALLBACK_DELAY_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stalled_peer_keeps_its_rank_until_its_reachability_changes() {
+        let (mut peers, peer, start) = (Peers::new(1), PeerIndex::new(0), Instant::default());
+        let later = start.after(Duration::from_secs(1));
+        peers.set_up(peer, true);
+        assert!(peers.latency.try_ping(peer, start));
+        peers.set_reachable(peer, true);
+        assert_eq!(peers.rank(peer, later), PeerRank::Stalled);
+        peers.set_reachable(peer, false);
+        peers.set_reachable(peer, true);
+        assert_eq!(peers.rank(peer, later), PeerRank::Normal);
     }
 }
