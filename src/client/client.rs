@@ -47,6 +47,8 @@ impl Client {
     /// Without a context, the value replaces the versions that a quorum has. With the context of a read, it replaces
     /// the versions that the read returned. With [`Put::sibling`], it replaces nothing. Concurrent writes are kept as
     /// siblings unless the table is last-writer-wins, but two writes without a context may replace each other.
+    ///
+    /// A `.cas` table applies writes in order, and accepts conditions such as [`Put::if_absent`].
     pub fn put(&self, address: Address, value: impl Into<Bytes>) -> Put<'_> {
         Put::new(&self.0, address, WriteMode::Replace, value.into())
     }
@@ -73,8 +75,9 @@ impl Client {
     ///
     /// # Errors
     /// The outcome stays unknown if no majority is reachable, or if the item has dropped the write's receipt. It keeps
-    /// a receipt for five minutes, unless more than 1,024 callers write to it.
+    /// a receipt for five minutes, unless more than 1,024 callers write to it. No error settles the write.
     pub async fn resolve(&self, address: Address, write_id: WriteId) -> Result<Decision, ClientError> {
+        address.table().require_linearizable()?;
         let request = UpdateRequest::new(address, write_id, Condition::None, Change::Resolve);
         Ok(write_with_id(&ClientItemStore::new(&self.0, self.0.timeouts.request), &request).await?)
     }

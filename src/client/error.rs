@@ -70,7 +70,7 @@ pub enum ClientError {
     /// A write to a `.cas` table may have been applied or may still be. After any other error, it never applies.
     ///
     /// Repeat the write with this ID, or pass the ID to [`Client::resolve`](crate::Client::resolve).
-    #[error("the outcome of the write is unknown: {cause}; repeat or resolve it with write ID {write_id}")]
+    #[error("the outcome of write {write_id} is unknown: {cause}{}", resolve_advice(cause))]
     OutcomeUnknown { write_id: WriteId, cause: Box<Self> },
     /// The request needs the other kind of table. Nothing was sent.
     #[error(transparent)]
@@ -141,4 +141,13 @@ fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
 
 fn retry_advice(write_id: Option<WriteId>) -> String {
     write_id.map_or_else(String::new, |id| format!("; the write may still be applied; retry it with write ID {id}"))
+}
+
+/// Returns the remedy for an unknown outcome, unless a node has reported that it cannot determine the outcome either.
+fn resolve_advice(cause: &ClientError) -> &'static str {
+    if cause.code() == Some(FailureCode::OutcomeUnknown) {
+        ""
+    } else {
+        "; repeat the write with that ID, or resolve it"
+    }
 }

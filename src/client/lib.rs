@@ -35,6 +35,37 @@
 //!   came too late to be recognized: read the item, and write it with a new ID if necessary.
 //! - A [`Context`] is valid for one item only. Keep it with the value that it was returned with.
 //!
+//! # Conditional writes and counters
+//!
+//! The items of a table whose name ends in `.cas` are linearizable. They have a [`Revision`] and no siblings.
+//!
+//! ```no_run
+//! use quorate_client::{Address, Client, ClientError};
+//!
+//! # async fn example(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
+//! let name = Address::new("names.cas".into(), "alice".into(), "".into())?;
+//! let is_ours = match client.put(name.clone(), "user 17").if_absent().send().await {
+//!     Ok(_) => true,
+//!     // The error has the item's current value and revision.
+//!     Err(ClientError::ConditionFailed(_)) => false,
+//!     // A resolve returns the outcome of the write, or ensures that it never applies.
+//!     Err(ClientError::OutcomeUnknown { write_id, .. }) => client.resolve(name, write_id).await?.outcome.is_applied(),
+//!     // After any other error, the write was not applied and never will be.
+//!     Err(error) => return Err(error.into()),
+//! };
+//!
+//! let seats = Address::new("stock.cas".into(), "seats".into(), "".into())?;
+//! let left = client.add(seats, -1).min(0).send().await?.sum;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The client's retries apply a write at most once. A write whose future is dropped may still be applied. After an
+//! unknown outcome, only a success or a failed condition of a repeat settles the write.
+//!
+//! A `.cas` table always uses a majority of the item's owners, so the defaults in [`Quorums`] do not apply to it. Sets,
+//! records, rows and requests with `r`, `w`, `sloppy` or `sibling` fail with [`ClientError::TableKind`].
+//!
 //! # Routing and retries
 //!
 //! The client fetches the roster and the layout from the first node that responds, and refreshes them when a node

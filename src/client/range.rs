@@ -20,6 +20,8 @@ pub struct Range<'a> {
     shared: &'a Arc<ClientInner>,
     request: RangeRequest,
     after: Option<Cursor>,
+    /// Whether R was set for this request, which `.cas` tables do not support.
+    has_own_quorum: bool,
     timeout: Duration,
 }
 
@@ -47,7 +49,7 @@ impl<'a> Range<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, first: Address) -> Self {
         let QuorumOptions { r, strictness, .. } = shared.quorum_options();
         let request = RangeRequest { r, strictness, ..RangeRequest::from(first) };
-        Self { shared, request, after: None, timeout: shared.timeouts.request }
+        Self { shared, request, after: None, has_own_quorum: false, timeout: shared.timeouts.request }
     }
 
     /// Restricts the range to sort keys that have the starting sort key as a prefix.
@@ -89,6 +91,7 @@ impl<'a> Range<'a> {
     /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
         self.request.r = replicas;
+        self.has_own_quorum = true;
         self
     }
 
@@ -106,7 +109,10 @@ impl<'a> Range<'a> {
 
     /// Reads one page. Items on which the replicas differ are resolved with individual gets before it is returned.
     pub async fn send(self) -> Result<Page, ClientError> {
-        let Self { shared, request, after, timeout } = self;
+        let Self { shared, request, after, has_own_quorum, timeout } = self;
+        if has_own_quorum {
+            request.first.table().require_ordinary("read quorums")?;
+        }
         let request = match &after {
             Some(cursor) => request.after(cursor).map_err(ClientError::Cursor)?,
             None => request,

@@ -99,6 +99,7 @@ impl<'a> Record<'a> {
     ///
     /// An item can exist without attributes. [`Attributes::expires_at`] returns its expiry time.
     pub async fn get(self) -> Result<Option<Attributes>, ClientError> {
+        self.address.table().require_ordinary("records")?;
         let read = ClientItemStore::new(self.shared, self.timeout).get(self.options.get(self.address)).await?;
         Ok(if read.versions.is_empty() { None } else { Some(Attributes::read(&read.versions)?) })
     }
@@ -107,6 +108,7 @@ impl<'a> Record<'a> {
     ///
     /// An update that fails may still be applied. It is safe to send it again.
     pub async fn send(self) -> Result<WriteResult, ClientError> {
+        self.address.table().require_ordinary("records")?;
         let Self { shared, address, changes, options, ttl, timeout } = self;
         let items = ClientItemStore::with_total_timeout(shared, timeout);
         let at = (address, shared.next_write_id());

@@ -1,5 +1,6 @@
 //! Counters, and the results of writes to linearizable items.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,6 @@ use crate::{ClientError, ClientItemStore, Versions};
 
 /// A write to a linearizable item that the owners have decided not to apply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{} at revision {revision}; nothing was changed", describe(*outcome))]
 pub struct ConditionFailure {
     /// The reason why the write was not applied.
     pub outcome: Outcome,
@@ -24,12 +24,12 @@ pub struct ConditionFailure {
     pub current: Versions,
 }
 
-const fn describe(outcome: Outcome) -> &'static str {
-    match outcome {
-        Outcome::NotANumber => "cannot add: the value is not a 64-bit decimal integer",
-        Outcome::OutOfBounds => "cannot add: the sum would be out of bounds",
-        Outcome::Canceled => "the write was canceled by a resolve",
-        Outcome::ConditionFailed | Outcome::Applied | Outcome::Added(_) => "the condition does not hold",
+impl fmt::Display for ConditionFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = registers::describe_outcome(self.outcome);
+        let state = if self.current.is_absent() { "is absent" } else { "exists" };
+        let revision = self.current.revision().unwrap_or(self.revision);
+        write!(f, "{reason}, so nothing was changed; the item {state} at revision {revision}")
     }
 }
 
@@ -106,6 +106,7 @@ impl<'a> Add<'a> {
     /// Fails with [`ClientError::ConditionFailed`] if the value is not a number or the sum is out of bounds. The
     /// addition may have been applied only if the error is [`ClientError::OutcomeUnknown`].
     pub async fn send(self) -> Result<AddResult, ClientError> {
+        self.address.table().require_linearizable()?;
         let change = Change::Add { delta: self.delta, bounds: self.min..=self.max, expires_at: self.ttl.expiry()? };
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
         let Decision { outcome, revision, write_id, .. } =

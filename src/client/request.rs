@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, TableKindError, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{Version, checksum};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
@@ -26,6 +26,8 @@ use crate::{ClientItemStore, register};
 pub struct Get<'a> {
     shared: &'a Arc<ClientInner>,
     request: GetRequest,
+    /// A requested feature that `.cas` tables do not support. The client's default quorums do not count.
+    ordinary_feature: Option<&'static str>,
     timeout: Duration,
 }
 
@@ -33,12 +35,13 @@ impl<'a> Get<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address) -> Self {
         let quorums = shared.quorums;
         let request = GetRequest { address, r: quorums.read.unwrap_or(0), strictness: quorums.strictness };
-        Self { shared, request, timeout: shared.timeouts.request }
+        Self { shared, request, ordinary_feature: None, timeout: shared.timeouts.request }
     }
 
     /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
         self.request.r = replicas;
+        self.ordinary_feature = Some("read quorums");
         self
     }
 
@@ -53,6 +56,7 @@ impl<'a> Get<'a> {
     /// owners have.
     pub const fn sloppy(mut self) -> Self {
         self.request.strictness = Strictness::Sloppy;
+        self.ordinary_feature = Some("sloppy quorums");
         self
     }
 
@@ -69,9 +73,9 @@ impl<'a> Get<'a> {
 
     /// Reads the item and returns the node's reply, with its checksums verified.
     pub(crate) async fn send_raw(self) -> Result<GetReply, ClientError> {
-        let Self { shared, request, timeout } = self;
-        if request.r != shared.quorums.read.unwrap_or(0) {
-            request.address.table().require_ordinary("read quorums")?;
+        let Self { shared, request, ordinary_feature, timeout } = self;
+        if let Some(feature) = ordinary_feature {
+            request.address.table().require_ordinary(feature)?;
         }
         let mut retrying = RetryingRequest::new(shared, &request.address, Kind::Get, None, timeout);
         let spec = RequestSpec {
@@ -117,6 +121,8 @@ pub struct Put<'a> {
     condition: Condition,
     w: u8,
     strictness: Strictness,
+    /// A requested feature that `.cas` tables do not support. The client's default quorums do not count.
+    ordinary_feature: Option<&'static str>,
     write_id: Option<WriteId>,
     attempt: Attempt,
     by_model: bool,
@@ -161,6 +167,7 @@ impl<'a> Put<'a> {
             condition: Condition::None,
             w: quorums.write.unwrap_or(0),
             strictness: quorums.strictness,
+            ordinary_feature: None,
             write_id: None,
             attempt: Attempt::First,
             by_model: false,
@@ -168,6 +175,12 @@ impl<'a> Put<'a> {
             preserved_time: None,
             timeout: shared.timeouts.request,
         }
+    }
+
+    /// Makes the write fail on a `.cas` table, with an error that names `feature`.
+    pub(crate) const fn require_ordinary(mut self, feature: &'static str) -> Self {
+        self.ordinary_feature = Some(feature);
+        self
     }
 
     /// Sets the causal context from an earlier read or write. The write replaces exactly the versions that the context
@@ -211,13 +224,13 @@ impl<'a> Put<'a> {
         if !self.mode.is_delete() {
             self.mode = WriteMode::Put;
         }
-        self
+        self.require_ordinary("siblings")
     }
 
     /// Sets the number of replicas that must acknowledge the write (W), from 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
         self.w = copies;
-        self
+        self.require_ordinary("write quorums")
     }
 
     /// Counts only owners toward the write quorum.
@@ -229,7 +242,7 @@ impl<'a> Put<'a> {
     /// Lets hints on fallback nodes count toward the write quorum.
     pub const fn sloppy(mut self) -> Self {
         self.strictness = Strictness::Sloppy;
-        self
+        self.require_ordinary("sloppy quorums")
     }
 
     /// Sets the ID that deduplicates retries. All requests with the same ID count as a single write.
@@ -302,8 +315,8 @@ impl<'a> Put<'a> {
     /// Sends the write or delete and waits until a quorum has acknowledged it.
     ///
     /// # Errors
-    /// In a `.cas` table, fails with [`ClientError::ConditionFailed`] if the condition does not hold. The write may
-    /// then have been applied only if the error is [`ClientError::OutcomeUnknown`].
+    /// In a `.cas` table, fails with [`ClientError::ConditionFailed`] if the condition does not hold. A failed write
+    /// to such a table may have been applied only if the error is [`ClientError::OutcomeUnknown`].
     pub async fn send(self) -> Result<WriteResult, ClientError> {
         if self.address.table().is_linearizable() || self.condition != Condition::None {
             // Boxed, so that the future of an ordinary write stays small.
@@ -315,22 +328,20 @@ impl<'a> Put<'a> {
 
     async fn send_conditional(self) -> Result<WriteResult, ClientError> {
         self.address.table().require_linearizable()?;
+        if let Some(feature) = self.ordinary_feature {
+            self.address.table().require_ordinary(feature)?;
+        }
         let is_delete = self.mode.is_delete();
-        let unsupported = |features| Err(TableKindError::NotOrdinary(self.address.table().clone(), features).into());
+        let invalid = |message| Err(ClientError::Local(Failure::new(FailureCode::BadInput, message)));
         let condition = match (Revision::from_token(&self.token), self.condition) {
-            _ if self.w != self.shared.quorums.write.unwrap_or(0) => return unsupported("write quorums"),
             (Some(revision), Condition::None) => Condition::Revision(revision),
-            (Some(_), _) => return unsupported("writes with both a context and a condition"),
-            (None, _) if !self.token.is_empty() || self.mode == WriteMode::Put => {
-                return unsupported("siblings or causal contexts");
-            }
-            (None, condition) => condition,
+            (Some(_), _) => return invalid("cannot combine a context with a condition; omit one of them"),
+            (None, condition) if self.token.is_empty() => condition,
+            (None, _) => return invalid("the context is not from a .cas table; use one from a read of this item"),
         };
         let change = match self.ttl.expiry()? {
             Expiry::NEVER if is_delete => Change::Delete,
-            _ if is_delete => {
-                return Err(ClientError::Local(Failure::new(FailureCode::BadInput, "a delete cannot have a TTL")));
-            }
+            _ if is_delete => return invalid("a delete cannot have a TTL"),
             expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
         };
         let mut store = ClientItemStore::with_total_timeout(self.shared, self.timeout);

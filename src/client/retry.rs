@@ -18,6 +18,9 @@
 //!
 //! Every attempt of a write but the first is marked as a repeat. From then on only a reply with the repeat flag is an
 //! acknowledgment, because only a receipt keeps the other attempts from being applied later.
+//!
+//! A write to a linearizable item continues after every owner has missed its quorum, because a later attempt can still
+//! learn the outcome. If it fails, `OpenAttempts` determines whether it may have been applied.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -49,6 +52,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// Cap on a node's retry-after delay. A longer delay is assumed to be a mistake.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+/// A write to a linearizable item is not retried in the last fifth of its timeout, which leaves time for a reply.
+const UPDATE_RESERVE_DIVISOR: u32 = 5;
 
 /// A malformed or corrupt reply, after which the request is retried at another owner.
 pub(crate) enum RetryableFailure {
@@ -155,7 +160,7 @@ impl<'a> RetryingRequest<'a> {
     {
         loop {
             let now = Instant::now();
-            if now >= self.deadline {
+            if now >= self.deadline || self.is_too_late_to_retry(now) {
                 return Err(self.take_error());
             }
             if !self.in_flight.any_responsive() {
@@ -223,6 +228,13 @@ impl<'a> RetryingRequest<'a> {
             drop(tracker);
             map.ping_owners(self.partition);
         }
+    }
+
+    /// Returns whether a write to a linearizable item should end with the failures that it has. The reply to another
+    /// attempt could miss the deadline, which would turn "not applied" into an unknown outcome.
+    fn is_too_late_to_retry(&self, now: Instant) -> bool {
+        let has_failed = self.request_kind.kind == Kind::Update && self.attempts > 0 && self.in_flight.is_empty();
+        has_failed && now + self.timeout / UPDATE_RESERVE_DIVISOR >= self.deadline
     }
 
     /// Returns the owner to which a waiting request should also be sent, or else schedules the next check.

@@ -76,11 +76,12 @@ impl Row {
 
     /// Deletes all versions of the selected cells and returns the number deleted. Cells written concurrently are kept.
     pub async fn delete(&self, selection: &CellSelection) -> Result<usize, ClientError> {
-        self.store(self.client.0.quorum_options(), self.client.0.timeouts.request).delete(selection).await
+        self.store(self.client.0.quorum_options(), self.client.0.timeouts.request)?.delete(selection).await
     }
 
-    fn store(&self, options: QuorumOptions, timeout: Duration) -> RowStore<ClientItemStore> {
-        RowStore { items: ClientItemStore::new(&self.client.0, timeout), row: self.first.clone(), quorum: options }
+    fn store(&self, options: QuorumOptions, timeout: Duration) -> Result<RowStore<ClientItemStore>, ClientError> {
+        self.first.table().require_ordinary("rows")?;
+        Ok(RowStore { items: ClientItemStore::new(&self.client.0, timeout), row: self.first.clone(), quorum: options })
     }
 }
 
@@ -129,7 +130,7 @@ impl CellPut<'_> {
     pub async fn send(self) -> Result<WriteResult, ClientError> {
         let Self { row, family, column, value, time, options, timeout } = self;
         let (write_id, now) = (row.client.next_write_id(), SystemTime::now().into());
-        let written = row.store(options, timeout).put((&family, column), (time, now), value, write_id).await;
+        let written = row.store(options, timeout)?.put((&family, column), (time, now), value, write_id).await;
         written.map(WriteResult::from_reply)
     }
 }
@@ -196,7 +197,7 @@ impl Cells<'_> {
     pub async fn send(self) -> Result<CellsPage, ClientError> {
         let Self { row, selection, versions, columns, after, options, timeout } = self;
         let page = RowBuilder::new(versions, columns);
-        let (cells, next) = row.store(options, timeout).read(&selection, page, after.as_ref()).await?;
+        let (cells, next) = row.store(options, timeout)?.read(&selection, page, after.as_ref()).await?;
         Ok(CellsPage { cells, next })
     }
 }

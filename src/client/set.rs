@@ -73,12 +73,13 @@ impl ValueSet {
     /// Returns a request that adds a value to the set. Adding an existing value leaves the set unchanged.
     pub fn add(&self, value: impl Into<Bytes>) -> Put<'_> {
         let (address, content) = item(&self.first, value.into());
-        Put::new(&self.shared, address, WriteMode::Replace, content)
+        Put::new(&self.shared, address, WriteMode::Replace, content).require_ordinary("sets")
     }
 
     /// Returns a request that removes a value from the set, if present. A concurrent add of the same value wins.
     pub fn remove(&self, value: impl Into<Bytes>) -> Put<'_> {
         Put::new(&self.shared, item(&self.first, value.into()).0, WriteMode::DeleteCurrent, Bytes::new())
+            .require_ordinary("sets")
     }
 
     /// Returns the first value of the set, or `None` if the set is empty.
@@ -102,6 +103,7 @@ impl ValueSet {
     }
 
     async fn read(&self, mut after: Option<Cursor>) -> Result<Option<SetEntry>, ClientError> {
+        self.first.table().require_ordinary("sets")?;
         let items = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
         loop {
             let (found, next) =

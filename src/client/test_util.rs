@@ -14,13 +14,14 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{Authority, CertTime, Credentials, Identity, Role};
+use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster, Tables, partition_of};
 use quorate_protocol::types::*;
@@ -63,7 +64,7 @@ pub async fn wait_until(what: &str, condition: impl Fn() -> bool) {
 pub enum Behavior {
     #[default]
     Healthy,
-    /// Applies the next put, then closes the connection instead of replying.
+    /// Applies the next write, then closes the connection instead of replying.
     DropsNextReply,
     /// Rejects every request with this code.
     Rejects(FailureCode),
@@ -192,6 +193,8 @@ pub struct FakeCluster {
     pub nodes: Vec<Arc<FakeNode>>,
     pub view: Mutex<ViewReply>,
     pub log: Mutex<Vec<LoggedRequest>>,
+    /// The milliseconds by which the nodes' clocks are ahead when they write linearizable items.
+    pub clock_offset: AtomicI64,
     keys: TokenKeys,
     counter: AtomicU64,
 }
@@ -223,7 +226,15 @@ impl FakeCluster {
         let view = Mutex::new(view_of(&nodes, ""));
         let keys = TokenKeys { current: TokenKey::new(1, [1; 16]), previous: None };
         let log = Mutex::default();
-        let cluster = Arc::new(Self { authority, nodes, view, log, keys, counter: AtomicU64::new(0) });
+        let cluster = Arc::new(Self {
+            authority,
+            nodes,
+            view,
+            log,
+            clock_offset: AtomicI64::new(0),
+            keys,
+            counter: AtomicU64::new(0),
+        });
         for (node, socket) in cluster.nodes.clone().into_iter().zip(sockets) {
             drop(socket);
             cluster.run(&node, 2).await;
@@ -407,7 +418,8 @@ impl FakeCluster {
             return;
         }
         let put = (kind == Kind::Put).then(|| PutRequest::decode(frame.body.clone()).unwrap());
-        let write_id = put.as_ref().map(|put| put.write_id);
+        let update = (kind == Kind::Update).then(|| UpdateRequest::decode(frame.body.clone()).unwrap());
+        let write_id = put.as_ref().map(|put| put.write_id).or(update.as_ref().map(|update| update.write_id));
         let is_repeat = frame.header.is_repeat();
         let logged =
             LoggedRequest { node: node.id, shard, kind, write_id, is_repeat, layout_hash: frame.header.layout_hash };
@@ -443,14 +455,11 @@ impl FakeCluster {
             Frame::new(header, body).to_bytes()
         };
         let bytes = match put {
-            Some(put) => {
-                let reply = self.apply(node, &put);
-                if behavior == Behavior::DropsNextReply {
-                    node.set_behavior(Behavior::Healthy);
-                    return peer.close(CloseCode::Done, "injected connection loss");
-                }
-                reply_frame(Kind::PutReply, reply.to_body())
-            }
+            Some(put) => reply_frame(Kind::PutReply, self.apply(node, &put).to_body()),
+            None if kind == Kind::Update => match self.update(&update.unwrap(), is_repeat) {
+                Ok(reply) => reply_frame(Kind::UpdateReply, reply.to_body()),
+                Err(code) => return reject(code).unwrap(),
+            },
             None if kind == Kind::Get => {
                 let request = GetRequest::decode(frame.body.clone()).unwrap();
                 let reply = self.read(node, &request.address, &behavior);
@@ -468,12 +477,19 @@ impl FakeCluster {
                 reply_frame(Kind::ScanReply, reply.to_body())
             }
         };
+        if behavior == Behavior::DropsNextReply && kind.is_write() {
+            node.set_behavior(Behavior::Healthy);
+            return peer.close(CloseCode::Done, "injected connection loss");
+        }
         // Like a real node, drop the reply if the stream's queue is full.
         sender.try_send(bytes).ok();
     }
 
     fn read(&self, node: &FakeNode, address: &Address, behavior: &Behavior) -> GetReply {
         let items = node.items.lock().unwrap();
+        if address.table().is_linearizable() {
+            return RegisterState::of(&items.get(&item_key(address)).cloned().unwrap_or_default(), Hlc::ZERO).read();
+        }
         let Some(item) = items.get(&item_key(address)) else {
             let token = version::CausalContext::default().to_token(address, &self.keys);
             return GetReply { token, versions: Vec::new(), horizon: Hlc::ZERO };
@@ -483,6 +499,18 @@ impl FakeCluster {
             visible.live.iter_mut().for_each(|version| version.checksum ^= 1);
         }
         GetReply { token: visible.context.to_token(address, &self.keys), versions: visible.live, horizon: Hlc::ZERO }
+    }
+
+    /// Writes a linearizable item on all nodes. The lock on the first node's items orders concurrent writes.
+    fn update(&self, request: &UpdateRequest, is_repeat: bool) -> Result<UpdateReply, FailureCode> {
+        let now = wall_clock_now().as_millis().saturating_add_signed(self.clock_offset.load(Ordering::Relaxed));
+        let (key, mut items) = (item_key(&request.address), self.nodes[0].items.lock().unwrap());
+        let item = items.entry(key.clone()).or_default();
+        let reply = evaluate(item, request, is_repeat, WallTime::from_millis(now));
+        for node in &self.nodes[1..] {
+            node.items.lock().unwrap().insert(key.clone(), item.clone());
+        }
+        reply
     }
 
     fn apply(&self, node: &FakeNode, put: &PutRequest) -> PutReply {
@@ -526,6 +554,30 @@ impl FakeCluster {
         let versions = u16::try_from(item.visible(wall_clock_now()).live.len()).unwrap();
         PutReply { dot, write_id: put.write_id, versions, token, stored }
     }
+}
+
+fn evaluate(
+    item: &mut Siblings,
+    request: &UpdateRequest,
+    is_repeat: bool,
+    now: WallTime,
+) -> Result<UpdateReply, FailureCode> {
+    let clock =
+        RegisterClock { now, cut: Hlc::ZERO, receipt_window: Duration::from_mins(5), default_expiry: Expiry::NEVER };
+    let mut register = RegisterState::of(item, Hlc::ZERO);
+    let evaluation = register.apply(request, is_repeat, &clock);
+    let CallerReceipt { outcome, revision, write_id, .. } = match evaluation {
+        Evaluation::Executed(receipt) | Evaluation::Replayed(receipt) => receipt,
+        Evaluation::OutOfRange(sequence) if !is_repeat => return Ok(UpdateReply::Renumber(sequence)),
+        Evaluation::OutOfRange(_) => return Err(FailureCode::OutcomeUnknown),
+        Evaluation::Conflict => return Err(FailureCode::Conflict),
+    };
+    let current = (!outcome.is_applied()).then(|| register.read());
+    let id = ProposalId { ballot: Ballot::from_bits(1), counter: item.proposal_id().counter + 1 };
+    *item = register.into_proposal(&request.address, id, &clock);
+    let (dot, replayed, voters) =
+        (id.dot(), matches!(evaluation, Evaluation::Replayed(_)), vec![NodeId::new(1), NodeId::new(2)]);
+    Ok(UpdateReply::Decided(Decision { outcome, revision, write_id, dot, replayed, contended: false, voters, current }))
 }
 
 fn view_of(nodes: &[Arc<FakeNode>], zone: &str) -> ViewReply {

@@ -106,7 +106,8 @@ impl<'a> From<&'a Value> for StampedValue<'a> {
 
 /// The result of reading an item: its live values and its causal context.
 ///
-/// An item without values is absent or deleted; [`Context::has_seen_nothing`] distinguishes the two.
+/// An item without values is absent or deleted; [`Context::has_seen_nothing`] distinguishes the two, except in
+/// a `.cas` table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versions {
     /// The context to pass to a write that should replace exactly these values.

@@ -9,7 +9,7 @@ use crate::test_util::*;
 use crate::*;
 
 /// Returns a client that is connected to every owner of `item`.
-async fn connected_client(cluster: &FakeCluster, item: &Address) -> Client {
+pub(super) async fn connected_client(cluster: &FakeCluster, item: &Address) -> Client {
     let client = cluster.client().await;
     wait_until("every owner is connected", || {
         let map = client.0.map();

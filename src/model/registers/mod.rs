@@ -4,12 +4,14 @@
 //! applied or outcome unknown. Reads use [`ItemStore::get`], whose reply has the item's revision.
 
 mod callers;
+mod outcome;
 
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
+pub use self::outcome::{describe_outcome, outcome_name};
 use crate::item_store::{Attempt, ItemStore};
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
