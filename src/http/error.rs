@@ -7,20 +7,23 @@
 //! ```
 //!
 //! `retryable` indicates whether the same request may succeed later or on another node. A write must be retried with
-//! the same write ID, which every response to a write includes. `stored` is present if some nodes stored a write even
-//! though it failed.
+//! the same write ID, which the error includes if the write may take effect. `stored` is present if some nodes stored a
+//! write even though it failed.
 
 use axum::http::header::{ALLOW, CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_protocol::types::{ExpiryError, WriteId};
+use quorate_model::registers::{WriteError, describe_outcome, outcome_name};
+use quorate_protocol::register::{Outcome, Revision};
+use quorate_protocol::types::{ExpiryError, TableKindError, WriteId};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{CursorError, Failure, FailureCode, StoredCopy};
+use quorate_protocol::wire::{CursorError, Failure, FailureCode, GetReply, StoredCopy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::reply::VersionsJson;
 use crate::response::{StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header};
 use crate::routes::Route;
 
@@ -31,6 +34,8 @@ pub(crate) enum ErrorCode {
     Failed(FailureCode),
     /// The item does not exist.
     NotFound,
+    /// The state of a linearizable item does not allow the request.
+    ConditionFailed,
     /// No route matches the path.
     NoSuchPath,
     /// The route does not support the method. Holds the value of the `Allow` header.
@@ -49,8 +54,9 @@ pub(crate) enum ErrorCode {
 
 impl ErrorCode {
     /// The error codes that only the HTTP layer produces.
-    const HTTP_ONLY: [Self; 8] = [
+    const HTTP_ONLY: [Self; 9] = [
         Self::NotFound,
+        Self::ConditionFailed,
         Self::NoSuchPath,
         Self::NoSuchMethod(""),
         Self::NotAuthenticated(""),
@@ -69,6 +75,7 @@ impl ErrorCode {
         match self {
             Self::Failed(code) => code.as_str(),
             Self::NotFound => "not_found",
+            Self::ConditionFailed => "condition_failed",
             Self::NoSuchPath => "no_such_path",
             Self::NoSuchMethod(_) => "no_such_method",
             Self::NotAuthenticated(_) => "not_authenticated",
@@ -84,6 +91,7 @@ impl ErrorCode {
             Self::Failed(code) => code.is_retryable(),
             Self::BodyTimedOut | Self::NotReady | Self::Internal => true,
             Self::NotFound
+            | Self::ConditionFailed
             | Self::NoSuchPath
             | Self::NoSuchMethod(_)
             | Self::NotAuthenticated(_)
@@ -97,8 +105,8 @@ impl ErrorCode {
             Self::Failed(FailureCode::TooLarge | FailureCode::TooManySiblings) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Failed(FailureCode::NotAllowed) => StatusCode::FORBIDDEN,
             Self::Failed(FailureCode::Overloaded) => StatusCode::TOO_MANY_REQUESTS,
-            Self::Failed(FailureCode::TimedOut) => StatusCode::GATEWAY_TIMEOUT,
-            Self::Failed(FailureCode::Conflict | FailureCode::OutcomeUnknown) => StatusCode::CONFLICT,
+            Self::Failed(FailureCode::TimedOut | FailureCode::OutcomeUnknown) => StatusCode::GATEWAY_TIMEOUT,
+            Self::Failed(FailureCode::Conflict) => StatusCode::CONFLICT,
             Self::Failed(FailureCode::DiskFull) => StatusCode::INSUFFICIENT_STORAGE,
             Self::Failed(
                 FailureCode::QuorumNotMet
@@ -110,6 +118,7 @@ impl ErrorCode {
             )
             | Self::NotReady => StatusCode::SERVICE_UNAVAILABLE,
             Self::NotFound | Self::NoSuchPath => StatusCode::NOT_FOUND,
+            Self::ConditionFailed => StatusCode::PRECONDITION_FAILED,
             Self::NoSuchMethod(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::NotAuthenticated(_) => StatusCode::UNAUTHORIZED,
             Self::HeadersTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
@@ -160,16 +169,27 @@ impl ApiError {
         )
     }
 
-    /// Returns the error for a missing item. A non-empty context in `token` means that the item once existed.
+    /// Returns the error for a missing item. A non-empty causal context in `token` means that it once existed.
     pub(crate) fn not_found(token: Bytes) -> Self {
-        let message = if token.is_empty() || CausalContext::is_empty_token(&token) {
-            "the item does not exist"
-        } else {
-            "the item was deleted; to write it again, pass the context from this response"
-        };
+        let message =
+            if token.is_empty() || CausalContext::is_empty_token(&token) || Revision::from_token(&token).is_some() {
+                "the item does not exist"
+            } else {
+                "the item was deleted; to write it again, pass the context from this response"
+            };
         let mut error = Self::new(ErrorCode::NotFound, message);
         error.details.token = token;
         error
+    }
+
+    /// Converts the error of a write to a linearizable item that is known never to apply. Errors that mean that the
+    /// owners were unavailable get the code `not_applied`.
+    pub(crate) fn into_not_applied(self) -> Self {
+        if !matches!(self.code.status(), StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT) {
+            return self;
+        }
+        let message = format!("the write was not applied and can be sent again: {self}");
+        Self { code: ErrorCode::Failed(FailureCode::NotApplied), message, ..self }
     }
 
     /// Attaches the ID of the failed write to the error.
@@ -187,6 +207,8 @@ impl ApiError {
             stored: None,
             write_id: None,
             retry_after_ms: None,
+            outcome: None,
+            current: None,
         }
     }
 
@@ -232,6 +254,7 @@ impl ApiError {
             }
             ErrorCode::Failed(_)
             | ErrorCode::NotFound
+            | ErrorCode::ConditionFailed
             | ErrorCode::NoSuchPath
             | ErrorCode::NotReady
             | ErrorCode::Internal => {}
@@ -246,6 +269,32 @@ impl From<Failure> for ApiError {
         error.details.stored = failure.stored;
         error.details.retry_after_ms = failure.retry_after_ms;
         error
+    }
+}
+
+impl From<WriteError<Self>> for ApiError {
+    fn from(error: WriteError<Self>) -> Self {
+        match error {
+            WriteError::NotApplied(error) => error.into_not_applied(),
+            WriteError::OutcomeUnknown { write_id, cause }
+                if cause.code == ErrorCode::Failed(FailureCode::OutcomeUnknown) =>
+            {
+                cause.with_write_id(write_id)
+            }
+            WriteError::OutcomeUnknown { write_id, cause } => {
+                let text = format!(
+                    "the outcome of the write is unknown: {cause}; repeat it with the same write ID, or send \
+                     POST ?resolve={write_id}"
+                );
+                Self::failed(FailureCode::OutcomeUnknown, text).with_write_id(write_id)
+            }
+        }
+    }
+}
+
+impl From<TableKindError> for ApiError {
+    fn from(error: TableKindError) -> Self {
+        Self::failed(FailureCode::BadInput, error.to_string())
     }
 }
 
@@ -265,7 +314,7 @@ impl From<ExpiryError> for ApiError {
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Error")]
 pub(crate) struct ErrorBody {
-    error: ErrorJson,
+    pub(crate) error: ErrorJson,
 }
 
 /// The code, message and retry information of a failed request.
@@ -285,4 +334,22 @@ pub(crate) struct ErrorJson {
     /// The time to wait before retrying, in milliseconds. More precise than the `Retry-After` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u32>,
+    /// The cause of a `condition_failed` error: `condition_failed`, `not_a_number`, `out_of_bounds` or `canceled`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outcome: Option<&'static str>,
+    /// The item's current revision and value, in a `condition_failed` error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current: Option<VersionsJson>,
+}
+
+impl ErrorJson {
+    /// Describes a request that the state of a linearizable item did not allow.
+    pub(crate) fn condition_failed(outcome: Outcome, current: &GetReply) -> Self {
+        let message = format!("{}, so nothing was changed", describe_outcome(outcome));
+        Self {
+            outcome: Some(outcome_name(outcome)),
+            current: Some(VersionsJson::new(&current.token, &current.versions)),
+            ..ApiError::new(ErrorCode::ConditionFailed, message).to_basic_json()
+        }
+    }
 }

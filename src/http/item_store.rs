@@ -5,9 +5,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
-use quorate_protocol::types::{WallTime, WriteId};
+use quorate_model::registers::{OpenAttempts, RegisterSession, RegisterStore, WriteError};
+use quorate_protocol::types::{WallTime, WriteId, backoff};
 use quorate_protocol::wire::{
-    Body, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
+    Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
+    UpdateReply, UpdateRequest,
 };
 use tokio::time::Instant;
 
@@ -18,6 +20,11 @@ use crate::routes::kv::{call_backend, get, malformed_reply, put};
 use crate::state::AppState;
 use crate::system::{random, wall_clock};
 use crate::{Backend, ClientIdentity, body};
+
+/// The delay before the first retry of a write to a linearizable item: about the duration of one round.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+/// The cap on the delay between such retries. It allows several retries within the default timeout.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// Lets HTTP handlers read and write items by sending requests to the local node on behalf of one client.
 #[derive(Debug)]
@@ -149,6 +156,53 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
 
     fn random_id(&self) -> u128 {
         u128::from_be_bytes(random())
+    }
+}
+
+impl<D: Backend> RegisterStore for HttpItemStore<D> {
+    async fn send_update(
+        &self,
+        request: &UpdateRequest,
+        attempt: Attempt,
+    ) -> Result<UpdateReply, WriteError<ApiError>> {
+        let (kinds, message) = ((Kind::Update, Kind::UpdateReply), request.to_body());
+        let deadline = Instant::now() + self.next_timeout();
+        let (mut attempts, mut retries) = (OpenAttempts::new(attempt), 0);
+        loop {
+            // If the first attempt times out, there is time left for a repeat to learn its outcome.
+            let timeout = deadline.saturating_duration_since(Instant::now()) / if retries == 0 { 2 } else { 1 };
+            let body = call_backend(&self.state, &self.client, kinds, message.clone(), attempts.start(), timeout).await;
+            let error = match body.and_then(|body| UpdateReply::decode_for(request, body).map_err(malformed_reply)) {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let code = Self::failure_code(&error);
+            if let Some(code) = code {
+                attempts.record_failure(code);
+            }
+            let error = attempts.classify(request.write_id, code, error);
+            let should_retry = match code {
+                Some(FailureCode::Stopping | FailureCode::Uninitialized | FailureCode::DiskFull) => false,
+                // An overloaded node sheds a write, unless that would leave its outcome unknown.
+                Some(FailureCode::Overloaded) => matches!(error, WriteError::OutcomeUnknown { .. }),
+                code => code.is_none_or(FailureCode::is_retryable),
+            };
+            let delay = backoff(RETRY_DELAY_MIN, retries, RETRY_DELAY_MAX);
+            // The next attempt gets at least as much time as the delay.
+            if !should_retry || Instant::now() + 2 * delay >= deadline {
+                return Err(error);
+            }
+            tokio::time::sleep(delay).await;
+            retries += 1;
+        }
+    }
+
+    fn session(&self) -> &RegisterSession {
+        &self.state.register_session
+    }
+
+    fn local_error(failure: Failure) -> ApiError {
+        failure.into()
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   GET HEAD PUT DELETE  /v1/kv/{table}/{key}[/{sort}]             one item; the segments are percent-encoded bytes
+//!   POST                 /v1/kv/{table}/{key}[/{sort}]             an addition or a resolve in a .cas table
 //!   GET HEAD             /v1/range/{table}/{key}                   the items of one key, in sort key order
 //!   GET HEAD             /v1/keys/{table}                          the keys of a table, in hash order
 //!   GET HEAD PUT PATCH   /v1/record/{table}/{key}[/{sort}]         an item with individually updatable attributes
@@ -35,7 +36,7 @@
 //! - The API is one end of I5 (checksums are end to end). It computes the checksum of a value before passing the value
 //!   to a shard, and verifies every version before sending any of its bytes.
 //! - Every queue, buffer and wait has a named limit, and no input causes a panic.
-//! - The response to a failed write contains the write ID, so that the client can retry it as the same write.
+//! - If a failed write may take effect, the response contains its ID, so that the client can retry the same write.
 //!
 //! # Limitations
 //!
@@ -52,6 +53,7 @@
 //! | `auth`, `token`, `identity` | Access checks, the bearer token, and [`ClientIdentity`] |
 //! | `path`, `body` | Parsing of item addresses, and reading of bodies within size and time limits |
 //! | `parameter_names`, `parameters` | Names and values of query parameters and custom headers |
+//! | `preconditions` | `If-Match` and `If-None-Match` |
 //! | `reply`, `error`, `response` | Success responses, error responses, and their common bodies and headers |
 //! | `item_store` | The `ItemStore` implementation that the data models use |
 //! | [`openapi`] | The `OpenAPI` 3.1 description |
@@ -71,6 +73,7 @@ pub mod openapi;
 mod parameter_names;
 mod parameters;
 mod path;
+mod preconditions;
 mod reply;
 mod response;
 mod router;

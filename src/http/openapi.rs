@@ -21,12 +21,13 @@ use crate::error::{ErrorBody, ErrorCode};
 use crate::parameter_names;
 use crate::parameter_names::{ParamSpec, ParamType, QuerySpec};
 use crate::reply::{EXPIRES, OCTET_STREAM, VERSIONS, VersionsJson, WriteResultJson};
-use crate::response::{CONTEXT, JSON, WRITE_ID};
+use crate::response::{CONTEXT, ETAG, JSON, WRITE_ID};
 use crate::routes::Route;
 use crate::routes::batch::{BatchResultJson, Operation as BatchOperation};
 use crate::routes::keys::KeysJson;
 use crate::routes::range::PageJson;
 use crate::routes::record::RecordJson;
+use crate::routes::register::ResolutionJson;
 use crate::routes::row::{CellsJson, DeleteResultJson};
 use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
@@ -37,9 +38,11 @@ const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an opt
     without a context replaces the versions that a quorum read finds. Concurrent writes are kept as siblings, unless \
     the table uses last-writer-wins.\n\nPath segments are percent-encoded bytes: write a slash within a key as %2F. \
     Unknown query parameters are rejected. Depending on the node's configuration ([http.data]), data requests need a \
-    bearer token, a client certificate of the cluster, or only local access.\n\nConditional requests are not \
-    supported. A request for data with If-Match, If-None-Match or another precondition is rejected with status 400 \
-    and the code `unsupported`.";
+    bearer token, a client certificate of the cluster, or only local access.\n\nA table whose name ends in .cas is \
+    linearizable. Its items have a revision, which is their ETag, and support If-Match, If-None-Match and counters. A \
+    write to it is applied (200), fails its condition (412), has an unknown outcome (504), or is not applied (any \
+    other error). Such a table rejects sets, records, rows, r, w, quorum=sloppy and sibling=true. Any other request \
+    for data with a precondition is rejected with status 400 and the code `unsupported`.";
 
 /// Returns the `OpenAPI` document as pretty-printed JSON.
 #[must_use]
@@ -91,6 +94,7 @@ impl OpenApiDocument {
                 "schemas": definitions,
                 "responses": {"Error": {
                     "description": "The request failed. The message gives the cause and the remedy.",
+                    "headers": {ETAG: {"schema": header_schema(ETAG)}, WRITE_ID: {"schema": header_schema(WRITE_ID)}},
                     "content": {JSON: {"schema": {"$ref": "#/components/schemas/Error"}}},
                 }},
                 "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
@@ -188,11 +192,12 @@ impl OperationSpec {
             (Route::Items, "PUT") => Self {
                 summary: "Write an item",
                 body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
-                ..Self::write(schemas)
+                ..Self::item_write(schemas)
             },
             (Route::Items, "DELETE") => {
-                Self { summary: "Delete an item", query: Some(&parameter_names::DELETE), ..Self::write(schemas) }
+                Self { summary: "Delete an item", query: Some(&parameter_names::DELETE), ..Self::item_write(schemas) }
             }
+            (Route::Items, "POST") => Self::add_or_resolve(schemas),
             (Route::Items, _) => Self::read(schemas),
             (Route::Range, _) => Self {
                 summary: "Read the items of a key in sort key order",
@@ -324,11 +329,12 @@ impl OperationSpec {
         Self {
             summary: "Read an item",
             query: Some(&parameter_names::READ),
+            headers: parameter_names::READ_HEADERS,
             successes: vec![
                 ResponseSpec::ok(
                     "The item's value, or all of its versions if the request accepts application/json.",
                     one,
-                    &[CONTEXT, VERSIONS, EXPIRES],
+                    &[CONTEXT, VERSIONS, EXPIRES, ETAG],
                 ),
                 ResponseSpec {
                     status: StatusCode::MULTIPLE_CHOICES,
@@ -337,17 +343,44 @@ impl OperationSpec {
                     content: several,
                     headers: &[CONTEXT, VERSIONS],
                 },
+                ResponseSpec {
+                    status: StatusCode::NOT_MODIFIED,
+                    description: "The item matches If-None-Match.",
+                    content: Vec::new(),
+                    headers: &[CONTEXT, ETAG],
+                },
             ],
-            errors: data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::NotFound]),
+            errors: data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::NotFound, ErrorCode::ConditionFailed]),
             is_data: true,
             ..Self::default()
+        }
+    }
+
+    fn item_write(schemas: &mut Schemas) -> Self {
+        let mut write = Self { headers: parameter_names::WRITE_HEADERS, ..Self::write(schemas) };
+        write.successes.iter_mut().for_each(|success| success.headers = &[CONTEXT, WRITE_ID, ETAG]);
+        write.errors.push(ErrorCode::ConditionFailed);
+        write
+    }
+
+    fn add_or_resolve(schemas: &mut Schemas) -> Self {
+        let results =
+            [schemas.response.subschema_for::<WriteResultJson>(), schemas.response.subschema_for::<ResolutionJson>()];
+        Self {
+            summary: "Add to a counter, or resolve a write whose outcome is unknown (only for .cas tables)",
+            query: Some(&parameter_names::ITEM_POST),
+            successes: vec![ResponseSpec::ok(
+                "The applied addition with its sum, or the final outcome of the resolved write.",
+                vec![(JSON, json!({"anyOf": results}))],
+                &[CONTEXT, WRITE_ID, ETAG],
+            )],
+            ..Self::item_write(schemas)
         }
     }
 
     fn write(schemas: &mut Schemas) -> Self {
         Self {
             query: Some(&parameter_names::WRITE),
-            headers: parameter_names::WRITE_HEADERS,
             successes: vec![ResponseSpec::ok(
                 "The write succeeded. The body lists the nodes that stored it.",
                 schemas.json_content::<WriteResultJson>(),
@@ -410,13 +443,14 @@ fn text_content() -> Vec<(&'static str, Json)> {
 fn responses(successes: &[ResponseSpec], errors: &[ErrorCode], omit_body: bool) -> BTreeMap<String, Json> {
     let mut all = BTreeMap::new();
     for response in successes {
-        // The expiry header is optional because most values have no TTL.
-        let header =
-            |name: &&'static str| (*name, json!({"required": *name != EXPIRES, "schema": header_schema(name)}));
+        // Only values with a TTL have an expiry, and only linearizable items have an entity tag.
+        let header = |name: &&'static str| {
+            (*name, json!({"required": ![EXPIRES, ETAG].contains(name), "schema": header_schema(name)}))
+        };
         let headers = response.headers.iter().map(header);
         let content = response.content.iter().map(|(kind, schema)| (*kind, json!({"schema": schema})));
         let mut json = json!({"description": response.description, "headers": headers.collect::<BTreeMap<_, _>>()});
-        if !omit_body {
+        if !omit_body && !response.content.is_empty() {
             json["content"] = json!(content.collect::<BTreeMap<_, _>>());
         }
         all.insert(response.status.as_str().to_owned(), json);
@@ -439,6 +473,7 @@ fn header_schema(name: &str) -> Json {
     match name {
         VERSIONS => json!({"type": "integer", "minimum": 1}),
         EXPIRES => json!({"type": "string", "format": "date-time"}),
+        ETAG => json!({"type": "string", "pattern": "^\"[0-9]+\"$"}),
         WRITE_ID => param_schema(ParamType::WriteId),
         _ => param_schema(ParamType::Token),
     }
@@ -454,6 +489,8 @@ const TIME: &str = "^([0-9]{1,19}|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[
 fn param_schema(values: ParamType) -> Json {
     match values {
         ParamType::Number(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
+        ParamType::Integer => json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX}),
+        ParamType::EntityTags => json!({"type": "string", "pattern": r#"^(\*|(W/)?"[!#-~]*"(, ?(W/)?"[!#-~]*")*)$"#}),
         ParamType::Millis(max) => json!({"type": "integer", "minimum": 1, "maximum": max}),
         ParamType::Enum(words) => json!({"type": "string", "enum": words}),
         ParamType::Bool => json!({"type": "boolean"}),

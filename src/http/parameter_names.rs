@@ -7,6 +7,8 @@
 //! | `quorum` | both | `sloppy` (default) or `strict` |
 //! | `sibling` | PUT | If `true`, add the value as a sibling and replace nothing |
 //! | `ttl_ms` | PUT, PATCH | Time to live, 1 ms to ten years |
+//! | `add`, `min`, `max` | POST | The number to add to a counter, and the bounds of the sum |
+//! | `resolve` | POST | The ID of the write to settle |
 //! | `timeout_ms` | all | Request timeout, 1 to 60,000 |
 //! | `Quorate-Context` | writes | The versions to replace; by default, those that a quorum read finds |
 //! | `Quorate-Write-Id` | writes | The client's ID for the write: 32 hexadecimal digits |
@@ -20,6 +22,7 @@ use quorate_protocol::wire::{FailureCode, RANGE_ITEMS_MAX};
 
 use crate::error::ApiError;
 use crate::path::find_invalid_escape;
+use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{CONTEXT, WRITE_ID};
 
 /// The maximum number of keys per page when listing a table over HTTP. Each key costs one short range read.
@@ -38,6 +41,10 @@ pub(crate) struct ParamSpec {
 pub(crate) enum ParamType {
     /// An integer between an inclusive minimum and maximum.
     Number(u32, u32),
+    /// A signed 64-bit integer.
+    Integer,
+    /// `*` or a list of entity tags.
+    EntityTags,
     /// A number of milliseconds, from 1 to the given maximum.
     Millis(u64),
     /// One of the listed strings.
@@ -104,6 +111,29 @@ const TTL: ParamSpec = ParamSpec {
 pub(crate) const READ: QuerySpec = QuerySpec { request_kind: "a read", params: &[R, QUORUM, TIMEOUT] };
 pub(crate) const WRITE: QuerySpec = QuerySpec { request_kind: "a write", params: &[SIBLING, TTL, W, QUORUM, TIMEOUT] };
 pub(crate) const DELETE: QuerySpec = QuerySpec { request_kind: "a delete", params: &[W, QUORUM, TIMEOUT] };
+pub(crate) const ITEM_POST: QuerySpec = QuerySpec {
+    request_kind: "an addition or a resolve",
+    params: &[
+        ParamSpec {
+            name: "add",
+            description: "Adds this number to the decimal value. An absent item counts as 0.",
+            value_type: ParamType::Integer,
+        },
+        ParamSpec {
+            name: "min",
+            description: "Adds only if the sum is at least this.",
+            value_type: ParamType::Integer,
+        },
+        ParamSpec { name: "max", description: "Adds only if the sum is at most this.", value_type: ParamType::Integer },
+        ParamSpec { description: "Time to live in milliseconds, if the addition creates the counter.", ..TTL },
+        ParamSpec {
+            name: "resolve",
+            description: "Instead of `add`: returns the outcome of this write, or ensures that it never applies.",
+            value_type: ParamType::WriteId,
+        },
+        TIMEOUT,
+    ],
+};
 pub(crate) const RECORD_UPDATE: QuerySpec =
     QuerySpec { request_kind: "a record update", params: &[TTL, W, QUORUM, TIMEOUT] };
 pub(crate) const BATCH: QuerySpec = QuerySpec { request_kind: "a batch", params: &[TIMEOUT] };
@@ -265,7 +295,8 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
 
 const WRITE_ID_PARAM: ParamSpec = ParamSpec {
     name: WRITE_ID,
-    description: "Client-chosen ID of the write. A retry with the same ID counts as the same write.",
+    description: "Client-chosen ID of the write. A retry with the same ID counts as the same write. For a .cas table, \
+        it must start with the current time, like a UUIDv7 without its hyphens.",
     value_type: ParamType::WriteId,
 };
 
@@ -273,15 +304,32 @@ const WRITE_ID_PARAM: ParamSpec = ParamSpec {
 /// context from the client.
 pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM];
 
-/// The custom headers of an item write.
+const IF_MATCH_PARAM: ParamSpec = ParamSpec {
+    name: IF_MATCH,
+    description: "Only for .cas tables: requires that the item has one of these ETags, or with *, that it exists.",
+    value_type: ParamType::EntityTags,
+};
+const IF_NONE_MATCH_PARAM: ParamSpec = ParamSpec {
+    name: IF_NONE_MATCH,
+    description: "Only for .cas tables: requires that the item has none of these ETags, or with *, that it is absent.",
+    value_type: ParamType::EntityTags,
+};
+
+/// The headers of an item read.
+pub(crate) const READ_HEADERS: &[ParamSpec] = &[IF_MATCH_PARAM, IF_NONE_MATCH_PARAM];
+
+/// The headers of an item write.
 pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
     ParamSpec {
         name: CONTEXT,
         description: "The context from an earlier read. The write replaces the versions that the read returned, but no \
-             later ones. Without a context, it replaces the versions that a quorum read finds.",
+             later ones. Without a context, it replaces the versions that a quorum read finds. For a .cas table, it \
+             has the effect of If-Match.",
         value_type: ParamType::Token,
     },
     WRITE_ID_PARAM,
+    IF_MATCH_PARAM,
+    IF_NONE_MATCH_PARAM,
 ];
 
 impl QuerySpec {

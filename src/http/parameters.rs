@@ -7,13 +7,15 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
-use quorate_protocol::types::{Strictness, WriteId};
+use quorate_protocol::types::{Strictness, TableName, WriteId};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::ApiError;
 use crate::parameter_names;
 use crate::parameter_names::{QuerySpec, decode, truncate};
+use crate::path::parse_address;
+use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{CONTEXT, WRITE_ID};
 use crate::routes::Route;
 
@@ -80,6 +82,19 @@ impl QueryParams {
         }
         Ok(params)
     }
+}
+
+/// Rejects the query parameters that `table` does not support because it is linearizable.
+pub(crate) fn check_table_options(table: &TableName, spec: &QuerySpec, query: Option<&str>) -> Result<(), ApiError> {
+    for (name, value) in spec.parse(query)? {
+        match name {
+            "r" | "w" => table.require_ordinary("read or write quorums")?,
+            "quorum" if decode(value)? == "sloppy" => table.require_ordinary("sloppy quorums")?,
+            "sibling" if decode(value)? == "true" => table.require_ordinary("siblings")?,
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn parse_quorum(kind: RequestKind, value: &str) -> Result<u8, ApiError> {
@@ -157,6 +172,9 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
         let Some(route) = route().filter(|route| route.methods().contains(parts.method.as_str())) else { break };
         return Err(match (name, route) {
             (CONTEXT | WRITE_ID, Route::Items) => continue,
+            (IF_MATCH | IF_NONE_MATCH, Route::Items) if parse_address(parts.uri.path())?.table().is_linearizable() => {
+                continue;
+            }
             (CONTEXT | WRITE_ID, Route::Batch) => {
                 bad_input(format!("the header {name} does not apply to a batch; set it as a field of each operation"))
             }
@@ -166,8 +184,8 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
             _ => ApiError::failed(
                 FailureCode::Unsupported,
                 format!(
-                    "conditional requests are not supported, so nothing was done; remove the header {}; a write with \
-                     Quorate-Context replaces only the versions that were read",
+                    "conditional requests are supported only with If-Match or If-None-Match, under /v1/kv, and for \
+                     tables whose names end in .cas; nothing was done; use such a table, or remove the header {}",
                     truncate(name)
                 ),
             ),

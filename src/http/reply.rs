@@ -10,9 +10,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_model::json;
+use quorate_protocol::register::{Outcome, Revision};
 use quorate_protocol::version::{CausalContext, Version};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{GetReply, PutReply};
+use quorate_protocol::wire::{Decision, GetReply, PutReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -42,6 +43,12 @@ pub(crate) struct WriteResultJson {
     /// The number of versions that the item now has. More than one means that there were concurrent writes.
     versions: u16,
     stored: StoredJson,
+    /// The item's new revision, in a .cas table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<String>,
+    /// The result of an addition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sum: Option<i64>,
 }
 
 impl WriteResultJson {
@@ -52,7 +59,17 @@ impl WriteResultJson {
             write_id: reply.write_id.to_string(),
             versions: reply.versions,
             stored: StoredJson::new(&reply.stored.copies, view),
+            revision: None,
+            sum: None,
         }
+    }
+
+    /// Describes an applied write to a linearizable item, which left it with `versions` values.
+    pub(crate) fn from_decision(decision: &Decision, versions: u16, view: Option<&View>) -> Self {
+        let &Decision { outcome, revision, write_id, dot, .. } = decision;
+        let reply = PutReply { dot, write_id, versions, token: revision.to_token(), stored: decision.stored() };
+        let sum = if let Outcome::Added(sum) = outcome { Some(sum) } else { None };
+        Self { revision: Some(revision.to_string()), sum, ..Self::new(&reply, view) }
     }
 }
 
@@ -66,23 +83,30 @@ pub(crate) fn write_response(reply: &PutReply, view: Option<&View>) -> Response 
 }
 
 /// The versions of an item and the causal context that covers them.
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Versions")]
 pub(crate) struct VersionsJson {
     /// The causal context. A write that passes it replaces these versions, but no later ones.
     context: String,
+    /// The revision of the present or absent item, in a .cas table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<String>,
     /// The item's versions: none if it does not exist, several after concurrent writes.
     versions: Vec<VersionJson>,
 }
 
 impl VersionsJson {
     pub(crate) fn new(token: &[u8], versions: &[Version]) -> Self {
-        Self { context: CausalContext::token_to_text(token), versions: versions.iter().map(VersionJson::new).collect() }
+        Self {
+            context: CausalContext::token_to_text(token),
+            revision: Revision::from_token(token).map(|revision| revision.to_string()),
+            versions: versions.iter().map(VersionJson::new).collect(),
+        }
     }
 }
 
 /// One version of an item: its value, dot, write time and expiry.
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Version")]
 struct VersionJson {
     /// The value, in base64.

@@ -5,6 +5,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
+use quorate_protocol::register::Revision;
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::StoredCopy;
@@ -16,6 +17,9 @@ pub(crate) const CONTEXT: &str = "quorate-context";
 
 /// The header that carries a write ID in requests and responses.
 pub(crate) const WRITE_ID: &str = "quorate-write-id";
+
+/// The response header that carries the revision of a linearizable item.
+pub(crate) const ETAG: &str = "etag";
 
 pub(crate) const JSON: &str = "application/json";
 
@@ -75,8 +79,11 @@ pub(crate) fn set_common_headers(headers: &mut HeaderMap) {
     headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
 }
 
-/// Sets the `Quorate-Context` header, unless `token` is empty.
+/// Sets the `Quorate-Context` header, unless `token` is empty. If the token is a revision, also sets `ETag`.
 pub(crate) fn set_context_header(headers: &mut HeaderMap, token: &[u8]) {
+    if let Some(revision) = Revision::from_token(token) {
+        headers.insert(ETAG, header_value(format!("\"{revision}\"")));
+    }
     if !token.is_empty() {
         headers.insert(CONTEXT, header_value(CausalContext::token_to_text(token)));
     }

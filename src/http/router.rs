@@ -40,7 +40,11 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
         }
     };
     // In a response to HEAD, hyper omits the body, and would also omit a length of 0.
-    if is_head && let Some(length) = response.body().size_hint().exact() {
+    // A 304 may only have the length that a 200 would have.
+    if is_head
+        && response.status() != StatusCode::NOT_MODIFIED
+        && let Some(length) = response.body().size_hint().exact()
+    {
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
     }
     response::set_common_headers(response.headers_mut());

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
+use quorate_model::registers::RegisterSession;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 
@@ -61,4 +62,5 @@ pub(crate) struct AppState<D> {
     pub(crate) request_timeout: Duration,
     pub(crate) body_budget: BodyBudget,
     pub(crate) reply_memory: HttpMemoryBudget,
+    pub(crate) register_session: RegisterSession,
 }

@@ -27,6 +27,22 @@ def before_call(context, case, kwargs):
     # Cursors and contexts are valid only if a response issued them. range.rs and kv.rs cover them.
     query.pop("after", None)
     headers.pop("quorate-context", None)
+    # Schemathesis generates these headers without regard to their pattern, which forbids an empty value.
+    for name in ("if-match", "if-none-match"):
+        if headers.get(name) == "":
+            del headers[name]
+    # Preconditions and counters need a linearizable table, which has no quorum options and needs recent write IDs.
+    is_addition = case.path.startswith("/v1/kv/") and case.method.upper() == "POST"
+    if is_addition or "if-match" in headers or "if-none-match" in headers:
+        case.path_parameters["table"] = "t.cas"
+        headers.pop("quorate-write-id", None)
+        for name in ("r", "w", "quorum", "sibling", "resolve"):
+            query.pop(name, None)
+    if is_addition:
+        query.setdefault("add", 1)
+        if "min" in query and "max" in query:
+            query["min"], query["max"] = sorted(int(query[name]) for name in ("min", "max"))
+        case.query = query
     # A timestamp requires a family with several versions, and not every well-formed date is valid.
     if "time" in query:
         query["versions"] = max(int(query.get("versions", 2)), 2)

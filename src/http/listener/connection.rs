@@ -29,6 +29,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate_model::registers::RegisterSession;
 use quorate_pki::{CertTime, Validity, chain_identity};
 use quorate_protocol::wire::FailureCode;
 use quorate_transport::session_lifetime::SESSION_AGE_MAX;
@@ -83,6 +84,7 @@ impl Listeners {
         let mut loops = JoinSet::new();
         for BoundListener { socket, auth } in self.http {
             let state = AppState {
+                register_session: RegisterSession::default(),
                 backend: backend.clone(),
                 auth,
                 request_timeout: self.request_timeout,

@@ -14,6 +14,9 @@
 //! Results are in the order of the operations, and a missing item has no versions. Values are base64. The optional
 //! fields of an operation mean the same as the query parameters and headers of a single request (`parameters`).
 //!
+//! A write to a `.cas` table can have one of `if_absent`, `if_present` and `if_revision`. Such a table also has the
+//! operations `add`, with `delta`, `min` and `max`, and `resolve`, with `write_id`.
+//!
 //! A batch is not a transaction. Each operation succeeds or fails independently, and two operations on the same item
 //! race like separate requests. A malformed body is rejected before any operation runs.
 
@@ -32,16 +35,19 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_model::item_store::Attempt;
+use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutReply, PutRequest};
+use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, PutReply, PutRequest};
 use schemars::JsonSchema;
 use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
 
 use super::Route;
 use super::kv::{client_identity, expiry_from_ttl, get, new_write_id, put, write_mode};
+use super::register::{self, ResolutionJson};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
+use crate::item_store::HttpItemStore;
 use crate::listener::memory_budget::MemoryCharge;
 use crate::parameter_names::decode;
 use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_token};
@@ -49,13 +55,13 @@ use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes}
 use crate::state::AppState;
 use crate::{Backend, ClientIdentity, body, parameter_names, path};
 
-/// The maximum number of gets, puts and deletes in one HTTP batch request.
+/// The maximum number of operations in one HTTP batch request.
 const OPERATIONS_MAX: usize = 100;
 /// The maximum body size of an HTTP batch request in bytes. During execution, its values exist in two more copies:
 /// decoded, and in the messages to the shards.
 const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// One get, put or delete in the JSON body of a `/v1/batch` request.
+/// One operation in the JSON body of a `/v1/batch` request.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "Operation")]
 #[serde(rename_all = "lowercase")]
@@ -66,9 +72,13 @@ pub(crate) enum Operation<'a> {
     Put(OperationFields<'a>),
     #[serde(borrow)]
     Delete(OperationFields<'a>),
+    #[serde(borrow)]
+    Add(OperationFields<'a>),
+    #[serde(borrow)]
+    Resolve(OperationFields<'a>),
 }
 
-/// The arguments of one get, put or delete in a `/v1/batch` request. A field that does not apply to the kind of
+/// The arguments of one operation in a `/v1/batch` request. A field that does not apply to the kind of
 /// operation fails only that operation.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "OperationFields")]
@@ -98,25 +108,48 @@ pub(crate) struct OperationFields<'a> {
     w: Option<u8>,
     sibling: Option<bool>,
     #[serde(default, deserialize_with = "deserialize_integer")]
+    #[schemars(range(max = u64::MAX))]
     ttl_ms: Option<u64>,
+    /// Writes only if the item has no value. Like all conditions, it needs a .cas table.
+    if_absent: Option<bool>,
+    /// Writes only if the item has a value.
+    if_present: Option<bool>,
+    /// Writes only if the item has this revision.
+    #[serde(borrow, default)]
+    if_revision: Option<Cow<'a, str>>,
+    /// The number that an `add` adds.
+    #[serde(default, deserialize_with = "deserialize_integer")]
+    #[schemars(range(min = i64::MIN, max = i64::MAX))]
+    delta: Option<i64>,
+    /// The lowest sum that an `add` may produce.
+    #[serde(default, deserialize_with = "deserialize_integer")]
+    #[schemars(range(min = i64::MIN, max = i64::MAX))]
+    min: Option<i64>,
+    /// The highest sum that an `add` may produce.
+    #[serde(default, deserialize_with = "deserialize_integer")]
+    #[schemars(range(min = i64::MIN, max = i64::MAX))]
+    max: Option<i64>,
 }
 
 /// Deserializes an optional integer. Also accepts forms such as `2.0`, which some JSON encoders use for all numbers.
 fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
-    let number = Option::<f64>::deserialize(deserializer)?.map(|number| number.to_string());
+    let number = Option::<serde_json::Number>::deserialize(deserializer)?.map(|number| match number.as_f64() {
+        Some(float) if number.is_f64() => float.to_string(),
+        _ => number.to_string(),
+    });
     let parsed = number.as_ref().map(|text| text.parse());
     parsed
         .transpose()
         .map_err(|_| D::Error::custom(format!("the number {} is out of range", number.unwrap_or_default())))
 }
 
-/// The list of gets, puts and deletes in the JSON body of an HTTP batch request. Deserialization stops as soon as there
+/// The list of operations in the JSON body of an HTTP batch request. Deserialization stops as soon as there
 /// are more than `OPERATIONS_MAX`.
 struct Operations<'a>(Vec<Operation<'a>>);
 
 impl<'de> Deserialize<'de> for Operations<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        /// Deserializes the gets, puts and deletes of an HTTP batch request and limits their number.
+        /// Deserializes the operations of an HTTP batch request and limits their number.
         struct OperationsVisitor;
         impl<'de> serde::de::Visitor<'de> for OperationsVisitor {
             type Value = Operations<'de>;
@@ -142,24 +175,28 @@ impl<'de> Deserialize<'de> for Operations<'de> {
 
 const TOO_MANY: &str = "the batch has more than 100 operations; split it into several batches";
 
-/// The node's reply to one successful operation of an HTTP batch request. A read also holds the memory reserved for its
-/// response.
+/// The node's reply to one operation of an HTTP batch request. A reply with values also holds the memory reserved for
+/// its response.
 enum OperationResult {
     Read(GetReply, MemoryCharge),
     Write(PutReply),
+    Applied { decision: Decision, versions: u16 },
+    ConditionFailed(Outcome, GetReply, MemoryCharge),
+    Resolved(ResolutionJson),
 }
 
-/// The result of one operation in a `/v1/batch` response: the versions read, a write result or an error.
+/// The result of one operation in a `/v1/batch` response: the versions read, a write result, an outcome or an error.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "BatchResult")]
 #[serde(untagged)]
 pub(crate) enum BatchResultJson {
     Read(VersionsJson),
     Written(WriteResultJson),
+    Resolved(ResolutionJson),
     Failed { error: ErrorJson },
 }
 
-/// Handles HTTP requests to `/v1/batch`, which runs several gets, puts and deletes in one call.
+/// Handles HTTP requests to `/v1/batch`, which runs several reads and writes in one call.
 pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let result = match (state.auth.check_data(&parts.headers), &parts.method) {
@@ -170,7 +207,7 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn run_batch<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn run_batch<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let client = client_identity(parts)?;
     let timeout = parse_query_timeout(parts.uri.query(), state.request_timeout)?;
     let buffered = body::read(body, BODY_BYTES_MAX, &state.body_budget, client).await.map_err(|api_error| {
@@ -193,6 +230,14 @@ async fn run_batch<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -
             BatchResultJson::Read(VersionsJson::new(&reply.token, &reply.versions))
         }
         Ok(OperationResult::Write(reply)) => BatchResultJson::Written(WriteResultJson::new(&reply, view.as_deref())),
+        Ok(OperationResult::Applied { decision, versions }) => {
+            BatchResultJson::Written(WriteResultJson::from_decision(&decision, versions, view.as_deref()))
+        }
+        Ok(OperationResult::ConditionFailed(outcome, current, reply_charge)) => {
+            charge.merge(reply_charge);
+            BatchResultJson::Failed { error: ErrorJson::condition_failed(outcome, &current) }
+        }
+        Ok(OperationResult::Resolved(resolution)) => BatchResultJson::Resolved(resolution),
         Err(api_error) => BatchResultJson::Failed { error: api_error.to_json(view.as_deref()) },
     });
     let results: Vec<BatchResultJson> = results.collect();
@@ -222,36 +267,98 @@ fn parse_query_timeout(query: Option<&str>, default_timeout: Duration) -> Result
 impl Operation<'_> {
     async fn execute<D: Backend>(
         &self,
-        state: &AppState<D>,
+        state: &Arc<AppState<D>>,
         client: &ClientIdentity,
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
-        let (fields, is_delete) = match self {
-            Self::Get(fields) => {
-                let request = fields.to_get()?;
-                let reply = get(state, client, &request, timeout).await?;
+        let fields = self.fields();
+        let (address, condition) = (fields.address()?, fields.condition()?);
+        self.check_options(&address)?;
+        let is_ordinary = !address.table().is_linearizable() && condition == Condition::None;
+        let is_delete = match self {
+            Self::Get(_) if condition != Condition::None => return Err(bad_input("conditions apply only to writes")),
+            Self::Get(_) => {
+                let reply = get(state, client, &fields.to_get(address)?, timeout).await?;
                 let charge = state.reply_memory.charge(client, response_bytes(&reply, true))?;
                 return Ok(OperationResult::Read(reply, charge));
             }
-            Self::Put(fields) => (fields, false),
-            Self::Delete(fields) => (fields, true),
+            Self::Put(_) if is_ordinary => false,
+            Self::Delete(_) if is_ordinary => true,
+            _ => return Box::pin(self.write_linearizable(state, client, address, timeout)).await,
         };
-        let write_id = match &fields.write_id {
-            Some(text) => text.parse().map_err(|error| bad_input(format!("invalid write_id: {error}")))?,
-            None => new_write_id(),
-        };
+        let write_id = fields.write_id()?.unwrap_or_else(new_write_id);
         let attempt = if fields.write_id.is_some() { Attempt::Repeat } else { Attempt::First };
-        let request = fields.to_put(is_delete, write_id, state.backend.value_bytes_max());
+        let request = fields.to_put(address, is_delete, write_id, state.backend.value_bytes_max());
         let result = match request {
             Ok(request) => put(state, client, &request, attempt, timeout).await,
             Err(api_error) => Err(api_error),
         };
         result.map(OperationResult::Write).map_err(|api_error| api_error.with_write_id(write_id))
     }
+
+    async fn write_linearizable<D: Backend>(
+        &self,
+        state: &Arc<AppState<D>>,
+        client: &ClientIdentity,
+        address: Address,
+        timeout: Duration,
+    ) -> Result<OperationResult, ApiError> {
+        address.table().require_linearizable()?;
+        let fields = self.fields();
+        let condition = register::with_context(fields.condition()?, &fields.token()?)?;
+        let change = self.to_change(state.backend.value_bytes_max())?;
+        let store = HttpItemStore::with_total_timeout(state, client, timeout);
+        let mut decision = register::send(&store, address, fields.write_id()?, condition, change).await?;
+        Ok(match (self, decision.current.take()) {
+            (Self::Resolve(_), _) => OperationResult::Resolved(ResolutionJson::new(&decision)),
+            (_, None) => OperationResult::Applied { decision, versions: u16::from(!matches!(self, Self::Delete(_))) },
+            (_, Some(current)) => {
+                let memory = state.reply_memory.charge(client, response_bytes(&current, true))?;
+                OperationResult::ConditionFailed(decision.outcome, current, memory)
+            }
+        })
+    }
+
+    fn to_change(&self, value_bytes_max: usize) -> Result<Change, ApiError> {
+        let ttl = self.fields().ttl_ms.map(Duration::from_millis);
+        match self {
+            Self::Add(OperationFields { delta: Some(delta), min, max, value: None, .. }) => {
+                register::addition(*delta, *min, *max, ttl)
+            }
+            Self::Add(_) => Err(bad_input("an add needs a delta, and cannot have a value")),
+            Self::Resolve(OperationFields { write_id: Some(_), value: None, ttl_ms: None, .. }) => Ok(Change::Resolve),
+            Self::Resolve(_) => Err(bad_input("a resolve needs a write_id, and cannot have a value or ttl_ms")),
+            _ => {
+                let is_delete = matches!(self, Self::Delete(_));
+                let value = self.fields().value(is_delete, value_bytes_max)?;
+                let expires_at = expiry_from_ttl(is_delete, ttl)?;
+                Ok(if is_delete { Change::Delete } else { Change::Put { value, expires_at, preserved_time: None } })
+            }
+        }
+    }
+
+    /// Rejects the fields that need an `add` or an ordinary table.
+    fn check_options(&self, address: &Address) -> Result<(), ApiError> {
+        let fields = self.fields();
+        if !matches!(self, Self::Add(_)) && fields.delta.or(fields.min).or(fields.max).is_some() {
+            return Err(bad_input("delta, min and max apply only to an add"));
+        }
+        let is_sloppy = fields.quorum.is_some() && fields.strictness()? == Strictness::Sloppy;
+        if is_sloppy || fields.r.or(fields.w).is_some() || fields.sibling == Some(true) {
+            address.table().require_ordinary("r, w, sloppy quorums or siblings")?;
+        }
+        Ok(())
+    }
+
+    const fn fields(&self) -> &OperationFields<'_> {
+        let (Self::Get(fields) | Self::Put(fields) | Self::Delete(fields) | Self::Add(fields) | Self::Resolve(fields)) =
+            self;
+        fields
+    }
 }
 
 impl OperationFields<'_> {
-    fn to_get(&self) -> Result<GetRequest, ApiError> {
+    fn to_get(&self, address: Address) -> Result<GetRequest, ApiError> {
         let has_write_fields =
             self.value.is_some() || self.context.is_some() || self.write_id.is_some() || self.sibling.is_some();
         if has_write_fields || self.w.is_some() || self.ttl_ms.is_some() {
@@ -260,13 +367,10 @@ impl OperationFields<'_> {
             ));
         }
         let r = self.r.map_or(Ok(0), |r| parse_quorum(RequestKind::Read, &r.to_string()))?;
-        Ok(GetRequest { address: self.address()?, r, strictness: self.strictness()? })
+        Ok(GetRequest { address, r, strictness: self.strictness()? })
     }
 
-    fn to_put(&self, is_delete: bool, write_id: WriteId, value_bytes_max: usize) -> Result<PutRequest, ApiError> {
-        if self.r.is_some() {
-            return Err(bad_input("r applies only to gets; use w for a write"));
-        }
+    fn value(&self, is_delete: bool, value_bytes_max: usize) -> Result<Bytes, ApiError> {
         let value = match (&self.value, is_delete) {
             (Some(_), true) => return Err(bad_input("a delete cannot have a value; use put to write one")),
             (None, false) => return Err(bad_input("a put needs a value in base64; use \"\" for an empty value")),
@@ -275,10 +379,23 @@ impl OperationFields<'_> {
         if value.len() > value_bytes_max {
             return Err(body::too_large(&format!("{} bytes", value.len()), value_bytes_max));
         }
-        let token = self.context.as_deref().map_or(Ok(Bytes::new()), |text| parse_token("context", text))?;
+        Ok(value)
+    }
+
+    fn to_put(
+        &self,
+        address: Address,
+        is_delete: bool,
+        write_id: WriteId,
+        value_bytes_max: usize,
+    ) -> Result<PutRequest, ApiError> {
+        if self.r.is_some() {
+            return Err(bad_input("r applies only to gets; use w for a write"));
+        }
+        let (value, token) = (self.value(is_delete, value_bytes_max)?, self.token()?);
         let mode = write_mode(is_delete, token.is_empty(), self.sibling.unwrap_or(false))?;
         let w = self.w.map_or(Ok(0), |w| parse_quorum(RequestKind::Write, &w.to_string()))?;
-        let (address, strictness) = (self.address()?, self.strictness()?);
+        let strictness = self.strictness()?;
         let expires_at = expiry_from_ttl(is_delete, self.ttl_ms.map(Duration::from_millis))?;
         let checksum = checksum(&address, write_id, is_delete, &value);
         Ok(PutRequest {
@@ -293,6 +410,27 @@ impl OperationFields<'_> {
             expires_at,
             preserved_time: None,
         })
+    }
+
+    fn write_id(&self) -> Result<Option<WriteId>, ApiError> {
+        let parsed = self.write_id.as_deref().map(str::parse).transpose();
+        parsed.map_err(|error| bad_input(format!("invalid write_id: {error}")))
+    }
+
+    fn token(&self) -> Result<Bytes, ApiError> {
+        self.context.as_deref().map_or(Ok(Bytes::new()), |text| parse_token("context", text))
+    }
+
+    fn condition(&self) -> Result<Condition, ApiError> {
+        match (self.if_absent, self.if_present, &self.if_revision) {
+            (None, None, None) => Ok(Condition::None),
+            (Some(true), None, None) => Ok(Condition::Absent),
+            (None, Some(true), None) => Ok(Condition::Present),
+            (None, None, Some(text)) => {
+                text.parse::<Revision>().map(Condition::Revision).map_err(|error| bad_input(error.to_string()))
+            }
+            _ => Err(bad_input("invalid condition; use only one of if_absent: true, if_present: true and if_revision")),
+        }
     }
 
     fn address(&self) -> Result<Address, ApiError> {

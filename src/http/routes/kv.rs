@@ -10,6 +10,8 @@
 //!
 //! A write without an ID is assigned one here. Every response to a write includes the ID, so that the client can retry
 //! without writing twice.
+//!
+//! Requests for the items of linearizable tables continue in [`register`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +23,15 @@ use axum::http::{HeaderMap, Method, Request};
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
-use quorate_protocol::types::{Expiry, WriteId};
+use quorate_protocol::types::{Address, Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body as _, Failure, FailureCode, Frame, GetReply, GetRequest, Kind, PutReply, PutRequest, WireError, WriteMode,
     decode_control,
 };
 
-use super::Route;
+use super::{Route, register};
+use crate::body::BufferedBody;
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::{QueryParams, RequestKind, context_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
@@ -48,23 +51,32 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<
         Ok(()) => match parts.method {
             Method::GET | Method::HEAD => read(&state, &parts).await,
             Method::PUT | Method::DELETE => write(&state, &parts, body).await,
+            Method::POST => Box::pin(register::post(&state, &parts, body)).await,
             _ => Err(ApiError::no_such_method(Route::Items, "an item")),
         },
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response, ApiError> {
+async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
     let address = path::parse_address(parts.uri.path())?;
+    if address.table().is_linearizable() {
+        return Box::pin(register::read(state, parts, address)).await;
+    }
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
     let client = client_identity(parts)?;
     let request = GetRequest { address, r: parameters.quorum, strictness: parameters.strictness };
     let reply = get(state, client, &request, parameters.timeout).await?;
+    item_response(state, parts, reply)
+}
+
+/// Builds the response to a read, which is an error if the item has no value.
+pub(super) fn item_response<D>(state: &AppState<D>, parts: &Parts, reply: GetReply) -> Result<Response, ApiError> {
     if reply.versions.is_empty() {
         return Err(ApiError::not_found(reply.token));
     }
     let as_json = wants_json(&parts.headers);
-    let charge = state.reply_memory.charge(client, reply::response_bytes(&reply, as_json))?;
+    let charge = state.reply_memory.charge(client_identity(parts)?, reply::response_bytes(&reply, as_json))?;
     Ok(reply::read_response(reply, as_json, charge))
 }
 
@@ -91,34 +103,31 @@ pub(crate) async fn get<D: Backend>(
     Ok(reply)
 }
 
-async fn write<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let write_id = write_id_or_new(&parts.headers)?;
-    let result = write_with_id(state, parts, body, write_id).await;
+    let address = path::parse_address(parts.uri.path()).map_err(|error| error.with_write_id(write_id))?;
+    if address.table().is_linearizable() {
+        return Box::pin(register::write(state, parts, address, body)).await;
+    }
+    let result = write_with_id(state, parts, address, body, write_id).await;
     result.map_err(|error| error.with_write_id(write_id))
 }
 
 async fn write_with_id<D: Backend>(
     state: &AppState<D>,
     parts: &Parts,
+    address: Address,
     body: Body,
     write_id: WriteId,
 ) -> Result<Response, ApiError> {
-    let address = path::parse_address(parts.uri.path())?;
     let is_delete = parts.method == Method::DELETE;
     let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
     let parameters = QueryParams::parse(parts.uri.query(), kind, state.request_timeout)?;
     let token = context_header(&parts.headers)?;
-    if parts.headers.contains_key(CONTENT_RANGE) {
-        return Err(bad_input("partial writes are not supported; omit Content-Range"));
-    }
     let mode = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
-    if is_delete && body.size_hint().lower() > 0 {
-        return Err(bad_input("a delete cannot have a body; use PUT to write a value"));
-    }
     let expires_at = expiry_from_ttl(is_delete, parameters.ttl)?;
-    let limit = if is_delete { 0 } else { state.backend.value_bytes_max() };
     let client = client_identity(parts)?;
-    let buffered = body::read(body, limit, &state.body_budget, client).await?;
+    let buffered = read_value(state, parts, body).await?;
     let request = PutRequest {
         checksum: checksum(&address, write_id, is_delete, &buffered.value),
         w: parameters.quorum,
@@ -133,6 +142,24 @@ async fn write_with_id<D: Backend>(
     };
     let reply = put(state, client, &request, attempt_of(&parts.headers), parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
+}
+
+/// Reads the body of a write, which must be empty unless the method is PUT.
+pub(super) async fn read_value<D: Backend>(
+    state: &AppState<D>,
+    parts: &Parts,
+    body: Body,
+) -> Result<BufferedBody, ApiError> {
+    if parts.headers.contains_key(CONTENT_RANGE) {
+        return Err(bad_input("partial writes are not supported; omit Content-Range"));
+    }
+    let limit = match parts.method {
+        Method::PUT => state.backend.value_bytes_max(),
+        _ if body.size_hint().lower() == 0 => 0,
+        Method::DELETE => return Err(bad_input("a delete cannot have a body; use PUT to write a value")),
+        _ => return Err(bad_input("a POST to an item cannot have a body; use PUT to write a value")),
+    };
+    body::read(body, limit, &state.body_budget, client_identity(parts)?).await
 }
 
 /// Converts the `ttl_ms` parameter into a write's expiry. The expiry is a duration instead of an absolute time, because

@@ -5,6 +5,7 @@ pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod range;
 pub(crate) mod record;
+pub(crate) mod register;
 pub(crate) mod row;
 pub(crate) mod set;
 pub(crate) mod status;
@@ -66,7 +67,8 @@ impl Route {
     /// Returns the methods that the route supports, in the format of the `Allow` header.
     pub(crate) const fn methods(self) -> &'static str {
         match self {
-            Self::Items | Self::Cell => "GET, HEAD, PUT, DELETE",
+            Self::Items => "GET, HEAD, PUT, DELETE, POST",
+            Self::Cell => "GET, HEAD, PUT, DELETE",
             Self::Record => "GET, HEAD, PUT, PATCH",
             Self::Row => "GET, HEAD, DELETE",
             Self::Values => "GET, HEAD, POST",

@@ -91,6 +91,7 @@ fn item_json((sort, reply): (Bytes, GetReply)) -> ItemJson {
 
 /// Builds the range request for `key`, and its timeout, from the query string.
 fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Result<(RangeRequest, Duration), ApiError> {
+    parameters::check_table_options(key.table(), &parameter_names::RANGE, query)?;
     let mut request = RangeRequest::from(key.clone());
     let (mut timeout, mut after, mut bounds) = (timeout, None, (None, None, None));
     for (name, value) in parameter_names::RANGE.parse(query)? {

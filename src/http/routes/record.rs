@@ -65,6 +65,7 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<
 
 async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
+    address.table().require_ordinary("records")?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
     let client = client_identity(parts)?;
     let request = GetRequest { address, r: parameters.quorum, strictness: parameters.strictness };
@@ -88,6 +89,7 @@ async fn write_with_id<D: Backend>(
     write_id: WriteId,
 ) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
+    address.table().require_ordinary("records")?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
     let client = client_identity(parts)?;
     // Allow for base64, which makes a value a third longer.

@@ -150,6 +150,7 @@ async fn delete<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<R
 impl RowParams {
     fn parse(parts: &Parts, query: &parameter_names::QuerySpec, timeout: Duration) -> Result<Self, ApiError> {
         let (row, family, column) = path::parse_row(parts.uri.path())?;
+        row.table().require_ordinary("rows")?;
         let mut params = Self {
             row,
             selection: CellSelection::Row,

@@ -100,6 +100,7 @@ async fn write<D: Backend>(
 impl SetParams {
     fn parse(parts: &Parts, query: &QuerySpec, timeout: Duration) -> Result<Self, ApiError> {
         let key = path::parse_key(Route::Values.name(), parts.uri.path())?;
+        key.table().require_ordinary("sets")?;
         let options = QuorumOptions { r: 0, w: 0, strictness: Strictness::Sloppy };
         let mut params = Self { key, remove: false, limit: VALUES_DEFAULT, after: None, options, timeout };
         for (name, value) in query.parse(parts.uri.query())? {

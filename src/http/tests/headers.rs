@@ -44,7 +44,7 @@ fn request_with_a_precondition_is_rejected_and_not_executed() {
     for (method, target, body) in WRITES.into_iter().chain(others) {
         for name in ["If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range", "If"] {
             let reply = server.send(&call(method, target).body(body).header(name, "*"));
-            reply.assert_error(400, "unsupported", &["conditional requests", &name.to_lowercase()]);
+            reply.assert_error(400, "unsupported", &["conditional requests", ".cas", &name.to_lowercase()]);
         }
     }
     assert_eq!(server.backend.request_count(), 0);

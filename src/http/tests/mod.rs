@@ -11,6 +11,7 @@ mod items;
 mod limits;
 mod openapi;
 mod records;
+mod registers;
 mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -47,7 +47,7 @@ pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
     let location = format!("openapi.rs, {} {}: {status}", call.method, call.target);
     assert!(documented.is_object(), "{location} is not described; {}", reply.text());
     let content = if reply.status >= 400 { &DOCUMENT["components"]["responses"]["Error"] } else { documented };
-    if call.method != "HEAD" {
+    if call.method != "HEAD" && reply.status != 304 {
         let kind = reply.header("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
         assert!(content["content"][kind].is_object(), "{location} as {kind} is not described");
     }
@@ -61,7 +61,7 @@ pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
     }
     let ours = |headers: &[(String, String)]| {
         let names = headers.iter().map(|(name, _)| name.to_ascii_lowercase());
-        names.filter(|name| name.starts_with("quorate-")).collect::<Vec<_>>()
+        names.filter(|name| name.starts_with("quorate-") || name == "etag").collect::<Vec<_>>()
     };
     for name in ours(&reply.headers) {
         assert!(documented["headers"][&name].is_object(), "{location} has the header {name}, which is not described");

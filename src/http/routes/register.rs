@@ -1,0 +1,277 @@
+//! `/v1/kv/..` for linearizable tables: conditional requests, counters and resolves.
+//!
+//! ```text
+//!   GET, HEAD          200 or 404 with an ETag; 304 or 412 if a precondition fails
+//!   PUT, DELETE        200 with an ETag, 412 with the current item, 503 not applied, or 504 outcome unknown
+//!   POST ?add=N        the same, with the sum
+//!   POST ?resolve=ID   200 with the final outcome of that write
+//! ```
+//!
+//! A write without an ID gets one from the listener's pool of callers. An error contains the ID only if the outcome is
+//! unknown, because any other failed write can be sent again as a new one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use quorate_model::item_store::ItemStore as _;
+use quorate_model::registers::{self, outcome_name};
+use quorate_protocol::register::{Change, Condition, Outcome, Revision};
+use quorate_protocol::types::{Address, Strictness, WriteId};
+use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateRequest};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::kv::{client_identity, expiry_from_ttl, item_response, read_value};
+use crate::error::{ApiError, ErrorBody, ErrorJson};
+use crate::item_store::HttpItemStore;
+use crate::parameter_names::{ITEM_POST, decode, truncate};
+use crate::parameters::{
+    QueryParams, RequestKind, check_table_options, context_header, parse_timeout, parse_ttl, write_id_header,
+};
+use crate::preconditions::Preconditions;
+use crate::reply::{WriteResultJson, page_response, response_bytes};
+use crate::response::{WRITE_ID, header_value, json, set_context_header};
+use crate::state::AppState;
+use crate::{Backend, path};
+
+/// The maximum number of times that a write evaluates its preconditions anew because the item has changed. It bounds
+/// the load of a request that keeps losing against other writers.
+const EVALUATIONS_MAX: usize = 32;
+
+/// The final outcome of a write that was resolved.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Resolution")]
+pub(crate) struct ResolutionJson {
+    /// `applied`, or the reason why the write never applies: `canceled`, `condition_failed`, `not_a_number` or
+    /// `out_of_bounds`.
+    outcome: &'static str,
+    /// The item's revision immediately after the write was evaluated.
+    revision: String,
+    /// The result of an applied addition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sum: Option<i64>,
+    write_id: String,
+}
+
+impl ResolutionJson {
+    pub(crate) fn new(decision: &Decision) -> Self {
+        Self {
+            outcome: outcome_name(decision.outcome),
+            revision: decision.revision.to_string(),
+            sum: if let Outcome::Added(sum) = decision.outcome { Some(sum) } else { None },
+            write_id: decision.write_id.to_string(),
+        }
+    }
+}
+
+/// Handles GET and HEAD.
+pub(super) async fn read<D: Backend>(
+    state: &Arc<AppState<D>>,
+    parts: &Parts,
+    address: Address,
+) -> Result<Response, ApiError> {
+    let timeout = parse_query(state, parts, &address, RequestKind::Read)?.timeout;
+    let preconditions = Preconditions::parse(&parts.headers)?;
+    let store = HttpItemStore::new(state, client_identity(parts)?, timeout);
+    let item = store.get(GetRequest { address, r: 0, strictness: Strictness::Strict }).await?;
+    // A 404 takes precedence over the preconditions (RFC 9110, section 13.2.1).
+    if !item.versions.is_empty() {
+        if !preconditions.if_match_holds(&item) {
+            return condition_failed(state, parts, Outcome::ConditionFailed, &item);
+        }
+        if !preconditions.if_none_match_holds(&item) {
+            let mut response = Response::new(Body::empty());
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            set_context_header(response.headers_mut(), &item.token);
+            return Ok(response);
+        }
+    }
+    item_response(state, parts, item)
+}
+
+/// Handles PUT and DELETE.
+pub(super) async fn write<D: Backend>(
+    state: &Arc<AppState<D>>,
+    parts: &Parts,
+    address: Address,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let is_delete = parts.method == Method::DELETE;
+    let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
+    let QueryParams { ttl, timeout, .. } = parse_query(state, parts, &address, kind)?;
+    let expires_at = expiry_from_ttl(is_delete, ttl)?;
+    let buffered = read_value(state, parts, body).await?;
+    let change = match is_delete {
+        true => Change::Delete,
+        false => Change::Put { value: buffered.value.clone(), expires_at, preserved_time: None },
+    };
+    apply(state, parts, address, change, timeout).await
+}
+
+/// Handles POST, which adds to a counter or resolves a write.
+pub(super) async fn post<D: Backend>(
+    state: &Arc<AppState<D>>,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let address = path::parse_address(parts.uri.path())?;
+    let (mut delta, mut min, mut max, mut ttl, mut resolved) = (None, None, None, None, None);
+    let mut timeout = state.request_timeout;
+    for (name, value) in ITEM_POST.parse(parts.uri.query())? {
+        let value = decode(value)?;
+        match name {
+            "add" => delta = Some(parse_integer(name, &value)?),
+            "min" => min = Some(parse_integer(name, &value)?),
+            "max" => max = Some(parse_integer(name, &value)?),
+            "ttl_ms" => ttl = Some(parse_ttl(&value)?),
+            "resolve" => resolved = Some(value.parse::<WriteId>().map_err(|error| bad_input(error.to_string()))?),
+            "timeout_ms" => timeout = parse_timeout(&value)?,
+            unknown => return Err(ITEM_POST.unknown_param(unknown)),
+        }
+    }
+    read_value(state, parts, body).await?;
+    match (delta, resolved) {
+        (Some(delta), None) => apply(state, parts, address, addition(delta, min, max, ttl)?, timeout).await,
+        (None, Some(_)) => {
+            let has_headers = parts.headers.contains_key(WRITE_ID)
+                || !context_header(&parts.headers)?.is_empty()
+                || Preconditions::parse(&parts.headers)?.to_condition() != Some(Condition::None);
+            if has_headers || min.or(max).is_some() || ttl.is_some() {
+                return Err(bad_input("a resolve accepts only timeout_ms; omit the options and headers of the write"));
+            }
+            let store = HttpItemStore::with_total_timeout(state, client_identity(parts)?, timeout);
+            let decision = send(&store, address, resolved, Condition::None, Change::Resolve).await?;
+            Ok(success(&decision, &ResolutionJson::new(&decision)))
+        }
+        _ => Err(bad_input("a POST needs either ?add=NUMBER or ?resolve=WRITE_ID; use PUT to write a value")),
+    }
+}
+
+/// Applies `change` if the preconditions of the request hold.
+async fn apply<D: Backend>(
+    state: &Arc<AppState<D>>,
+    parts: &Parts,
+    address: Address,
+    change: Change,
+    timeout: Duration,
+) -> Result<Response, ApiError> {
+    let (preconditions, token) = (Preconditions::parse(&parts.headers)?, context_header(&parts.headers)?);
+    let write_id = write_id_header(&parts.headers)?;
+    let store = HttpItemStore::with_total_timeout(state, client_identity(parts)?, timeout);
+    if let Some(condition) = preconditions.to_condition() {
+        let decision = send(&store, address, write_id, with_context(condition, &token)?, change).await?;
+        return decision_response(state, parts, &decision);
+    }
+    // Other preconditions are evaluated here, and the write requires the revision for which they held. A repeat cannot
+    // do that, because it would evaluate them against the result of its own first attempt.
+    if write_id.is_some() || !token.is_empty() {
+        return Err(bad_input(
+            "these preconditions cannot be combined with Quorate-Write-Id or Quorate-Context; use * or If-Match with \
+             one ETag of the item, or settle an earlier write with POST ?resolve=WRITE_ID",
+        ));
+    }
+    let read = store.get(GetRequest { address: address.clone(), r: 0, strictness: Strictness::Strict }).await;
+    let mut item = read.map_err(ApiError::into_not_applied)?;
+    for _ in 0..EVALUATIONS_MAX {
+        let holds = preconditions.if_match_holds(&item) && preconditions.if_none_match_holds(&item);
+        let Some(revision) = item.revision().filter(|_| holds) else {
+            return condition_failed(state, parts, Outcome::ConditionFailed, &item);
+        };
+        match send(&store, address.clone(), None, Condition::Revision(revision), change.clone()).await? {
+            Decision { outcome: Outcome::ConditionFailed, current: Some(current), .. } => item = current,
+            decision => return decision_response(state, parts, &decision),
+        }
+    }
+    let text = format!("the item changed {EVALUATIONS_MAX} times while the preconditions were evaluated");
+    Err(ApiError::failed(FailureCode::NotApplied, text).into_not_applied())
+}
+
+/// Sends a write under the ID that the client supplied, or else under a new one.
+pub(super) async fn send<D: Backend>(
+    store: &HttpItemStore<D>,
+    address: Address,
+    write_id: Option<WriteId>,
+    condition: Condition,
+    change: Change,
+) -> Result<Decision, ApiError> {
+    Ok(match write_id {
+        Some(id) => registers::write_with_id(store, &UpdateRequest::new(address, id, condition, change)).await?,
+        None => registers::write(store, address, condition, change).await?,
+    })
+}
+
+/// Returns the condition of a write that may have a context. The context of a linearizable item is its revision.
+pub(super) fn with_context(condition: Condition, token: &[u8]) -> Result<Condition, ApiError> {
+    match (Revision::from_token(token), condition) {
+        (Some(revision), Condition::None) => Ok(Condition::Revision(revision)),
+        (Some(_), _) => Err(bad_input("cannot combine a context with a condition; omit one of them")),
+        (None, _) if token.is_empty() => Ok(condition),
+        (None, _) => Err(bad_input("the context is not from a .cas table; use one from a read of this item")),
+    }
+}
+
+pub(super) fn addition(
+    delta: i64,
+    min: Option<i64>,
+    max: Option<i64>,
+    ttl: Option<Duration>,
+) -> Result<Change, ApiError> {
+    let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);
+    Ok(Change::Add { delta, bounds, expires_at: expiry_from_ttl(false, ttl)? })
+}
+
+fn decision_response<D: Backend>(
+    state: &AppState<D>,
+    parts: &Parts,
+    decision: &Decision,
+) -> Result<Response, ApiError> {
+    if let Some(current) = &decision.current {
+        return condition_failed(state, parts, decision.outcome, current);
+    }
+    let versions = u16::from(parts.method != Method::DELETE);
+    let body = WriteResultJson::from_decision(decision, versions, state.backend.view().as_deref());
+    Ok(success(decision, &body))
+}
+
+fn success(decision: &Decision, body: &impl Serialize) -> Response {
+    let mut response = json(StatusCode::OK, body);
+    response.headers_mut().insert(WRITE_ID, header_value(decision.write_id.to_string()));
+    set_context_header(response.headers_mut(), &decision.revision.to_token());
+    response
+}
+
+/// Builds a 412 response. It contains the item's value, so it counts toward the client's memory quota like a read.
+fn condition_failed<D>(
+    state: &AppState<D>,
+    parts: &Parts,
+    outcome: Outcome,
+    current: &GetReply,
+) -> Result<Response, ApiError> {
+    let charge = state.reply_memory.charge(client_identity(parts)?, response_bytes(current, true))?;
+    let mut response = page_response(&ErrorBody { error: ErrorJson::condition_failed(outcome, current) }, charge);
+    *response.status_mut() = StatusCode::PRECONDITION_FAILED;
+    set_context_header(response.headers_mut(), &current.token);
+    Ok(response)
+}
+
+fn parse_query<D>(
+    state: &AppState<D>,
+    parts: &Parts,
+    address: &Address,
+    kind: RequestKind,
+) -> Result<QueryParams, ApiError> {
+    check_table_options(address.table(), kind.query(), parts.uri.query())?;
+    QueryParams::parse(parts.uri.query(), kind, state.request_timeout)
+}
+
+fn parse_integer(name: &str, value: &str) -> Result<i64, ApiError> {
+    value.parse().map_err(|_| bad_input(format!("{name} = {:?} is invalid; use a 64-bit integer", truncate(value))))
+}
+
+fn bad_input(message: impl Into<String>) -> ApiError {
+    ApiError::failed(FailureCode::BadInput, message)
+}
