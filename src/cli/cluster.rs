@@ -166,7 +166,9 @@ impl CreateArgs {
         self.weights.iter().try_for_each(|weight| require_node("--weight", &weight.name))?;
         let mut tables = BTreeMap::new();
         for NameValue { name, value } in &self.tables {
-            TableName::new(name.clone().into()).map_err(|error| UsageError::for_argument("--table", &error))?;
+            let table =
+                TableName::new(name.clone().into()).map_err(|error| UsageError::for_argument("--table", &error))?;
+            table.require_ordinary("conflict policies").map_err(|error| UsageError::for_argument("--table", &error))?;
             if tables.insert(name.clone(), value.0).is_some_and(|before| before != value.0) {
                 return Err(UsageError(format!("--table {name}=... is given twice with different policies")));
             }

@@ -12,6 +12,7 @@ use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 use super::output;
 use super::put::WriteArgs;
+use super::register::{ConditionArgs, report_failure};
 use super::request::RequestArgs;
 
 /// Delete an item, or all items of a key.
@@ -21,13 +22,18 @@ use super::request::RequestArgs;
 ///
 /// A set, a row or a log consists of items with sort keys and requires --all. If the key has only such items and
 /// neither --sort nor --all is given, nothing is deleted and the exit code is 4.
+///
+/// In a table whose name ends in .cas, writes are applied in order and can have a condition. The exit code is 6 if the
+/// condition fails, and 5 if the outcome is unknown; see `quorate resolve`.
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     address: AddressArgs,
     /// Delete the items of all sort keys, one by one. Items that are written concurrently may remain.
-    #[arg(long, conflicts_with_all = ["sort", "context", "write_id", "print_context"])]
+    #[arg(long, conflicts_with_all = ["sort", "context", "write_id", "print_context", "condition"])]
     all: bool,
+    #[command(flatten)]
+    condition: ConditionArgs,
     #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
@@ -48,9 +54,13 @@ pub(crate) fn run(args: &DeleteArgs, connector: &Connector) -> anyhow::Result<Co
 async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> anyhow::Result<CommandOutcome> {
     // The read only serves the report. A delete with a context can succeed while there is no read quorum.
     let before = read_key_state(args, client, address).await;
-    let written = args.write.apply(client.delete(address.clone()), args.request.strict).send().await?;
+    let delete = client.delete(address.clone()).condition(args.condition.to_condition());
+    let written = args.write.apply(delete, args.request.strict).send().await;
+    let written = written.map_err(|error| report_failure(error, args.request.json))?;
     let roster = client.view().roster;
-    let existed = before.as_ref().ok().map(|state| state.has_item);
+    // The read is not atomic with the delete, so it would weaken the guarantees of a linearizable item.
+    let is_linearizable = address.table().is_linearizable();
+    let existed = before.as_ref().ok().filter(|_| !is_linearizable).map(|state| state.has_item);
     if args.request.json {
         let mut json = output::write_result_json(&written, &roster);
         json["existed"] = existed.into();
@@ -60,6 +70,7 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
             (_, 1..) => format!("{address:?} still has a concurrent value; tombstone stored"),
             (Some(true), 0) => format!("deleted {address:?}"),
             (Some(false), 0) => format!("{address:?} had no value; tombstone stored"),
+            (None, 0) if is_linearizable => format!("deleted {address:?}"),
             (None, 0) => format!("tombstone for {address:?} stored"),
         };
         output::print(output::write_result_text(&summary, &written, &roster).as_bytes())?;
@@ -119,6 +130,7 @@ async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow
         for result in batch.send().await {
             match result {
                 Ok(BatchResponse::Write(written)) if written.versions > 0 => kept += 1,
+                Err(ClientError::ConditionFailed(_)) => kept += 1,
                 Ok(_) => deleted += 1,
                 Err(error) => outcome = Err(error),
             }

@@ -48,6 +48,8 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "Replace only the versions that an earlier get returned",
             ),
             ("quorate put 5f1c alice --table sessions --ttl 1h", "Write a value that expires in an hour"),
+            ("quorate put alice 17 --table names.cas --if-absent", "Claim a name; exit code 6 if it is taken"),
+            ("quorate put alice 18 --table names.cas --if-revision 117860", "Write only if the item is unchanged"),
             ("quorate put cart milk --sibling", "Add a sibling and keep the existing values"),
             (
                 "quorate put log - --sort 2026-11-25 -w 3",
@@ -63,6 +65,21 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate get cart --table carts --json", "Print all versions with their dots, timestamps and context"),
             ("quorate get cart --table carts --strict -r 3", "Read from all three owners"),
         ],
+    ),
+    (
+        "add",
+        &[
+            ("quorate add visits 1 --table counters.cas", "Increment a counter and print the sum"),
+            ("quorate add seats -2 --min 0 --table stock.cas", "Take two seats; exit code 6 if fewer are left"),
+            ("quorate add alice 1 --max 100 --ttl 1m --table limits.cas", "Allow 100 requests per minute"),
+        ],
+    ),
+    (
+        "resolve",
+        &[(
+            "quorate resolve seats 01a2b9d3c5e80000f3a1c07be2d49a65 --table stock.cas",
+            "Find out whether a write that exited with code 5 was applied",
+        )],
     ),
     (
         "range",
@@ -199,6 +216,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "quorate delete cart --table carts --context AQF5",
                 "Delete only the versions that an earlier get returned",
             ),
+            ("quorate delete alice --table names.cas --if-revision 117860", "Delete only if the item is unchanged"),
             ("quorate delete ann --table friends --all", "Delete an entire set, row or log"),
         ],
     ),

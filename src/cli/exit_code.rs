@@ -5,13 +5,17 @@ use std::process::ExitCode;
 
 use quorate_client::ClientError;
 use quorate_model::objects::ObjectError;
+use quorate_protocol::types::TableKindError;
 use quorate_server::node::NodeError;
 
 /// The exit code of a usage error, matching clap's.
 pub(super) const EXIT_USAGE: u8 = 2;
 
-/// The exit code of a request that did not reach its quorum.
+/// The exit code of a request that did not reach its quorum, or of a write whose outcome is unknown.
 const EXIT_QUORUM_NOT_MET: u8 = 5;
+
+/// The exit code of a write that the state of a linearizable item did not allow.
+const EXIT_CONDITION_FAILED: u8 = 6;
 
 /// The exit code of a node whose data directory is so old that rejoining the cluster could bring deleted values back.
 /// The systemd units do not restart a node that exits with this code.
@@ -28,6 +32,8 @@ pub(crate) enum CommandOutcome {
     Siblings,
     /// The requested data does not exist.
     NotFound,
+    /// A write to a linearizable item was decided and not applied.
+    ConditionFailed,
 }
 
 impl From<CommandOutcome> for ExitCode {
@@ -37,6 +43,7 @@ impl From<CommandOutcome> for ExitCode {
             CommandOutcome::Failed => 1,
             CommandOutcome::Siblings => 3,
             CommandOutcome::NotFound => 4,
+            CommandOutcome::ConditionFailed => EXIT_CONDITION_FAILED,
         })
     }
 }
@@ -55,7 +62,7 @@ impl UsageError {
 
 /// Returns the process exit code for an error.
 pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
-    if error.chain().any(<dyn std::error::Error>::is::<UsageError>) {
+    if error.chain().any(|e| e.is::<UsageError>() || e.is::<TableKindError>()) {
         return EXIT_USAGE;
     }
     if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. })) {
@@ -66,9 +73,14 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
             ObjectError::Store(error) => Some(&**error),
             _ => None,
         });
-        e.downcast_ref::<ClientError>().or(object_error).is_some_and(ClientError::is_quorum_not_met)
+        match e.downcast_ref::<ClientError>().or(object_error)? {
+            ClientError::TableKind(_) => Some(EXIT_USAGE),
+            ClientError::ConditionFailed(_) => Some(EXIT_CONDITION_FAILED),
+            ClientError::OutcomeUnknown { .. } => Some(EXIT_QUORUM_NOT_MET),
+            other => other.is_quorum_not_met().then_some(EXIT_QUORUM_NOT_MET),
+        }
     };
-    if error.chain().any(client) { EXIT_QUORUM_NOT_MET } else { 1 }
+    error.chain().find_map(client).unwrap_or(1)
 }
 
 /// Returns whether the error was caused by a closed pipe, as in `quorate keys | head`.

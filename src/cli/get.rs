@@ -23,6 +23,9 @@ use super::{escape, output};
 /// For a read-modify-write, use --print-context and pass the context to `quorate put --context`. The put then replaces
 /// only the versions that were read and keeps concurrent writes, even if the item did not exist. --json shows the
 /// context, the write times and the expiry times.
+///
+/// For a table whose name ends in .cas, the revision is printed to standard error, even if the item does not exist.
+/// Pass it to `quorate put --if-revision`.
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     #[command(flatten)]
@@ -66,10 +69,10 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     })
 }
 
-/// Returns the lines that `quorate get` prints to standard error: a notice about a missing item or siblings, and the
-/// causal context. An item with one value produces no lines unless `--print-context` was given.
+/// Returns the lines that `quorate get` prints to standard error: a notice about a missing item or siblings, the
+/// revision and the causal context. An ordinary item with one value produces no lines without `--print-context`.
 fn diagnostics(args: &GetArgs, read: &Versions, address: &str) -> Vec<String> {
-    let notice = match (read.values.len(), read.context.has_seen_nothing()) {
+    let notice = match (read.values.len(), read.context.has_seen_nothing() || read.revision().is_some()) {
         (0, true) => Some(format!("{address} not found")),
         (0, false) => Some(format!("{address} not found (deleted or expired)")),
         (1, _) => None,
@@ -78,7 +81,8 @@ fn diagnostics(args: &GetArgs, read: &Versions, address: &str) -> Vec<String> {
         )),
     };
     let with_context = (args.print_context || read.values.len() > 1) && !read.context.is_none();
-    notice.into_iter().chain(with_context.then(|| output::context_line(&read.context))).collect()
+    let revision = read.revision().map(|revision| format!("revision: {revision}"));
+    notice.into_iter().chain(revision).chain(with_context.then(|| output::context_line(&read.context))).collect()
 }
 
 /// Formats a single value alone, or each sibling under a header. A single value is passed to a file or pipe unchanged.

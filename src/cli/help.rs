@@ -8,7 +8,13 @@ use clap::Command;
 
 /// The groups into which `quorate --help` sorts the commands, in display order. Each has a heading and command names.
 const GROUPS: [(&str, &[&str]); 3] = [
-    ("Data commands", &["get", "put", "delete", "range", "keys", "set", "record", "row", "object", "import", "export"]),
+    (
+        "Data commands",
+        &[
+            "get", "put", "delete", "add", "resolve", "range", "keys", "set", "record", "row", "object", "import",
+            "export",
+        ],
+    ),
     (
         "Cluster commands",
         &["dev", "server", "status", "top", "key", "cluster", "table", "compact", "s3", "cert", "config"],

@@ -11,6 +11,8 @@
 //!
 //! Two entries with the same address are never written concurrently, so they are applied in file order. The check for
 //! an existing item is not atomic with the write: a concurrent write by another client becomes a sibling.
+//!
+//! Items of linearizable tables are written with a condition instead of these write IDs; see `store`.
 
 mod progress;
 mod settings;
@@ -59,6 +61,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// An export is verified against its count and checksum before anything is stored. Its write times (`written_at`) are
 /// preserved. Its table settings are restored, which requires an administrator profile unless the tables already have
 /// those settings.
+///
+/// Items of .cas tables get new revisions and cannot have siblings. A resumed import applies --existing again to those
+/// that follow the last saved line.
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// File of JSON lines, or - for standard input. A pipe is first copied to a temporary file in TMPDIR.

@@ -10,7 +10,7 @@
 //! - `table` and `sort` are optional. `key`, `sort` and `value` each have a `_base64` variant for data that is not
 //!   UTF-8.
 //! - Siblings are consecutive lines with the same `context`, and an import restores them as siblings. `dot` is only
-//!   informative.
+//!   informative, and so is the `revision` that `quorate range` prints.
 //! - An import preserves the write time, which consists of `written_at` and `write_counter`. The counter orders the
 //!   writes of one millisecond and defaults to 0.
 //! - `expires_at` is the expiry time. Null means that the value never expires. The TTL of the destination table applies
@@ -24,7 +24,7 @@ use std::time::UNIX_EPOCH;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_client::Versions;
+use quorate_client::{Revision, Versions};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
 use quorate_protocol::types::{Address, Hlc, TableName, WallTime};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -54,6 +54,8 @@ struct RawLine<'a> {
     context: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     dot: TextField<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     written_at: TextField<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -175,6 +177,15 @@ fn decode_field(name: &str, text: TextField<'_>, base64: TextField<'_>) -> Resul
 
 /// Encodes an item as one newline-terminated JSON line per version.
 pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String, serde_json::Error> {
+    encode_lines_with_revision(address, read, None)
+}
+
+/// Like [`encode_lines`], but with the item's revision. An export omits it, because an import cannot restore it.
+pub(super) fn encode_lines_with_revision(
+    address: &Address,
+    read: &Versions,
+    revision: Option<Revision>,
+) -> Result<String, serde_json::Error> {
     let mut out = String::new();
     let has_siblings = read.values.len() > 1;
     let mut values: Vec<_> = read.values.iter().collect();
@@ -190,6 +201,7 @@ pub(super) fn encode_lines(address: &Address, read: &Versions) -> Result<String,
         }
         (raw.value, raw.value_base64) = encode_field(&value.bytes);
         raw.expires_at = value.expires_at.map_or(RawExpiry::Never, |expiry| RawExpiry::At(output::format_time(expiry)));
+        raw.revision = revision.map(|revision| revision.to_string().into());
         if has_siblings {
             raw.context = Some(read.context.to_string().into());
             raw.dot = Some(value.dot.to_string().into());

@@ -34,6 +34,9 @@ enum KeyCommand {
 /// Queries every node in the item's preference list for its versions, tombstones, sizes, timestamps and version vector.
 /// Values are not shown, and nothing is merged or repaired. A copy is "behind" if it is missing a write that another
 /// copy has. The exit code is 1 if no node responds.
+///
+/// For a table whose name ends in .cas, also shows each copy's Paxos proposal and promise. A proposal may never be
+/// chosen, so only `quorate get` shows the state of the item.
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
     #[command(flatten)]

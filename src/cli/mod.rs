@@ -11,8 +11,8 @@
 //! | 2 | Usage error |
 //! | 3 | The item has siblings, and all of them were printed |
 //! | 4 | Not found |
-//! | 5 | Quorum not met; a write may still take effect |
-//! | 6 | The data directory of `server` is too old to rejoin its cluster |
+//! | 5 | Quorum not met or outcome unknown; a write may still take effect |
+//! | 6 | Condition failed; for `server`, the data directory is too old to rejoin its cluster |
 //!
 //! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
 //! `NO_COLOR` is set.
@@ -40,6 +40,7 @@ mod object;
 mod put;
 mod range;
 mod record;
+mod register;
 mod row;
 mod s3;
 mod server;
@@ -73,7 +74,8 @@ use exit_code::CommandOutcome;
 #[command(name = "quorate", version, arg_required_else_help = true, propagate_version = true)]
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 siblings found, 4 not found, 5 quorum not met \
-                  (a write may still take effect), 6 stale data directory."
+                  or outcome unknown (a write may still take effect), 6 condition failed (server: stale data \
+                  directory)."
 )]
 struct Cli {
     /// Client profile with the node addresses and your certificate. Default: `QUORATE_PROFILE`, then
@@ -93,6 +95,8 @@ enum Command {
     Sim(sim::SimArgs),
     Put(put::PutArgs),
     Get(get::GetArgs),
+    Add(register::AddArgs),
+    Resolve(register::ResolveArgs),
     Range(range::RangeArgs),
     Keys(keys::KeysArgs),
     Set(set::SetArgs),
@@ -149,6 +153,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
     match cli.command {
         Command::Put(args) => put::run(&args, &connector),
         Command::Get(args) => get::run(&args, &connector),
+        Command::Add(args) => register::add(&args, &connector),
+        Command::Resolve(args) => register::resolve(&args, &connector),
         Command::Range(args) => range::run(&args, &connector),
         Command::Keys(args) => keys::run(&args, &connector),
         Command::Set(args) => set::run(&args, &connector),

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_client::{Context, Versions, WriteResult};
+use quorate_client::{Context, Revision, Versions, WriteResult};
 pub(super) use quorate_model::json::format_time;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::plural;
@@ -130,13 +130,21 @@ pub(super) fn versions_json(read: &Versions) -> Json {
         entry
     });
     let context = (!read.context.is_none()).then(|| read.context.to_string());
-    json!({ "context": context, "versions": values.collect::<Vec<_>>() })
+    with_revision(json!({ "context": context, "versions": values.collect::<Vec<_>>() }), read.revision())
+}
+
+/// Adds the revision of a linearizable item. It is a string, because it exceeds the precision of a JSON number.
+fn with_revision(mut json: Json, revision: Option<Revision>) -> Json {
+    if let Some(revision) = revision {
+        json["revision"] = revision.to_string().into();
+    }
+    json
 }
 
 /// Converts a write result to the JSON format of the HTTP API.
 pub(super) fn write_result_json(written: &WriteResult, roster: &Roster) -> Json {
     let stored = &written.stored;
-    json!({
+    let json = json!({
         "context": written.context.to_string(),
         "dot": written.dot.to_string(),
         "write_id": written.write_id.to_string(),
@@ -147,7 +155,8 @@ pub(super) fn write_result_json(written: &WriteResult, roster: &Roster) -> Json 
             "fallbacks": stored.fallbacks(),
             "fsynced": stored.fsynced(),
         },
-    })
+    });
+    with_revision(json, written.revision())
 }
 
 /// Formats a write result as a line such as `stored on n1, n2 (2 fsynced)`.
@@ -158,11 +167,12 @@ pub(super) fn write_result_text(verb: &str, written: &WriteResult, roster: &Rost
         0 => String::new(),
         count => format!(", {}", plural(count, "fallback")),
     };
-    let siblings_note = match written.versions {
-        0 | 1 => String::new(),
-        count => format!("; the item now has {count} siblings (see `quorate get`)"),
+    let note = match (written.revision(), written.versions) {
+        (Some(revision), _) => format!(" at revision {revision}"),
+        (None, 0 | 1) => String::new(),
+        (None, count) => format!("; the item now has {count} siblings (see `quorate get`)"),
     };
-    format!("{verb} on {} ({} fsynced{fallbacks}){siblings_note}\n", nodes.join(", "), stored.fsynced())
+    format!("{verb} on {} ({} fsynced{fallbacks}){note}\n", nodes.join(", "), stored.fsynced())
 }
 
 /// Formats an error and its sources on one line, omitting any source that an outer message already includes.

@@ -15,6 +15,7 @@ use super::address::AddressArgs;
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
+use super::register::{ConditionArgs, report_failure};
 use super::request::{RequestArgs, replica_count_parser};
 
 /// Write an item.
@@ -22,6 +23,9 @@ use super::request::{RequestArgs, replica_count_parser};
 /// Without --context, the value replaces the versions that a quorum read returns. With the context from
 /// `quorate get --print-context`, it replaces exactly the versions that the get returned. Concurrent writes are kept as
 /// siblings, unless the table uses last writer wins. Two writes without --context or --sibling may replace each other.
+///
+/// In a table whose name ends in .cas, writes are applied in order and can have a condition. The exit code is 6 if the
+/// condition fails, and 5 if the outcome is unknown; see `quorate resolve`.
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     #[command(flatten)]
@@ -37,6 +41,8 @@ pub(crate) struct PutArgs {
     #[arg(long, conflicts_with = "context")]
     sibling: bool,
     #[command(flatten)]
+    condition: ConditionArgs,
+    #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
     request: RequestArgs,
@@ -51,7 +57,8 @@ pub(super) struct WriteArgs {
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     w: Option<u8>,
-    /// Write ID, 32 hexadecimal digits. Reuse it to safely retry a write whose outcome is unknown.
+    /// Write ID, 32 hexadecimal digits. Reuse it to safely retry a write whose outcome is unknown. For a .cas table, it
+    /// must start with the current time, like a version 7 UUID.
     #[arg(long, value_name = "ID")]
     write_id: Option<WriteId>,
     /// Print the resulting causal context to standard error, for use with --context in a later write.
@@ -91,10 +98,10 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
     let address = args.address.validate()?;
     let value = read_value(&args.value)?;
     let written = connector.with_client(args.request.timeout, async |client| {
-        let put = client.put(address, value);
+        let put = client.put(address, value).condition(args.condition.to_condition());
         let put = if let Some(ttl) = args.ttl { put.ttl(ttl) } else { put };
         let put = args.write.apply(if args.sibling { put.sibling() } else { put }, args.request.strict);
-        Ok((put.send().await?, client.view().roster))
+        Ok((put.send().await.map_err(|error| report_failure(error, args.request.json))?, client.view().roster))
     });
     let (written, roster) = written?;
     if args.request.json {

@@ -17,6 +17,8 @@ use super::{escape, jsonl, output};
 ///
 /// Prints one line per value: the sort key, a tab and the value. The exit code is 3 if an item has siblings, and 4 if
 /// the range is empty. If there are more results, the cursor for --after is printed to standard error.
+///
+/// For a table whose name ends in .cas, each line has the sort key, the revision and the value.
 #[derive(Debug, Args)]
 pub(crate) struct RangeArgs {
     /// Key of the items, 1 to 1024 bytes.
@@ -118,16 +120,22 @@ impl RangeArgs {
     fn item_json(&self, item: &RangeItem) -> anyhow::Result<String> {
         let key = self.address(None)?;
         let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), item.sort.clone())?;
-        Ok(jsonl::encode_lines(&address, &item.versions)?)
+        Ok(jsonl::encode_lines_with_revision(&address, &item.versions, item.versions.revision())?)
     }
 }
 
-/// Formats one `SORT<tab>VALUE` line per value, escaping control characters only for a terminal.
+/// Formats one `SORT<tab>[REVISION<tab>]VALUE` line per value, escaping control characters only for a terminal.
 fn format_items(items: &[RangeItem], is_terminal: bool) -> Vec<u8> {
     let display = |bytes: &[u8]| match is_terminal {
         true => escape::escape_bytes(bytes).into_bytes(),
         false => bytes.to_vec(),
     };
-    let lines = items.iter().flat_map(|item| item.versions.values.iter().map(|value| (&item.sort, &value.bytes)));
-    lines.flat_map(|(sort, value)| [display(sort), b"\t".to_vec(), display(value), b"\n".to_vec()].concat()).collect()
+    let lines = items.iter().flat_map(|item| item.versions.values.iter().map(move |value| (item, &value.bytes)));
+    let separator =
+        |item: &RangeItem| item.versions.revision().map_or_else(|| "\t".to_owned(), |it| format!("\t{it}\t"));
+    lines
+        .flat_map(|(item, value)| {
+            [display(&item.sort), separator(item).into_bytes(), display(value), b"\n".to_vec()].concat()
+        })
+        .collect()
 }

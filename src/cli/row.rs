@@ -260,6 +260,7 @@ fn get(args: &RowGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
 }
 
 fn scan(args: &RowScanArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    args.table.require_ordinary("rows")?;
     let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
     let result = connector.with_client(args.select.request.timeout, async |client| {
         let page = client.keys_with_prefix(&args.table, args.key.as_bytes(), args.after.as_ref(), limit).await?;

@@ -31,6 +31,8 @@ use super::{output, units};
 ///
 /// A table can be written to without being created: by default it keeps siblings and has no TTL. Changes require an
 /// administrator certificate.
+///
+/// A table whose name ends in .cas is linearizable. It has no conflicts or rows, so its only setting is the TTL.
 #[derive(Debug, Args)]
 pub(crate) struct TableArgs {
     #[command(subcommand)]
@@ -188,6 +190,11 @@ pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<Comm
     if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
         return Err(UsageError("no setting to change; pass --conflicts, --ttl or --versions".to_owned()).into());
     }
+    if let TableAction::Create(name, requested) | TableAction::Set(name, requested, _) = &action
+        && (requested.conflicts.is_some() || requested.versions.is_some())
+    {
+        name.require_ordinary("--conflicts or --versions")?;
+    }
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     let mut options = ClientOptions::new(nodes, credentials);
     options.timeouts.request = timeout;
@@ -215,7 +222,7 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
         Some(existing) => bail!(
             "table {} already exists ({}); nothing was changed; use `quorate table set` to change it",
             name.as_str(),
-            describe_settings(&existing)
+            describe_settings(name, &existing)
         ),
         // A table without settings may already contain items.
         None if settings.conflicts == ConflictPolicy::LastWriterWins => {
@@ -350,7 +357,7 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
             .map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
         let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
         let (items, size) = (TableCell::new(usage.live_items.to_string()), TableCell::new(units::bytes(usage.bytes)));
-        vec![TableCell::new(name), TableCell::new(settings.conflicts.as_str()), ttl, versions, items, size]
+        vec![TableCell::new(name), TableCell::new(conflicts_label(name, &settings)), ttl, versions, items, size]
     });
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
@@ -360,6 +367,14 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     let (lines, _) = TextTable::new(&columns, rows).render(output::terminal_width(), Colors::for_stdout());
     output::print((lines.join("\n") + "\n").as_bytes())?;
     Ok(CommandOutcome::Success)
+}
+
+/// Returns a table's conflict policy, or `linearizable` for a table that has no conflicts.
+fn conflicts_label(name: &str, settings: &TableSettings) -> &'static str {
+    match parse_table_name(name) {
+        Ok(name) if name.is_linearizable() => "linearizable",
+        _ => settings.conflicts.as_str(),
+    }
 }
 
 /// Returns the tables that have settings or live items. A dropped table has only tombstones, and is left out.
@@ -379,7 +394,7 @@ fn tables_json(all: &Tables, usage: &ClusterUsage) -> serde_json::Value {
         let settings = all.settings(name);
         let change = all.entry(name).filter(|entry| entry.settings.is_some() && !entry.author.is_empty());
         let fields = json!({
-            "conflicts": settings.conflicts.as_str(),
+            "conflicts": conflicts_label(name, &settings),
             "ttl_ms": settings.ttl_ms,
             "versions": settings.versions,
             "changed_at": change.map(|entry| output::format_time(entry.stamp.wall_time())),
@@ -402,7 +417,7 @@ fn print_change(
     settings: &TableSettings,
     changed: &TableChangeResult,
 ) -> anyhow::Result<CommandOutcome> {
-    let text = format!("{}: {}\n{}", name.as_str(), describe_settings(settings), unreached_note(changed));
+    let text = format!("{}: {}\n{}", name.as_str(), describe_settings(name, settings), unreached_note(changed));
     output::print(text.as_bytes())?;
     Ok(CommandOutcome::Success)
 }
@@ -416,8 +431,9 @@ pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
 }
 
 /// Formats table settings, as in `conflicts lww, ttl 12h, versions 5`.
-pub(super) fn describe_settings(settings: &TableSettings) -> String {
+pub(super) fn describe_settings(name: &TableName, settings: &TableSettings) -> String {
     let mut text = match settings.conflicts {
+        _ if name.is_linearizable() => "linearizable".to_owned(),
         ConflictPolicy::Siblings => "conflicts siblings".to_owned(),
         ConflictPolicy::LastWriterWins => "conflicts lww".to_owned(),
     };
@@ -446,6 +462,6 @@ mod tests {
         assert_eq!(requested(Some("never"), None).apply_to(existing), TableSettings { ttl_ms: None, ..existing });
         assert_eq!(requested(Some("2h"), None).apply_to(existing).ttl(), Some(Duration::from_secs(7_200)));
         assert!("soon".parse::<TtlArg>().unwrap_err().contains("30d, or never"));
-        assert_eq!(describe_settings(&existing), "conflicts lww, ttl 5ms, versions 3");
+        assert_eq!(describe_settings(&parse_table_name("t").unwrap(), &existing), "conflicts lww, ttl 5ms, versions 3");
     }
 }

@@ -103,6 +103,9 @@ fn invalid_arguments_are_rejected_with_a_remedy() {
     for (line, words) in [
         ("put k", "VALUE"),
         ("delete k --all --print-context", "cannot be used with"),
+        ("delete k --all --if-present", "cannot be used with"),
+        ("put k v --if-absent --if-revision 1", "cannot be used with"),
+        ("put k v --if-revision x", "decimal number"),
         ("get k -r 0", "1..=7"),
         ("put k v -w 9", "1..=7"),
         ("get k --timeout 2h", "1ms to 60s"),
@@ -238,6 +241,58 @@ fn put_get_and_delete_return_expected_outcomes() {
     cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet)));
     assert_eq!(cluster.try_quorate("put k third").unwrap_err().0, 5);
     assert_eq!(cluster.try_quorate("get k --sort ! --base64").unwrap_err().0, 2);
+}
+
+#[test]
+fn writes_to_linearizable_tables_have_an_exit_code_per_result() {
+    let cluster = TestCluster::new();
+    let code = |line: &str| cluster.try_quorate(&format!("{line} --table t.cas")).err().map_or(0, |(code, _)| code);
+    for (line, expected) in [
+        ("delete k --if-present", 6),
+        ("put k 1 --if-absent", 0),
+        ("put k 2 --if-absent", 6),
+        ("put k 2 --if-revision 7", 6),
+        ("add k -3 --min -1", 6),
+        ("add k 1 --max 1", 6),
+        ("add k 1 --if-absent", 6),
+        ("add k -2 --min -1", 0),
+        ("add k 1 --min 2 --max 1", 2),
+        ("put k 1 -w 2", 2),
+        ("set list k", 2),
+        ("row scan none", 2),
+    ] {
+        assert_eq!(code(line), expected, "{line}");
+    }
+    for line in ["put k v --if-absent", "add k 1", "table create t.cas --conflicts siblings"] {
+        assert!(matches!(cluster.try_quorate(line), Err((2, message)) if message.contains("in .cas")), "{line}");
+    }
+    for (failure, expected) in [(FailureCode::DiskFull, 1), (FailureCode::OutcomeUnknown, 5)] {
+        cluster.fake.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(failure)));
+        assert_eq!(code("add k 1"), expected);
+    }
+}
+
+#[test]
+fn import_into_a_linearizable_table_resumes_after_any_time() {
+    let cluster = TestCluster::new();
+    let stored = || {
+        let parse = |line: &String| serde_json::from_str::<serde_json::Value>(line).unwrap()["value"].take();
+        cluster.export().iter().map(parse).collect::<Vec<_>>()
+    };
+    let file = cluster.write("in.jsonl", r#"{"key":"k","value":"imported"}"#);
+    let import = |existing| cluster.quorate(&format!("import {file} --table t.cas --existing {existing}"));
+    cluster.quorate("put k old --table t.cas");
+    assert_eq!(import("skip"), CommandOutcome::Success);
+    assert_eq!(import("add"), CommandOutcome::Failed);
+    assert!(cluster.path("in.jsonl.quorate-progress").exists());
+    // A day later, two writes move the item's receipt horizon past the write IDs of the interrupted import.
+    for offset in [43_200_000, 86_400_000] {
+        assert_eq!(stored(), ["old"]);
+        cluster.fake.clock_offset.store(offset, std::sync::atomic::Ordering::Relaxed);
+        cluster.quorate("put k old --table t.cas");
+    }
+    assert_eq!(import("replace"), CommandOutcome::Success);
+    assert_eq!(stored(), ["imported"]);
 }
 
 #[test]

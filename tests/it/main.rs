@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `support` | Fixtures: clusters, processes, clients, workloads and a fault proxy |
 //! | `kv` | Agreement between the command line, the HTTP API and the Rust client |
+//! | `cas` | Linearizable tables through the command line, the HTTP API and the Rust client |
 //! | `batch` | Batch requests while some nodes are down |
 //! | `range` | Paginated reads of the items of one key |
 //! | `sets` | Iteration over a large set while nodes restart |
@@ -58,6 +59,7 @@ mod bad_requests;
 mod batch;
 mod bench_report;
 mod bench_run;
+mod cas;
 mod cert_rotation;
 mod chaos;
 mod clock_skew;

@@ -24,13 +24,13 @@ pub(super) async fn restore(
     let current = tables.all().await.context("cannot read the table settings")?;
     let mut missing = Vec::new();
     for (table, settings) in exported {
-        let (name, description) = (table.as_str(), describe_settings(settings));
+        let (name, description) = (table.as_str(), describe_settings(table, settings));
         match current.entry(name).and_then(|entry| entry.settings) {
             Some(existing) if existing == *settings => continue,
             Some(existing) => bail!(
                 "the settings of table {name} ({}) differ from those in the export ({description}); change them with \
                  `quorate table set`, {REMEDY}",
-                describe_settings(&existing)
+                describe_settings(table, &existing)
             ),
             None => {}
         }

@@ -1,8 +1,9 @@
 //! Writes one imported item to the cluster.
 
 use clap::ValueEnum;
-use quorate_client::{Client, ClientError, Context, wall_clock_now};
+use quorate_client::{Client, ClientError, Context, Put, wall_clock_now};
 use quorate_model::item_store::Attempt;
+use quorate_protocol::types::{Address, TableKindError};
 use quorate_protocol::wire::FailureCode;
 
 use super::source::{ImportItem, ImportVersion};
@@ -66,6 +67,9 @@ pub(super) async fn store(
     if item.versions.is_empty() {
         return Ok(counts);
     }
+    if item.address().table().is_linearizable() {
+        return put_linearizable(client, options, &item, counts).await;
+    }
     let context = match options.existing {
         // The cluster deduplicates by write ID, so no read is needed.
         ExistingPolicy::Add => None,
@@ -100,20 +104,11 @@ async fn put_all(
     is_stored: impl Fn(quorate_protocol::types::WriteId) -> bool,
 ) -> Result<WriteCounts, ClientError> {
     let address = item.address().clone();
-    for ImportVersion { write_id, value, expiry, write_time } in
-        item.versions.into_iter().filter(|v| !is_stored(v.write_id))
-    {
-        let put = client.put(address.clone(), value);
+    for version in item.versions.iter().filter(|version| !is_stored(version.write_id)) {
+        let put = new_put(client, options, &address, version);
         let put = match options.attempt {
-            Attempt::First => put.unused_write_id(write_id),
-            Attempt::Repeat => put.write_id(write_id),
-        };
-        let put = if let Some(time) = write_time { put.preserve_time(time) } else { put };
-        let put = if options.objects { put.as_model() } else { put };
-        let put = match expiry {
-            ImportExpiry::TableDefault => put,
-            ImportExpiry::Never => put.no_expiry(),
-            ImportExpiry::At(expiry) => put.expires_at(expiry),
+            Attempt::First => put.unused_write_id(version.write_id),
+            Attempt::Repeat => put.write_id(version.write_id),
         };
         let put = match context {
             Some(context) => put.context(context),
@@ -130,4 +125,45 @@ async fn put_all(
         }
     }
     Ok(counts)
+}
+
+/// Stores an item of a linearizable table.
+///
+/// The line's write ID is not used, because such an item rejects old IDs, and an import can be resumed at any time. A
+/// repeated put cannot create a duplicate here. A resumed import recognizes its earlier writes by their values.
+async fn put_linearizable(
+    client: &Client,
+    options: WriteOptions,
+    item: &ImportItem,
+    mut counts: WriteCounts,
+) -> Result<WriteCounts, ClientError> {
+    let no_siblings = || TableKindError::NotOrdinary(item.address().table().clone(), "siblings").into();
+    let [version] = item.versions.as_slice() else { return Err(no_siblings()) };
+    let put = new_put(client, options, item.address(), version);
+    let put = if options.existing == ExistingPolicy::Replace { put } else { put.if_absent() };
+    match put.send().await {
+        Ok(_) => counts.written += 1,
+        Err(ClientError::ConditionFailed(failure)) => {
+            let is_equal = failure.current.single().is_some_and(|current| current.bytes == version.value);
+            match options.existing {
+                _ if is_equal && options.attempt == Attempt::Repeat => counts.already_stored += 1,
+                ExistingPolicy::Add if !is_equal => return Err(no_siblings()),
+                _ => counts.skipped += 1,
+            }
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(counts)
+}
+
+/// Returns a put of an imported value with its write time and expiry.
+fn new_put<'a>(client: &'a Client, options: WriteOptions, address: &Address, version: &ImportVersion) -> Put<'a> {
+    let put = client.put(address.clone(), version.value.clone());
+    let put = if let Some(time) = version.write_time { put.preserve_time(time) } else { put };
+    let put = if options.objects { put.as_model() } else { put };
+    match version.expiry {
+        ImportExpiry::TableDefault => put,
+        ImportExpiry::Never => put.no_expiry(),
+        ImportExpiry::At(expiry) => put.expires_at(expiry),
+    }
 }

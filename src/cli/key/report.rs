@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::inspect::{InspectedReplica, Inspection, ReplicaContents, ReplicaLag, ReplicaReport};
+use quorate_protocol::register::{Ballot, ProposalId};
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::{Dot, Siblings, Version};
 use serde_json::{Value as Json, json};
@@ -107,6 +108,7 @@ pub(super) fn to_text(
                 item.versions().iter().zip(lengths).map(|(version, bytes)| version_row(version, *bytes, now));
             lines.extend(TextTable::new(&VERSION_COLUMNS, versions.collect()).render(width, colors).0);
         }
+        lines.extend(acceptor_lines(item));
         let vector: Vec<Dot> = item.vector().iter().collect();
         if !vector.is_empty() {
             lines.push(format!("version vector: {}", format_dots(&vector)));
@@ -114,11 +116,40 @@ pub(super) fn to_text(
     }
     let mut notes: Vec<String> =
         inspection.replicas.iter().filter_map(|replica| replica_note(replica, &merged)).collect();
+    if address.table().is_linearizable() {
+        notes.push("a copy holds a proposal that may not be chosen; `quorate get` shows the item's state".to_owned());
+    }
     if !notes.is_empty() {
         lines.push(String::new());
         lines.append(&mut notes);
     }
     lines.join("\n") + "\n"
+}
+
+/// Formats the proposal and the promise in a copy of a linearizable item.
+fn acceptor_lines(item: &Siblings) -> Vec<String> {
+    let ProposalId { ballot, counter } = item.proposal_id();
+    let proposal = match item.versions().first() {
+        _ if item.register().is_none() => return Vec::new(),
+        Some(it) => format!("ballot {}, counter {counter}, revision {}", format_ballot(ballot), it.hlc.to_bits()),
+        None => "none".to_owned(),
+    };
+    let state = if item.is_at_rest() { "at rest" } else { "no proposal with this ballot has arrived" };
+    vec![format!("proposal: {proposal}"), format!("promise:  ballot {} ({state})", format_ballot(item.promised()))]
+}
+
+fn acceptor_json(item: &Siblings) -> Option<Json> {
+    let receipts = item.register()?.receipts().entries().len();
+    let ProposalId { ballot, counter } = item.proposal_id();
+    let proposal = item.versions().first().map(|version| {
+        json!({ "ballot": format_ballot(ballot), "counter": counter, "revision": version.hlc.to_bits().to_string() })
+    });
+    let promise = format_ballot(item.promised());
+    Some(json!({ "proposal": proposal, "promise": promise, "at_rest": item.is_at_rest(), "receipts": receipts }))
+}
+
+fn format_ballot(ballot: Ballot) -> String {
+    format!("{}/{}", ballot.number.to_bits(), ballot.proposer)
 }
 
 /// Formats the preference list, as in `n2, n1, n3; fallbacks n4, n5`.
@@ -289,6 +320,7 @@ fn replica_json(replica: &InspectedReplica, merged: &Siblings, now: WallTime) ->
         "unverified": replica.report.as_ref().is_ok_and(|report| report.unverified),
         "versions": item.map(|item| item.versions().iter().zip(lengths).map(version).collect::<Vec<_>>()),
         "version_vector": item.map(|item| item.vector().iter().map(|dot| dot.to_string()).collect::<Vec<_>>()),
+        "acceptor": item.and_then(acceptor_json),
         "missing": behind.as_ref().map(|behind| to_strings(&behind.missing)),
         "replaced": behind.as_ref().map(|behind| to_strings(&behind.replaced)),
     })

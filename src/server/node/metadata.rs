@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use quorate_storage::MetaError;
@@ -94,6 +94,9 @@ impl ControlPlane {
                 error.unsigned_abs() / 1_000
             );
             return Err(Failure::new(FailureCode::Conflict, text));
+        }
+        if change.settings.is_some_and(|it| it != TableSettings { ttl_ms: it.ttl_ms, ..TableSettings::default() }) {
+            name.require_ordinary("conflict policies or cell versions").map_err(|error| bad_input(&error))?;
         }
         let next =
             view.tables().change(&name, change.settings, author, now.wall_time).map_err(|error| bad_input(&error))?;
