@@ -7,7 +7,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `proposer` | The rounds of one item |
-//! | `tally` | The collection of votes for one message |
+//! | `vote_collector` | The collection of votes for one message |
 //! | `acceptor` | This node's votes in the rounds of other owners |
 //! | `request` | Validation of a client request, and its reply |
 //! | `stats` | Counters and histograms |
@@ -22,7 +22,7 @@ mod acceptor;
 mod proposer;
 mod request;
 mod stats;
-mod tally;
+mod vote_collector;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

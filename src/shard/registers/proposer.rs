@@ -28,7 +28,7 @@ use rand_core::Rng;
 
 use super::acceptor::{check_may_vote, confirms_read};
 use super::request::{RegisterRequest, RoundSummary};
-use super::tally::Tally;
+use super::vote_collector::VoteCollector;
 use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
 use crate::local::{LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
 use crate::requests::{RequestMonitor, Verb};
@@ -74,7 +74,7 @@ enum Step {
     Idle,
     /// Reading the local copy, either to begin a round or to propose under a ballot that a quorum has promised.
     Reading(Option<Promises>),
-    Voting(Phase, Tally),
+    Voting(Phase, VoteCollector),
     /// Pausing until the given time, so that another coordinator can finish.
     Pausing(Instant),
 }
@@ -140,7 +140,7 @@ impl Proposer {
         match &self.step {
             Step::Idle => None,
             Step::Reading(_) => Some(self.next_deadline),
-            Step::Voting(_, tally) => Some(tally.timeout_at.min(self.next_deadline)),
+            Step::Voting(_, votes) => Some(votes.timeout_at.min(self.next_deadline)),
             Step::Pausing(until) => Some(self.next_deadline.min(*until)),
         }
     }
@@ -178,7 +178,7 @@ impl Proposer {
                 Step::Idle if !self.batch.is_empty() || !self.queue.is_empty() || self.expiry_deadline.is_some() => {
                     self.read_local(cx, None);
                 }
-                Step::Voting(_, tally) if tally.status() == QuorumStatus::Pending => return tally.ask_enough(cx.shard),
+                Step::Voting(_, votes) if votes.status() == QuorumStatus::Pending => return votes.ask_enough(cx.shard),
                 Step::Voting(..) => self.finish_vote(cx),
                 Step::Idle | Step::Reading(_) | Step::Pausing(_) => return,
             }
@@ -217,16 +217,16 @@ impl Proposer {
         let count = self.queue.len().min(BATCH_MAX.saturating_sub(self.batch.len()));
         self.batch.extend(self.queue.drain(..count));
         let step_id = self.next_step_id(cx);
-        let tally = Tally::new(cx.shard, self.partition, step_id);
+        let votes = VoteCollector::new(cx.shard, self.partition, step_id);
         match promises {
             // Failing before anything is stored keeps the outcome of the writes known.
-            _ if tally.status() == QuorumStatus::Failed => self.fail_batch(cx, &tally),
-            None => self.begin_round(cx, stored.as_ref(), tally),
-            Some(promises) => self.continue_round(cx, stored.as_ref(), tally, &promises),
+            _ if votes.status() == QuorumStatus::Failed => self.fail_batch(cx, &votes),
+            None => self.begin_round(cx, stored.as_ref(), votes),
+            Some(promises) => self.continue_round(cx, stored.as_ref(), votes, &promises),
         }
     }
 
-    fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, tally: Tally) {
+    fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, votes: VoteCollector) {
         let empty = Siblings::default();
         let item = stored.map_or(&empty, |stored| &stored.item);
         let (state, known) = (self.evaluate(cx.shard, item), item.proposal_id());
@@ -238,15 +238,15 @@ impl Proposer {
             && item.is_at_rest()
             && self.highest_seen <= item.promised();
         if !state.is_changed() && (self.batch.is_empty() || skips_vote) {
-            self.reply(cx, known, &tally);
+            self.reply(cx, known, &votes);
         } else if !state.is_changed() && self.refusals == 0 && confirms_read(env, item) {
             cx.monitor.stats.registers.peek_rounds += 1;
             let request = PeekRequest { address: self.address.clone(), known };
             let frame = Frame::encode(self.header(cx.shard, Kind::Peek), &request);
-            self.start_vote(cx.shard, Phase::Peek(known), tally, frame);
+            self.start_vote(cx.shard, Phase::Peek(known), votes, frame);
         } else if may_reuse_ballot {
             cx.monitor.stats.registers.accept_rounds += 1;
-            self.propose(cx.shard, stored, tally, known.ballot, state);
+            self.propose(cx.shard, stored, votes, known.ballot, state);
         } else if !item.is_at_rest() && !is_own_ballot && !std::mem::replace(&mut self.has_yielded, true) {
             // Another coordinator is between its two phases. Outbidding it every time would starve it.
             let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
@@ -254,7 +254,7 @@ impl Proposer {
         } else {
             cx.monitor.stats.registers.prepare_rounds += 1;
             cx.shard.env_mut().counters.cas_unfinished_items += u64::from(!item.is_at_rest());
-            self.prepare(cx.shard, stored, tally, item.clone());
+            self.prepare(cx.shard, stored, votes, item.clone());
         }
     }
 
@@ -262,7 +262,13 @@ impl Proposer {
     ///
     /// The local promise is committed before the requests leave. An owner that later loses its own promise therefore
     /// gets it back from this node: I17 (votes are durable).
-    fn prepare(&mut self, cx: &mut ShardContext<'_>, stored: Option<&StoredItem>, tally: Tally, mut item: Siblings) {
+    fn prepare(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        stored: Option<&StoredItem>,
+        votes: VoteCollector,
+        mut item: Siblings,
+    ) {
         let cut = if cx.env().has_bug(InjectedBug::BallotBelowCut) { Hlc::ZERO } else { cx.env().purge.cut };
         let number = item.promised().max(self.highest_seen).number.tick(cut.wall_time());
         let ballot = Ballot { number, proposer: cx.proposer(self.partition) };
@@ -272,7 +278,7 @@ impl Proposer {
             cx.store(self.partition, &self.key, stored, StoredItem::encode(item));
         }
         let frame = Frame::encode(self.header(cx, Kind::Prepare), &request);
-        self.start_vote(cx, Phase::Prepare(Promises { ballot, highest: Siblings::default() }), tally, frame);
+        self.start_vote(cx, Phase::Prepare(Promises { ballot, highest: Siblings::default() }), votes, frame);
     }
 
     /// Proposes the batch on top of the highest proposal in the quorum that has promised the ballot.
@@ -280,7 +286,7 @@ impl Proposer {
         &mut self,
         cx: &mut RoundContext<'_, '_>,
         stored: Option<&StoredItem>,
-        tally: Tally,
+        votes: VoteCollector,
         Promises { ballot, highest }: &Promises,
     ) {
         let mut base = stored.map(|stored| stored.item.clone()).unwrap_or_default();
@@ -291,7 +297,7 @@ impl Proposer {
             return self.back_off(cx);
         }
         let state = self.evaluate(cx.shard, &base);
-        self.propose(cx.shard, stored, tally, *ballot, state);
+        self.propose(cx.shard, stored, votes, *ballot, state);
     }
 
     /// Accepts `state` locally, and asks all other owners to accept it too.
@@ -299,7 +305,7 @@ impl Proposer {
         &mut self,
         cx: &mut ShardContext<'_>,
         stored: Option<&StoredItem>,
-        tally: Tally,
+        votes: VoteCollector,
         ballot: Ballot,
         state: RegisterState,
     ) {
@@ -310,7 +316,7 @@ impl Proposer {
         let record = frame.slice(frame.len() - item.record_bytes()..);
         cx.cache_next_write();
         cx.store(self.partition, &self.key, stored, StoredItem::new(item, record));
-        self.start_vote(cx, Phase::Accept(id), tally, frame);
+        self.start_vote(cx, Phase::Accept(id), votes, frame);
     }
 
     /// Applies expiry and the batch to `base`, and returns the resulting state.
@@ -342,28 +348,28 @@ impl Proposer {
         cx.env().request_header(kind, Correlation::round(self.step_id), budget, self.partition)
     }
 
-    fn start_vote(&mut self, cx: &mut ShardContext<'_>, phase: Phase, mut tally: Tally, frame: bytes::Bytes) {
-        tally.set_frame(frame);
+    fn start_vote(&mut self, cx: &mut ShardContext<'_>, phase: Phase, mut votes: VoteCollector, frame: bytes::Bytes) {
+        votes.set_frame(frame);
         match phase {
-            Phase::Accept(_) => tally.ask_all(cx),
-            Phase::Peek(_) | Phase::Prepare(_) => cx.env_mut().track_request(self.partition, tally.started_at),
+            Phase::Accept(_) => votes.ask_all(cx),
+            Phase::Peek(_) | Phase::Prepare(_) => cx.env_mut().track_request(self.partition, votes.started_at),
         }
         if cx.poll_vote(&self.key, Ticket::Round(self.step_id)) {
-            tally.record(cx.env().view.my_index(), Some(true));
+            votes.record(cx.env().view.my_index(), Some(true));
         }
-        (self.step, self.has_yielded) = (Step::Voting(phase, tally), false);
+        (self.step, self.has_yielded) = (Step::Voting(phase, votes), false);
     }
 
     /// Counts this node's own vote, whose record has been fsynced.
     pub(super) fn handle_durable(&mut self, cx: &RoundContext<'_, '_>) {
-        if let Step::Voting(_, tally) = &mut self.step {
-            tally.record(cx.shard.env().view.my_index(), Some(true));
+        if let Step::Voting(_, votes) = &mut self.step {
+            votes.record(cx.shard.env().view.my_index(), Some(true));
         }
     }
 
     /// Counts the vote of `peer`. `None` means that it cannot vote.
     pub(super) fn handle_vote(&mut self, peer: PeerIndex, vote: Option<Vote>) {
-        let Step::Voting(phase, tally) = &mut self.step else { return };
+        let Step::Voting(phase, votes) = &mut self.step else { return };
         let granted = vote.and_then(|vote| {
             self.highest_seen = self.highest_seen.max(vote.promised);
             if let Phase::Prepare(promises) = phase
@@ -373,15 +379,15 @@ impl Proposer {
             }
             Some(vote.granted)
         });
-        tally.record(peer, granted);
+        votes.record(peer, granted);
     }
 
     /// Ends the current vote, because it has its quorum or is not expected to get one.
     fn finish_vote(&mut self, cx: &mut RoundContext<'_, '_>) {
-        let Step::Voting(phase, tally) = std::mem::replace(&mut self.step, Step::Idle) else { return };
-        if tally.status() != QuorumStatus::Met {
+        let Step::Voting(phase, votes) = std::mem::replace(&mut self.step, Step::Idle) else { return };
+        if votes.status() != QuorumStatus::Met {
             return match phase {
-                _ if !tally.was_refused() => self.fail_batch(cx, &tally),
+                _ if !votes.was_refused() => self.fail_batch(cx, &votes),
                 Phase::Peek(_) => self.refusals += 1,
                 Phase::Prepare(_) | Phase::Accept(_) => self.back_off(cx),
             };
@@ -390,27 +396,27 @@ impl Proposer {
             return self.hand_over(cx, &failure);
         }
         if !matches!(phase, Phase::Peek(_)) {
-            let elapsed = cx.shard.now().instant.since(tally.started_at).min(VOTE_TIME.1);
+            let elapsed = cx.shard.now().instant.since(votes.started_at).min(VOTE_TIME.1);
             cx.shared.vote_time = (cx.shared.vote_time * 3 + elapsed) / 4;
         }
         match phase {
-            Phase::Peek(id) => self.reply(cx, id, &tally),
+            Phase::Peek(id) => self.reply(cx, id, &votes),
             Phase::Prepare(promises) => self.read_local(cx, Some(promises)),
             Phase::Accept(id) => {
-                for peer in tally.unavailable_peers() {
+                for peer in votes.unavailable_peers() {
                     let pair = ExchangePair { partition: self.partition, peer: peer.as_u16() };
                     cx.shard.notify(ShardEvent::WriteMissed(pair, self.key.clone()));
                 }
-                self.reply(cx, id, &tally);
+                self.reply(cx, id, &votes);
             }
         }
     }
 
-    fn reply(&mut self, cx: &mut RoundContext<'_, '_>, chosen: ProposalId, tally: &Tally) {
+    fn reply(&mut self, cx: &mut RoundContext<'_, '_>, chosen: ProposalId, votes: &VoteCollector) {
         let has_writes = self.batch.iter().any(|request| request.verb() == Verb::Put);
         let summary = RoundSummary {
             dot: chosen.dot(),
-            voters: if has_writes { tally.voters(cx.shard.env()) } else { Vec::new() },
+            voters: if has_writes { votes.voters(cx.shard.env()) } else { Vec::new() },
             contended: self.refusals > 0 || self.batch.iter().chain(&self.queue).any(RegisterRequest::is_competing),
         };
         (self.refusals, self.expiry_deadline) = (0, None);
@@ -418,8 +424,8 @@ impl Proposer {
         self.batch.drain(..).for_each(|request| cx.shared.release(request).reply(cx.shard, cx.monitor, &summary));
     }
 
-    fn fail_batch(&mut self, cx: &mut RoundContext<'_, '_>, tally: &Tally) {
-        let reason = tally.describe_missing(cx.shard.env());
+    fn fail_batch(&mut self, cx: &mut RoundContext<'_, '_>, votes: &VoteCollector) {
+        let reason = votes.describe_missing(cx.shard.env());
         self.expiry_deadline = None;
         for request in self.batch.drain(..) {
             cx.shared.release(request).fail_undecided(cx.shard, cx.monitor, &reason);
@@ -463,11 +469,11 @@ impl Proposer {
         }
         match &mut self.step {
             Step::Pausing(until) if *until <= now => self.restart(),
-            Step::Voting(_, tally) if tally.timeout_at <= now => {
+            Step::Voting(_, votes) if votes.timeout_at <= now => {
                 // The owner that refused is responsive, so a higher ballot is more promising than a long wait.
-                match tally.was_refused() && now.since(tally.started_at) >= cx.shared.vote_time * 4 {
+                match votes.was_refused() && now.since(votes.started_at) >= cx.shared.vote_time * 4 {
                     true => self.finish_vote(cx),
-                    false => tally.handle_timeout(cx.shard),
+                    false => votes.handle_timeout(cx.shard),
                 }
             }
             _ => {}
@@ -478,7 +484,7 @@ impl Proposer {
     fn fail_overdue(&mut self, cx: &mut RoundContext<'_, '_>) {
         let now = cx.shard.now().instant;
         let reason = match &self.step {
-            Step::Voting(_, tally) => tally.describe_missing(cx.shard.env()),
+            Step::Voting(_, votes) => votes.describe_missing(cx.shard.env()),
             Step::Reading(_) => "timed out while reading this node's copy of the item".to_owned(),
             Step::Idle | Step::Pausing(_) => "timed out while other nodes were coordinating the item".to_owned(),
         };

@@ -15,7 +15,7 @@ const RESEND_AFTER: Duration = Duration::from_millis(500);
 
 /// The votes that a coordinator has requested and received for one message.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct VoteCollector {
     partition: PartitionId,
     correlation: u64,
     frame: Bytes,
@@ -32,8 +32,8 @@ pub(super) struct Tally {
     resend_after: Duration,
 }
 
-impl Tally {
-    /// Creates a tally in which only this node has been asked. `id` is the ID of the round's step.
+impl VoteCollector {
+    /// Creates a collector for which only this node has been asked. `id` is the ID of the round's step.
     pub(super) fn new(cx: &ShardContext<'_>, partition: PartitionId, id: u64) -> Self {
         let (env, now) = (cx.env(), cx.now().instant);
         let (owners, me) = (*env.owners(partition), env.view.my_index());
