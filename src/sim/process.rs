@@ -352,9 +352,6 @@ fn request_sync(sim: &mut SimCluster, shard_id: SimShardId, sequence: u64) {
         let to = disk.durable_to;
         return sim.push_input(shard_id, ShardInput::Durable(to));
     }
-    if sim.options.durability == Durability::Interval {
-        return;
-    }
     disk.sync_requested = disk.sync_requested.max(sequence);
     start_sync(sim, shard_id.node);
 }
@@ -396,9 +393,7 @@ pub(crate) fn handle_synced(sim: &mut SimCluster, node_idx: u16, to: u64, fails:
         registers::handle_synced(sim);
     }
     sim.push_input_all(node_idx, || ShardInput::Durable(to));
-    if sim.options.durability != Durability::Interval {
-        start_sync(sim, node_idx);
-    }
+    start_sync(sim, node_idx);
 }
 
 /// Stops a simulated node after a disk failure, because fsync errors are fatal (invariant I6). Schedules a restart, as

@@ -96,7 +96,7 @@ impl SyncQueue {
             }
             let now = Instant::now();
             let wait = match durability {
-                Durability::Sync | Durability::Os if state.requested > state.synced => return SyncAction::Sync,
+                _ if state.requested > state.synced => return SyncAction::Sync,
                 Durability::Interval if now >= deadline && committed() > state.synced => return SyncAction::Sync,
                 Durability::Interval if now >= deadline => interval,
                 Durability::Interval => deadline - now,
@@ -114,5 +114,19 @@ impl SyncQueue {
     /// request the next fsync.
     pub(crate) fn shards(&self) -> Vec<Arc<ShardCallbacks>> {
         self.lock().shards.iter().filter_map(Weak::upgrade).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A Paxos vote requests an fsync, and must not wait for the periodic one.
+    #[test]
+    fn requested_fsync_does_not_wait_for_the_interval() {
+        let queue = SyncQueue::default();
+        queue.request(1);
+        let committed = || panic!("the interval has passed");
+        assert_eq!(queue.wait_for_action(committed, Durability::Interval, Duration::from_secs(1)), SyncAction::Sync);
     }
 }

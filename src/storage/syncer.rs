@@ -7,8 +7,8 @@
 //!
 //! ```text
 //!   sync       requested > synced                           -> fsync -> durable(n) to every shard
-//!   interval   once per interval, if anything was committed -> fsync -> durable(n) to every shard
-//!   os         like sync, but rarely requested: for example, before a fallback removes a delivered hint
+//!   interval   like os, and also once per interval if anything was committed
+//!   os         like sync, but requested only for Paxos votes and rare events such as the delivery of a hint
 //! ```
 //!
 //! A failed fsync or commit is reported to every shard once, and the thread exits. The fsync is never retried; see

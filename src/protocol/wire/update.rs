@@ -8,7 +8,8 @@
 //!                2 add | expiry u64 | delta i64 | min i64 | max i64
 //!                3 resolve
 //!   UpdateReply  0 renumber | sequence number u64
-//!                or outcome u8 | sum i64 | revision u64 | write id u128 | dot u128 | flags u8 (1 replayed, 2 contended)
+//!                or outcome u8 | sum i64 | revision u64 | write id u128 | dot u128
+//!                | flags u8 (1 replayed, 2 contended)
 //!                | count u16 | voter u128* | a GetReply, unless the write was applied
 //! ```
 
