@@ -118,7 +118,9 @@ impl RegisterState {
         let is_forgotten = sequence <= self.receipts.horizon() || latest.is_some_and(|it| it.write_id > write_id);
         // A first attempt can still get a new ID. Its receipt would be evicted too early for its retries.
         let is_behind = !needs_receipt && clock.timestamp().ahead_of(sequence.wall_time()) > clock.receipt_window / 2;
-        if is_forgotten || is_behind || sequence.ahead_of(in_range.wall_time()) > clock.receipt_window {
+        // The limit does not follow the receipt horizon, or evictions could push both ever further into the future.
+        let is_ahead = sequence > in_range && sequence.ahead_of(clock.timestamp().wall_time()) > clock.receipt_window;
+        if is_forgotten || is_behind || is_ahead {
             return Evaluation::OutOfRange(in_range);
         }
         let outcome = self.execute(request, clock);

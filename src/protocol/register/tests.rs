@@ -148,3 +148,23 @@ fn excess_receipts_are_evicted_oldest_first_and_raise_the_horizon() {
     assert!(matches!(state.apply(&add(1), true, &clock(NOW)), Evaluation::OutOfRange(_)));
     assert!(matches!(state.apply(&add(2), true, &clock(NOW)), Evaluation::Replayed(_)));
 }
+
+#[test]
+fn receipt_horizon_in_the_future_does_not_admit_later_ids() {
+    let mut state = absent();
+    state.receipts = CallerReceipts::empty(Hlc::at(WallTime::from_millis(NOW + 400_000)));
+    let mut add = request(1, NOW + 500_000, Condition::None, Change::add(1));
+    let Evaluation::OutOfRange(sequence) = state.apply(&add, false, &clock(NOW)) else { panic!("the ID was accepted") };
+    add.write_id = WriteId::of_caller(1, sequence);
+    assert!(matches!(state.apply(&add, false, &clock(NOW)), Evaluation::Executed(_)));
+}
+
+/// Otherwise a node with a slow clock could reuse a purged revision, or write a tombstone that is purged at once.
+#[test]
+fn revisions_and_purge_times_are_not_below_the_cut() {
+    let (mut state, slow) = (absent(), RegisterClock { cut: ballot(NOW).number, ..clock(1) });
+    let tombstone = absent().into_proposal(&address("t.cas"), ProposalId { ballot: ballot(1), counter: 1 }, &slow);
+    assert_eq!(tombstone.due_times().purge, Some(slow.cut));
+    state.apply(&request(1, NOW, Condition::None, Change::Delete), false, &slow);
+    assert_eq!(state.revision().as_u64(), slow.cut.to_bits());
+}

@@ -19,7 +19,7 @@ use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, Frame};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
 use quorate_shard::{Now, Output, Shard, Source, SourceId};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
 use quorate_transport::{FrameSender, SendError, StreamClass, failure_frame};
@@ -363,15 +363,26 @@ impl<'db> ShardDriver<'db> {
     }
 }
 
-/// Queues a reply on the requester's stream. If it does not fit, tries to send a short `Overloaded` error instead.
+/// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
 pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
+    let kind = bytes.get(KIND_OFFSET).copied();
     if let (Err(SendError::Full { .. }), Some(correlation)) = (sender.try_send(bytes), correlation) {
-        let text = "the reply was dropped because too many unread replies are queued on this node; retry with backoff; \
-             a write may have taken effect, so reuse its write ID";
-        let failure = Failure::overloaded(text, REPLY_BACKLOG_RETRY_AFTER);
         // If even the error does not fit, the requester is not reading and will time out.
+        let failure = dropped_reply_failure(kind.and_then(Kind::from_u8));
         sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();
+    }
+}
+
+/// Returns the error that replaces a reply of the given kind.
+fn dropped_reply_failure(kind: Option<Kind>) -> Failure {
+    let text = "the reply was dropped because too many unread replies are queued on this node; retry with backoff; a \
+        write may have taken effect, so reuse its write ID";
+    let failure = Failure::overloaded(text, REPLY_BACKLOG_RETRY_AFTER);
+    match kind {
+        // `Overloaded` would tell the sender of an `Update` that it was not applied.
+        Some(Kind::UpdateReply | Kind::Error) => Failure { code: FailureCode::TimedOut, ..failure },
+        _ => failure,
     }
 }
 
@@ -383,6 +394,8 @@ fn class_of(bytes: usize) -> StreamClass {
     if bytes > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal }
 }
 
+/// The position of the kind in an encoded frame.
+const KIND_OFFSET: usize = 5;
 /// The byte range of the correlation ID in an encoded frame.
 const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
 /// The retry delay suggested when replies back up because of slow readers or a slow network.
@@ -390,3 +403,20 @@ const REPLY_BACKLOG_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Maximum time that a stopping shard waits for requests in flight.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropped_reply_does_not_rule_out_an_update() {
+        for kind in [Kind::UpdateReply, Kind::Error] {
+            let frame = Frame::new(
+                quorate_protocol::wire::Header::new(kind, 1, 0, quorate_protocol::ring::LayoutId::default()),
+                Bytes::new(),
+            );
+            let code = dropped_reply_failure(Kind::from_u8(frame.to_bytes()[KIND_OFFSET])).code;
+            assert!(code.may_have_applied() && code.is_retryable());
+        }
+    }
+}

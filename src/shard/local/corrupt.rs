@@ -55,10 +55,11 @@ impl CorruptItem {
         1 + self.unavailable + self.also_lost
     }
 
-    /// Returns whether the missing copies, with those of removed owners, could have formed a majority.
+    /// Returns whether the missing copies, with those of removed owners, could have formed a majority. An owner
+    /// that was removed with `--accept-loss` does not count.
     fn may_lack_majority(&self, env: &ShardEnv) -> bool {
-        let owners = env.owners(self.partition);
-        let removed = owners.peers().filter(|peer| env.is_removed(*peer)).count();
+        let removals = env.owner_nodes(self.partition).filter_map(|node| env.view.registry.removal(node));
+        let removed = removals.filter(|removal| !removal.accept_loss).count();
         usize::from(self.missing_copies()) + removed >= usize::from(env.majority())
     }
 }

@@ -240,6 +240,9 @@ impl ShardContext<'_> {
         if is_register {
             // The copies that a repair has fetched may predate this write, and could not restore it as a vote.
             self.local.corrupt.end_repair(key);
+            if before.is_none() {
+                self.check_proposer(partition, &stored.item);
+            }
         }
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
         let is_new = |dot| !is_register && before.is_none_or(|before| !before.item.knows(dot));

@@ -237,6 +237,10 @@ impl ShardContext<'_> {
         for item in page.mismatches.iter().filter(|item| !written.contains(&item.key)) {
             self.write_digest(partition, item);
         }
+        let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, address)| address.table().is_linearizable());
+        if page.mismatches.iter().any(|item| item.is_absent() && is_linearizable(&item.key)) {
+            self.handle_lost_votes(partition);
+        }
         // The tree may have agreed with either the row or the record, so it cannot be adjusted.
         self.local.trees.rebuild(partition);
         self.handle_scrub_mismatch(partition);

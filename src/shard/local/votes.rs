@@ -1,11 +1,12 @@
 //! The local side of Paxos votes: proposer IDs, and the wait for the fsync of a linearizable item.
 
 use bytes::Bytes;
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::replica::{ItemKey, TRANSFER_UNVERIFIED};
 use quorate_protocol::types::{ActorId, PartitionId};
+use quorate_protocol::version::Siblings;
 use rand_core::Rng;
 
-use super::{ShardContext, Waiter};
+use super::{ShardContext, Waiter, transfer_cursor_mutation};
 use crate::env::{InjectedBug, Output, Source, Ticket};
 
 impl ShardContext<'_> {
@@ -15,6 +16,24 @@ impl ShardContext<'_> {
     /// is at rest on a ballot with this ID therefore holds the last proposal of that ballot.
     pub(crate) fn proposer(&mut self, partition: PartitionId) -> ActorId {
         *self.local.proposers.entry(partition).or_insert_with(|| ActorId::new(self.env.rng.next_u64()))
+    }
+
+    /// Replaces the proposer ID if `merged`, of which there is no local copy, has one of its ballots. The local copy
+    /// was then lost, and may have held a later proposal under that ballot.
+    pub(super) fn check_proposer(&mut self, partition: PartitionId, merged: &Siblings) {
+        if self.local.proposers.get(&partition) == Some(&merged.proposal_id().ballot.proposer) {
+            self.local.proposers.remove(&partition);
+        }
+    }
+
+    /// Makes `partition` unverified, also after a restart, because the record of a linearizable item has disappeared.
+    pub(super) fn handle_lost_votes(&mut self, partition: PartitionId) {
+        // A sole owner has no source for the record, so it would only stay unavailable.
+        if self.env.owns(partition) && self.env.remaining_owners(partition).next().is_some() {
+            self.local.durability.cancel_exchanges(partition);
+            self.write_metadata(transfer_cursor_mutation(partition, TRANSFER_UNVERIFIED.into()));
+            self.mark_lost(partition);
+        }
     }
 
     /// Returns whether the linearizable item at `key` is fsynced. If not, `ticket` is notified once it is.

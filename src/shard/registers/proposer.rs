@@ -35,6 +35,8 @@ use crate::requests::{RequestMonitor, Verb};
 
 /// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.
 const BATCH_MAX: usize = CALLERS_MAX;
+/// Size of the values in the replies of one round at which the remaining requests are left for the next one.
+const REPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum pause after a refusal, unless votes take longer than this.
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// Bounds on the assumed duration of a vote. Timers are no more precise, and a stall must not cause long pauses.
@@ -328,11 +330,14 @@ impl Proposer {
         let may_expire = env.is_clock_trusted(cx.now());
         let expire = |state: &mut RegisterState| may_expire && state.expire(&clock);
         expire(&mut state);
-        for request in &mut self.batch {
+        let (mut count, mut reply_bytes) = (0, 0);
+        while let Some(request) = self.batch.get_mut(count).filter(|_| reply_bytes < REPLY_BYTES_MAX) {
             request.evaluate(env, &mut state, &clock);
+            (count, reply_bytes) = (count + 1, reply_bytes + request.reply_value_bytes());
             // A value can have expired on its way here, and the next request must not see it.
             expire(&mut state);
         }
+        self.batch.drain(count..).rev().for_each(|request| self.queue.push_front(request));
         state
     }
 

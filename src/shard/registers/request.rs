@@ -69,6 +69,11 @@ impl RegisterRequest {
         };
     }
 
+    /// Returns the size of the value that the reply will carry.
+    pub(super) fn reply_value_bytes(&self) -> usize {
+        self.read.iter().flat_map(|read| &read.versions).map(|version| version.value.len()).sum()
+    }
+
     /// Takes over the result of a read that started earlier. Only `InjectedBug::JoinRunningRound` does this.
     pub(super) fn copy_read(&mut self, earlier: &Self) -> bool {
         self.read.clone_from(&earlier.read);

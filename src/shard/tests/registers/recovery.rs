@@ -5,7 +5,7 @@ use quorate_protocol::wire::Kind;
 
 use super::{ALL, Scenario, check, check_on, number};
 use crate::InjectedBug;
-use crate::tests::anti_entropy::{corrupt_record, heal_network, run_exchanges, shard};
+use crate::tests::anti_entropy::{corrupt_record, heal_network, locate, run_exchanges, shard};
 use crate::tests::cluster::{Packet, TestDisk, table_address};
 use crate::tests::purge::{assert_nothing_stored, isolate, restart};
 use crate::tests::rebalance::{change_layout, finish_rebalance, three_owners_of};
@@ -168,4 +168,26 @@ fn i17_move_carries_promises_to_the_new_owner() {
             (s.stored(3).promised() == ballot, s.add(3, &[0, 3]))
         },
     );
+}
+
+#[test]
+fn i17_replica_abstains_once_a_scrub_finds_a_record_missing() {
+    check(&[InjectedBug::VoteWhileUnverified], [None, Some(2)], |s| {
+        s.add(0, &[0, 1]);
+        s.cluster.network.clear();
+        s.cluster.crash(1);
+        let (location, now) = (locate(&s.cluster, &s.k), s.cluster.now);
+        s.cluster.nodes[0].disk.items.remove(&location);
+        s.cluster.nodes[0].shard.as_mut().unwrap().scrub(now);
+        // Without exchanges, node 0 cannot replace the missing record with the stale one before the scrub reaches it.
+        isolate(&mut s.cluster, 0);
+        run_exchanges(&mut s.cluster);
+        heal_network(&mut s.cluster);
+        restart(&mut s.cluster, 0);
+        s.cluster.inject_bug(s.bug);
+        let without_peer = s.cluster.get(2, &s.k, 0);
+        s.cluster.boot(1, false);
+        run_exchanges(&mut s.cluster);
+        [Some(without_peer), s.read(2, &[0, 2])].map(number)
+    });
 }

@@ -220,3 +220,36 @@ fn expired_value_is_removed_without_a_request() {
     s.cluster.purge();
     assert_nothing_stored(&s.cluster);
 }
+
+#[test]
+fn reads_of_a_large_value_are_spread_over_rounds() {
+    check(&[], 4, |s| {
+        s.write(0, &ALL, Condition::None, Change::put(vec![b'0'; 10_000]));
+        let ids: Vec<u64> = (0..1_000).map(|_| s.cluster.send_get(0, &s.k, 0)).collect();
+        assert!(ids.into_iter().all(|id| matches!(s.finish(id, &ALL), Some(Response::Get(_)))));
+        rounds(s, 0)[0]
+    });
+}
+
+#[test]
+fn ballot_is_not_reused_after_its_record_was_silently_lost() {
+    check(&[], Some(3), |s| {
+        s.add(0, &[0, 1]);
+        let location = locate(&s.cluster, &s.k);
+        s.cluster.nodes[0].disk.items.remove(&location);
+        copy(s, 2, 0);
+        s.add(0, &[0, 1])
+    });
+}
+
+#[test]
+fn round_does_not_outlive_its_purge_epoch() {
+    check(&[], [1, 1, 1], |s| {
+        s.cluster.budget_ms = 60_000;
+        s.cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Vote));
+        s.send_add(0, 1);
+        assert!(s.cluster.next_epoch());
+        // The new round finds the receipt of the first one, so it has nothing to propose.
+        rounds(s, 0)
+    });
+}
