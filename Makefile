@@ -141,7 +141,7 @@ soak-system: deps-system ## the tests that are too long for the system tier
 	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
 	$(NEXTEST) $(RELEASE) $(ALL) -E '$(LONG_PROCESS)'
 
-soak-s3: deps-system ## back up 500 MiB over S3 while nodes are killed, and run the test suites of moto and s3s
+soak-s3: deps-system ## run restic and Delta Lake over S3 while nodes are killed, and the test suites of moto and s3s
 	@tools="$$(realpath -m "$${CARGO_TARGET_DIR:-target}")/tools"
 	cargo install --quiet --locked --version 0.14.1 --root "$$tools" s3s-e2e
 	export PATH="$$tools/bin:$$PATH"

@@ -68,6 +68,9 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. })) {
         return EXIT_STALE_DIRECTORY;
     }
+    if matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_))) {
+        return EXIT_QUORUM_NOT_MET;
+    }
     let client = |e: &(dyn std::error::Error + 'static)| {
         let object_error = e.downcast_ref::<ObjectError<ClientError>>().and_then(|error| match error {
             ObjectError::Store(error) => Some(&**error),

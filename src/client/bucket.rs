@@ -7,8 +7,8 @@ use std::path::Path;
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _};
 use quorate_model::objects::{
-    BucketName, ByteSource, ListOptions, ListedPart, OBJECT_BYTES_MAX, Object, ObjectError, ObjectInfo, ObjectLabels,
-    ObjectListing, ObjectName, ObjectStore, PARTS_MAX, PartSelection,
+    BucketName, ByteSource, ListOptions, ListedPart, OBJECT_BYTES_MAX, Object, ObjectCondition, ObjectError,
+    ObjectInfo, ObjectLabels, ObjectListing, ObjectName, ObjectStore, PARTS_MAX, PartSelection,
 };
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
@@ -85,7 +85,9 @@ impl Bucket {
         content: impl ByteSource,
     ) -> ObjectResult<ObjectInfo> {
         let (bucket, name, hasher) = (self.name()?, ObjectName::new(name)?, EtagHasher::default());
-        self.objects.put((&bucket, &name), labels, hasher.wrap(content), || Ok(hasher.etag(1))).await
+        self.objects
+            .put((&bucket, &name), &ObjectCondition::None, labels, hasher.wrap(content), || Ok(hasher.etag(1)))
+            .await
     }
 
     /// Stores a file as an object, and calls `progress` with the number of bytes uploaded so far.
@@ -129,7 +131,8 @@ impl Bucket {
             offset = range.end;
             progress(offset);
         }
-        self.objects.complete((&bucket, &name, upload), &completed, |parts| Ok(multipart_etag(parts))).await
+        let target = (&bucket, &name, upload);
+        self.objects.complete(target, &ObjectCondition::None, &completed, |parts| Ok(multipart_etag(parts))).await
     }
 
     /// Returns the ID and stored parts of a matching interrupted upload, or starts a new upload.
@@ -156,7 +159,7 @@ impl Bucket {
 
     /// Deletes an object. Returns `false` if it did not exist.
     pub async fn remove(&self, name: &str) -> ObjectResult<bool> {
-        self.objects.delete(&self.name()?, &ObjectName::new(name)?).await
+        self.objects.delete(&self.name()?, &ObjectName::new(name)?, &ObjectCondition::None).await
     }
 
     /// Returns one page of the bucket's objects, sorted by name.

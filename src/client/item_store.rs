@@ -88,10 +88,6 @@ impl ItemStore for ClientItemStore {
         Ok(reply)
     }
 
-    fn is_too_many_siblings(error: &ClientError) -> bool {
-        error.code() == Some(FailureCode::TooManySiblings)
-    }
-
     fn replicas(&self) -> u8 {
         self.shared.map().view.parameters.replicas
     }

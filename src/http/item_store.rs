@@ -141,10 +141,6 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
         Ok(reply)
     }
 
-    fn is_too_many_siblings(error: &ApiError) -> bool {
-        error.code == ErrorCode::Failed(FailureCode::TooManySiblings)
-    }
-
     fn replicas(&self) -> u8 {
         // Without a cluster every request fails anyway.
         self.state.backend.view().map_or(1, |view| view.layout.parameters().replicas)

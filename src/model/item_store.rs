@@ -52,10 +52,6 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// read individually, as [`read_page`] does.
     fn range(&self, request: RangeRequest) -> impl Future<Output = Result<RangeReply, Self::Error>> + Send;
 
-    /// Returns whether `error` means that the item has reached its sibling limit because of concurrent writes. A write
-    /// with the context of a new read can still succeed.
-    fn is_too_many_siblings(error: &Self::Error) -> bool;
-
     /// Returns the replication factor N.
     fn replicas(&self) -> u8;
 

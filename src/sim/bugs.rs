@@ -86,8 +86,8 @@ pub enum SimBug {
     RepeatGossip,
     /// Shards are not notified when a member becomes reachable again.
     HideRecoveredPeers,
-    /// Object GC deletes chunks based on a majority read, ignoring that a write can become visible late.
-    CollectByMajority,
+    /// Object GC deletes chunks without bumping the manifest's revision, so a delayed manifest can still apply.
+    SkipRevisionBump,
 }
 
 impl SimBug {
@@ -124,7 +124,7 @@ impl SimBug {
         Self::NeverProbeUnreachable,
         Self::RepeatGossip,
         Self::HideRecoveredPeers,
-        Self::CollectByMajority,
+        Self::SkipRevisionBump,
     ];
 
     /// Returns all bugs that can be injected.

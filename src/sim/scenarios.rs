@@ -33,11 +33,11 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
-        // Owners are cut off for longer than the grace period for an abandoned upload.
-        SimBug::CollectByMajority => {
+        // Faults are rare, so that object GC can overtake a stalled writer.
+        SimBug::SkipRevisionBump => {
             with_faults(options, &[Fault::Partition], options.durability);
             (options.n, options.r, options.w) = (3, 2, 2);
-            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 45_000);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 1_000);
             (options.load.object_clients, options.load.attempts_max, options.nemesis.clock_skew_ms_max) = (6, 1, 50);
             (options.load.operations, options.load.response_loss, options.load.sloppy) = (100, 0, 0);
         }

@@ -108,12 +108,12 @@ fn command_line_stores_lists_fetches_and_deletes() {
 #[test]
 fn object_tables_reject_plain_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
-    let needles = &["quorate.objects is reserved for object storage"];
-    cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects"]).run().expect_stderr(needles);
-    cluster.quorate().args(["delete", "photos", "--table", "quorate.objects"]).run().expect_stderr(needles);
-    let rejected = cluster.http(0).request("PUT", "/v1/kv/quorate.objects/photos/cat", &[], b"x").expect(400);
+    let needles = &["quorate.objects.cas is reserved for object storage"];
+    cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects.cas"]).run().expect_stderr(needles);
+    cluster.quorate().args(["delete", "photos", "--table", "quorate.objects.cas"]).run().expect_stderr(needles);
+    let rejected = cluster.http(0).request("PUT", "/v1/kv/quorate.objects.cas/photos/cat", &[], b"x").expect(400);
     assert!(rejected.to_string().contains(needles[0]), "{rejected}");
-    cluster.quorate().args(["get", "photos", "--table", "quorate.objects"]).run().expect_code(4);
+    cluster.quorate().args(["get", "photos", "--table", "quorate.objects.cas"]).run().expect_code(4);
 }
 
 #[test]
@@ -201,12 +201,14 @@ fn import_into_object_tables_requires_the_objects_flag() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     run("object put photos/cat client.toml").expect_code(0);
-    let exported = run("export --table quorate.objects").expect_code(0).stdout;
+    let exported = run("export --table quorate.objects.cas").expect_code(0).stdout;
     fs::write(cluster.path("all.jsonl"), exported).expect("write the file");
     run("object rm photos/cat").expect_code(0);
     run("import all.jsonl").expect_code(1).expect_stderr(&["--objects"]);
     run("object info photos/cat").expect_code(4);
     run("import all.jsonl --objects").expect_code(0);
     run("object info photos/cat").expect_code(0);
-    run("table drop quorate.objects --yes --admin ops").expect_code(1).expect_stderr(&["cannot drop quorate.objects"]);
+    run("table drop quorate.objects.cas --yes --admin ops")
+        .expect_code(1)
+        .expect_stderr(&["cannot drop quorate.objects.cas"]);
 }

@@ -43,6 +43,11 @@ impl S3Cluster {
         format!("http://{}", self.cluster.s3_address(node))
     }
 
+    /// Returns the URLs of all S3 listeners, separated by spaces.
+    fn endpoints(&self) -> String {
+        (0..self.cluster.nodes.len()).map(|node| self.endpoint(node)).collect::<Vec<_>>().join(" ")
+    }
+
     /// Runs a shell command with the access key in its environment.
     fn run(&self, line: &str) -> CommandOutput {
         shell_with_timeout(&format!("{}{line}", self.environment()), &self.cluster.path(""), TIMEOUT)
@@ -64,7 +69,7 @@ impl S3Cluster {
     /// Runs a Python script from this directory and asserts that it prints `done`.
     fn run_script(&self, script: &str) {
         let script = format!("{}/tests/it/{script}", env!("CARGO_MANIFEST_DIR"));
-        let line = format!("python-aws {script} {} {} {}", self.endpoint(0), self.id, self.secret);
+        let line = format!("python-aws {script} {} {} {}", self.endpoints(), self.id, self.secret);
         let output = self.run(&line);
         assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}\n{}", self.cluster.nodes[0].log());
     }
@@ -73,6 +78,11 @@ impl S3Cluster {
 #[test]
 fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("s3_boto3.py");
+}
+
+#[test]
+fn one_of_several_racing_conditional_writes_wins() {
+    S3Cluster::start(ClusterOptions::SMALL).run_script("s3_conditions.py");
 }
 
 #[test]
@@ -188,8 +198,7 @@ fn idle_connections_are_bounded_and_do_not_block_new_clients() {
 fn concurrent_part_uploads_leave_one_manifest_version() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
     s3.run_script("s3_parts.py");
-    let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects", "--json"]).run();
-    // Exit code 3 would mean that an item has siblings.
+    let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects.cas", "--json"]).run();
     let items = listed.expect_code(0).text().lines().count();
     assert_eq!(items, 1, "only the manifest should remain after the upload");
 }
@@ -241,6 +250,39 @@ fn restic_backup_of_a_large_tree_restores_exactly() {
     let copy_files = "find /usr/share /usr/lib -xdev -type f -printf '%s %p\\n' | \
                 awk '(sum += $1) < 560000000 { sub(/^[0-9]+ /, \"\"); print }' | tar -cf - -T - | tar -xf - -C tree";
     back_up(&format!("{copy_files} && test $(du -sm --apparent-size tree | cut -f1) -ge 500"), 10_000);
+}
+
+/// Kills each node in turn, so that one of the kills hits the coordinator of the table's log.
+#[test]
+#[ignore = "fetches deltalake: make soak-s3"]
+fn concurrent_delta_lake_appends_survive_node_crashes() {
+    /// The number of commits before and after each kill.
+    const COMMITS: usize = 12;
+
+    let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
+    s3.run("python-aws -m venv delta && delta/bin/pip install -q deltalake==1.7.0 pyarrow==27.0.0").expect_code(0);
+    s3.run(&format!("aws --endpoint-url {} s3 mb s3://lake", s3.endpoint(0))).expect_code(0);
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3_delta_lake.py");
+    let line = format!("{}delta/bin/python3 {script} {}", s3.environment(), s3.endpoints());
+    let (directory, log) = (s3.cluster.path(""), s3.cluster.path("acknowledged"));
+    let writers = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT));
+    let commits = || fs::read_to_string(&log).unwrap_or_default().lines().count();
+    let wait_for_commits = || {
+        let goal = commits() + COMMITS;
+        wait_for("the writers make progress", || match commits() {
+            count if count >= goal || writers.is_finished() => Ok(()),
+            count => Err(format!("{count} of {goal} commits")),
+        });
+    };
+    for node in 0..s3.cluster.nodes.len() {
+        wait_for_commits();
+        s3.cluster.nodes[node].kill();
+        wait_for_commits();
+        s3.cluster.start_node(node);
+        s3.cluster.wait_all_ready();
+    }
+    fs::write(s3.cluster.path("stop"), "").expect("failed to stop the writers");
+    println!("{}", writers.join().expect("the writers' thread panicked").expect_code(0).text());
 }
 
 /// Runs the s3s end-to-end suites, except those for tagging (which returns 501) and for another AWS service.

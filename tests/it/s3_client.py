@@ -1,14 +1,15 @@
-"""The boto3 client shared by the S3 test scripts. Usage: python3 SCRIPT ENDPOINT ACCESS_KEY SECRET_KEY"""
+"""The boto3 client shared by the S3 test scripts. Usage: python3 SCRIPT ENDPOINT... ACCESS_KEY SECRET_KEY"""
 
 import sys
 
 import boto3
 from botocore.config import Config
 
-endpoint, access_key, secret_key = sys.argv[1:]
+*endpoints, access_key, secret_key = sys.argv[1:]
+endpoint = endpoints[0]
 
 
-def client(**config):
+def client(endpoint=endpoint, **config):
     return boto3.client(
         "s3",
         endpoint_url=endpoint,

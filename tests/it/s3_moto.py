@@ -38,6 +38,7 @@ EXPECTED_FAILURES = {
     "an invalid range returns an error, not the entire object": "test_ranged_get test_head_object_with_range_header",
     "a copy range must be written bytes=0-3, as in Amazon S3, not 0-3": """
         test_multipart_upload_with_copy_key test_multipart_etag_quotes_stripped""",
+    "an ETag with only one of its two quotes is rejected": "test_put_object_if_match",
     "a listing echoes its request parameters even if they are empty": "test_list_objects_truncated_response",
     # These tests use random bucket names, so they pass whenever creation order and name order happen to agree.
     BY_NAME: "test_list_buckets test_list_buckets_with_max_buckets",

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::commit::ObjectCondition;
 use super::extent::OBJECT_BYTES_MAX;
 use super::manifest::{LabelError, PARTS_MAX};
 use super::names::{BucketName, NameError, ObjectName};
@@ -28,6 +29,12 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),
+    /// The object exists and does not satisfy this condition. The object is unchanged.
+    #[error("the existing object does not satisfy the condition of the write; nothing was changed")]
+    ConditionFailed(ObjectCondition),
+    /// Other writers came first in every attempt. Nothing changed, and a retry is safe.
+    #[error("too many concurrent writes to the same object or bucket; nothing was changed, so retry the request")]
+    Contended,
     /// The multipart upload does not exist, or expired after a week of inactivity. The object is unchanged.
     #[error("the upload does not exist: it was completed, aborted, or inactive for more than a week")]
     NoSuchUpload,
@@ -53,9 +60,8 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The source stream failed, or its data did not match what the sender declared. The object is unchanged.
     #[error("failed to read the data to upload: {0}")]
     Source(io::Error),
-    /// The upload was so slow that object GC treated it as abandoned. The object may have changed, so check it before
-    /// retrying.
-    #[error("the upload was inactive for too long and was aborted; check the object's state, then upload it again")]
+    /// The upload was so slow that object GC treated it as abandoned. The object is unchanged.
+    #[error("the upload was inactive for too long and was aborted; upload the object again")]
     UploadAbandoned,
     /// The object was replaced or deleted during the read, and its old chunks were collected. A retry reads the current
     /// object.
@@ -74,7 +80,10 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// A value in one of the object tables cannot be decoded.
     #[error(transparent)]
     Record(FormatError),
-    /// A request to the item store failed. The inner error indicates whether anything changed.
+    /// A write got no decision. The operation may have been applied or may still be, so a retry can fail its condition.
+    #[error("the outcome of the write is unknown, and it may still be applied: {0}")]
+    OutcomeUnknown(Box<E>),
+    /// A request to the item store failed. The object or bucket is unchanged.
     #[error(transparent)]
     Store(Box<E>),
 }

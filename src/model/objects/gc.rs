@@ -4,16 +4,15 @@
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, WallTime};
-use quorate_protocol::version::{CausalContext, Version};
-use quorate_protocol::wire::RangeRequest;
+use quorate_protocol::version::Version;
+use quorate_protocol::wire::{GetReply, RangeRequest};
 
-use super::error::ObjectError;
-use super::gc_record::{GcAction, GcCause, GcGracePeriods, GcRecord, UploadState, gc_record_address};
+use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
 use super::names::{BucketName, ObjectName};
 use super::read::{manifest_address, references_upload};
-use super::store::{ObjectStore, StoreError, malformed, newest};
+use super::store::{ObjectStore, StoreError, with_sort_key};
 use super::upload::{FIRST_PART, Upload, part_address, parts_table_address, upload_address};
-use crate::item_store::ItemStore;
+use crate::registers::RegisterStore;
 
 /// The work done by one object garbage collection pass over a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -29,7 +28,7 @@ pub struct GcStats {
 /// The position at which the object garbage collector resumes scanning a bucket's queue of scheduled checks.
 ///
 /// Each finished upload and each processed queue entry leaves a tombstone for `purge_after`, and a range read has to
-/// skip those tombstones. With a cursor, only one pass per [`GcGracePeriods::recheck_ms_min`] does so. That full pass
+/// skip those tombstones. With a cursor, only one pass per [`GcGracePeriods::full_pass_ms`] does so. That full pass
 /// finds idle uploads, and entries that were written behind the cursor by a late write or a slow clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GcCursor {
@@ -40,12 +39,17 @@ pub struct GcCursor {
     full_pass_at: Option<WallTime>,
 }
 
-impl<I: ItemStore> ObjectStore<I> {
-    /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
-    pub async fn gc_buckets(&self) -> Result<Vec<BucketName>, StoreError<I>> {
-        Ok(self.all_buckets().await?.into_iter().map(|(bucket, _)| bucket.name).collect())
-    }
+/// The collector's decision about a GC record that is due.
+enum GcAction {
+    /// Delete the upload's chunks and the GC record.
+    Collect,
+    /// Keep the chunks, and delete the GC record.
+    Keep,
+    /// Check again at the given time.
+    Wait(WallTime),
+}
 
+impl<I: RegisterStore> ObjectStore<I> {
     /// Runs a full garbage collection pass over a bucket, to delete the chunks of replaced objects and abandoned
     /// uploads.
     ///
@@ -63,19 +67,15 @@ impl<I: ItemStore> ObjectStore<I> {
         cursor: &mut GcCursor,
     ) -> Result<GcStats, StoreError<I>> {
         let now = self.items.now();
-        let is_recent = |at: &WallTime| now.as_millis().abs_diff(at.as_millis()) < self.grace.recheck_ms_min;
+        let is_recent = |at: &WallTime| now.as_millis().abs_diff(at.as_millis()) < self.grace.full_pass_ms;
         let recent_full_pass = cursor.full_pass_at.filter(is_recent);
         let (uploads, start) = match recent_full_pass {
             Some(_) => (Vec::new(), gc_record_address(bucket, cursor.position.min(now), 0).sort().clone()),
             None => (self.all_uploads(bucket).await?, Bytes::new()),
         };
         let (mut stats, mut error) = (GcStats::default(), None);
-        for (address, token, upload) in uploads {
-            let abandoned = match upload {
-                Ok(upload) => self.abandon_if_idle(bucket, (address, token), &upload).await,
-                Err(failed) => Err(failed.into()),
-            };
-            match abandoned {
+        for (address, found) in uploads {
+            match self.abandon_if_idle(bucket, address, &found).await {
                 Ok(abandoned) => stats.abandoned += u64::from(abandoned),
                 Err(failed) => error = error.or(Some(failed)),
             }
@@ -83,13 +83,12 @@ impl<I: ItemStore> ObjectStore<I> {
         let mut next = Some(start);
         while let Some(from) = next {
             let until = gc_record_address(bucket, WallTime::from_millis(now.as_millis() + 1), 0);
-            let first = Address::new(until.table().as_bytes().clone(), until.key().clone(), from);
-            let first = first.map_err(|_| malformed("GC record"))?;
+            let first = with_sort_key(&until, from)?;
             let range = RangeRequest { until: until.sort().clone(), ..RangeRequest::from(first) };
             let (records, rest) = self.read_page(range).await?;
             for (sort, found) in records {
-                let address = Address::new(until.table().as_bytes().clone(), until.key().clone(), sort);
-                let (Ok(address), Some(version)) = (address, newest(&found.versions)) else { continue };
+                let Some(version) = found.versions.first() else { continue };
+                let address = with_sort_key(&until, sort)?;
                 match self.process_gc_record(bucket, address, found.token, version).await {
                     Ok(Some(chunks)) => stats.chunks += chunks,
                     Ok(None) => stats.deferred += 1,
@@ -104,50 +103,31 @@ impl<I: ItemStore> ObjectStore<I> {
         error.map_or(Ok(stats), Err)
     }
 
-    /// Removes the records of deleted buckets that have no data left. Restores a deleted bucket if a concurrent put has
-    /// added an object to it.
-    pub async fn collect_deleted_buckets(&self) -> Result<(), StoreError<I>> {
-        for (bucket, deleted) in self.all_buckets().await? {
-            if deleted && self.has_objects(&bucket.name).await? {
-                self.set_deleted(&bucket.name, false).await?;
-            } else if deleted
-                && self.all_uploads(&bucket.name).await?.is_empty()
-                && !self.has_gc_records(&bucket.name).await?
-            {
-                self.purge_bucket(&bucket.name).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn has_gc_records(&self, bucket: &BucketName) -> Result<bool, StoreError<I>> {
-        let (first, mut next) = (gc_record_address(bucket, WallTime::from_millis(0), 0), Some(Bytes::new()));
-        while let Some(from) = next {
-            let first = Address::new(first.table().as_bytes().clone(), first.key().clone(), from);
-            let first = first.map_err(|_| malformed("GC record"))?;
-            let (records, rest) = self.read_page(RangeRequest { limit: 1, ..RangeRequest::from(first) }).await?;
-            if !records.is_empty() {
-                return Ok(true);
-            }
-            next = rest;
-        }
-        Ok(false)
+    /// Adds a record to the bucket's garbage collection queue.
+    pub(super) async fn schedule_gc(
+        &self,
+        bucket: &BucketName,
+        gc_record: &GcRecord,
+        due: WallTime,
+    ) -> Result<(), StoreError<I>> {
+        self.write(gc_record_address(bucket, due, self.items.random_id()), gc_record.encode()).await
     }
 
     /// Abandons an upload that has been idle for its grace period. Returns whether the upload was abandoned.
     async fn abandon_if_idle(
         &self,
         bucket: &BucketName,
-        record: (Address, Bytes),
-        upload: &Upload,
+        address: Address,
+        found: &GetReply,
     ) -> Result<bool, StoreError<I>> {
+        let Some(upload) = Upload::of(found)? else { return Ok(false) };
         let idle = self.items.now().as_millis().saturating_sub(upload.touched);
         let GcGracePeriods { idle_multipart_ms, idle_writer_ms, .. } = self.grace;
         let grace = if upload.multipart.is_some() { idle_multipart_ms } else { idle_writer_ms };
         if idle < grace {
             return Ok(false);
         }
-        self.abandon(bucket, upload, record).await?;
+        self.abandon(bucket, &upload, address, found).await?;
         Ok(true)
     }
 
@@ -161,24 +141,21 @@ impl<I: ItemStore> ObjectStore<I> {
         version: &Version,
     ) -> Result<Option<u64>, StoreError<I>> {
         let gc_record = &GcRecord::decode(&version.value)?;
-        let state = self.upload_state(bucket, gc_record).await?;
-        let mut action = gc_record.decide(state, self.items.now(), &self.grace);
-        if action == GcAction::Collect && gc_record.cause == GcCause::Replaced {
-            // A client with a slow clock schedules the first check too early, so also apply the coordinator's time.
-            let is_first = address == gc_record_address(bucket, gc_record.first_due(&self.grace), gc_record.upload);
-            let created = version.write_time().wall_time().as_millis();
-            let grace_end = is_first.then(|| GcRecord { created, ..gc_record.clone() }.first_due(&self.grace));
-            let needed_until = grace_end.max(self.read_lease_end(gc_record.upload).await?);
-            action = needed_until.filter(|until| *until > self.items.now()).map_or(action, GcAction::Wait);
-        }
+        // A client with a slow clock schedules the first check too early, so also apply the coordinator's time.
+        let is_first = address.sort().starts_with(&gc_record.first_due(&self.grace).as_millis().to_be_bytes());
+        let created = version.write_time().wall_time().as_millis();
+        let grace_end = is_first.then(|| GcRecord { created, ..gc_record.clone() }.first_due(&self.grace));
+        let action = match (grace_end.max(self.read_lease_end(gc_record.upload).await?), gc_record.cause) {
+            (Some(until), _) if until > self.items.now() => GcAction::Wait(until),
+            (_, GcCause::Replaced) => self.decide_replaced(bucket, gc_record).await?,
+            (_, GcCause::Abandoned) => self.decide_abandoned(bucket, gc_record).await?,
+        };
         let collected = match action {
-            GcAction::Collect if abort_stale_upload(self, bucket, gc_record).await? => Some(0),
             GcAction::Collect => Some(self.delete_upload_data(gc_record).await?),
             GcAction::Keep => Some(0),
             GcAction::Wait(until) => {
                 // Write the postponed record before deleting this one, so that one of them always exists.
-                self.write(gc_record_address(bucket, until, gc_record.upload), gc_record.encode(), Bytes::new())
-                    .await?;
+                self.schedule_gc(bucket, gc_record, until).await?;
                 None
             }
         };
@@ -186,27 +163,36 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(collected)
     }
 
-    /// Determines whether an upload that is a candidate for garbage collection is still in progress or referenced by an
-    /// object.
-    async fn upload_state(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<UploadState, StoreError<I>> {
+    async fn decide_replaced(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<GcAction, StoreError<I>> {
+        let address = manifest_address(bucket, &ObjectName::new(&gc_record.name)?);
+        let found = self.read(address.clone()).await?;
+        if !references_upload(&found, gc_record.upload)? {
+            return Ok(GcAction::Collect);
+        }
+        // The replacing write must not apply after its GC record is gone.
+        Ok(match self.bump_revision(address, &found).await? {
+            Ok(()) => GcAction::Keep,
+            Err(_) => GcAction::Wait(WallTime::from_millis(self.items.now().as_millis() + self.grace.readers_ms)),
+        })
+    }
+
+    async fn decide_abandoned(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<GcAction, StoreError<I>> {
         let name = ObjectName::new(&gc_record.name)?;
-        let state_of = |versions: &[_]| match references_upload(versions, gc_record.upload)? {
-            true => Ok(UploadState::Referenced),
-            false => Ok(UploadState::Gone),
-        };
-        if gc_record.cause == GcCause::Replaced {
-            return state_of(&self.read(manifest_address(bucket, &name)).await?.versions);
+        let address = upload_address(bucket, &name, gc_record.upload);
+        let found = self.read(address.clone()).await?;
+        if let Some(upload) = Upload::of(&found)? {
+            // A new GC record takes the place of this one.
+            self.abandon(bucket, &upload, address, &found).await?;
+            return Ok(GcAction::Keep);
         }
-        let record = self.read(upload_address(bucket, &name, gc_record.upload)).await?;
-        if !record.versions.is_empty() {
-            return Ok(UploadState::InProgress);
+        let address = manifest_address(bucket, &name);
+        let mut found = self.read(address.clone()).await?;
+        if !references_upload(&found, gc_record.upload)?
+            && let Err(current) = self.bump_revision(address, &found).await?
+        {
+            found = current;
         }
-        // Wait until the upload record's tombstone is purged, which proves that no older hint can still deliver the
-        // manifest. Then read from all owners, because a single one could have it.
-        if !CausalContext::is_empty_token(&record.token) {
-            return Ok(UploadState::Tombstoned);
-        }
-        state_of(&self.read_with_quorum(manifest_address(bucket, &name), self.items.replicas()).await?.versions)
+        Ok(if references_upload(&found, gc_record.upload)? { GcAction::Keep } else { GcAction::Collect })
     }
 
     /// Deletes the chunks of an object upload and the metadata of its parts. Returns the number of deleted chunks.
@@ -216,37 +202,13 @@ impl<I: ItemStore> ObjectStore<I> {
         if gc_record.multipart {
             for ((number, extent), part) in self.part_attempts(upload).await? {
                 chunks += self.delete_extent(extent, part.reserved).await?;
-                self.remove(part_address(upload, number, extent), Bytes::new()).await?;
+                self.delete_register(part_address(upload, number, extent)).await?;
             }
-            let mut next = Some(Bytes::new());
-            while let Some(from) = next {
-                let range = RangeRequest::from(parts_table_address(upload, from));
-                let (lists, rest) = self.read_page(RangeRequest { until: FIRST_PART.into(), ..range }).await?;
-                for (sort, found) in lists {
-                    self.remove(parts_table_address(upload, sort), found.token).await?;
-                }
-                next = rest;
+            let lists = RangeRequest::from(parts_table_address(upload, Bytes::new()));
+            for (address, _) in self.read_all(RangeRequest { until: FIRST_PART.into(), ..lists }).await? {
+                self.delete_register(address).await?;
             }
         }
         Ok(chunks)
-    }
-}
-
-/// Aborts a stale multipart upload, and returns whether it did so. An upload is stale if the object that it created has
-/// been replaced, but the upload is still listed as in progress.
-///
-/// Such an upload could otherwise be completed again while its chunks are being deleted. It is collected later as an
-/// abandoned upload.
-async fn abort_stale_upload<I: ItemStore>(
-    objects: &ObjectStore<I>,
-    bucket: &BucketName,
-    gc_record: &GcRecord,
-) -> Result<bool, StoreError<I>> {
-    if gc_record.cause != GcCause::Replaced || !gc_record.multipart {
-        return Ok(false);
-    }
-    match objects.abort(bucket, &ObjectName::new(&gc_record.name)?, gc_record.upload).await {
-        Err(ObjectError::NoSuchUpload) => Ok(false),
-        aborted => aborted.map(|()| true),
     }
 }

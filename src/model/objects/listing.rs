@@ -13,9 +13,9 @@ use super::error::ObjectError;
 use super::manifest::Manifest;
 use super::names::BucketName;
 use super::read::ObjectInfo;
-use super::store::{ObjectStore, StoreError, malformed, newest, successor};
+use super::store::{ObjectStore, StoreError, malformed, successor};
 use super::upload::{FIRST_NAME, OBJECTS_TABLE};
-use crate::item_store::ItemStore;
+use crate::registers::RegisterStore;
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -69,7 +69,7 @@ fn prefix_end(prefix: &str) -> Bytes {
     end.into()
 }
 
-impl<I: ItemStore> ObjectStore<I> {
+impl<I: RegisterStore> ObjectStore<I> {
     /// Returns one page of a bucket's objects, in name order.
     pub async fn list(&self, bucket: &BucketName, options: &ListOptions) -> Result<ObjectListing, StoreError<I>> {
         self.find_bucket(bucket).await?;
@@ -101,7 +101,7 @@ impl<I: ItemStore> ObjectStore<I> {
                     next = Some(sort);
                     break;
                 }
-                let (Ok(name), Some(version)) = (std::str::from_utf8(&sort), newest(&found.versions)) else {
+                let (Ok(name), Some(version)) = (std::str::from_utf8(&sort), found.versions.first()) else {
                     return Err(ObjectError::Record(super::record::FormatError::Malformed { what: OBJECT_NAME }));
                 };
                 if let Some(group) = options.common_prefix(name) {

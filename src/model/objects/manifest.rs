@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
 use super::extent::{Extent, OBJECT_BYTES_MAX};
@@ -69,6 +70,8 @@ pub(super) struct Manifest {
     pub(super) labels: ObjectLabels,
     /// The location of the object's bytes.
     pub(super) content: ManifestContent,
+    /// Whether the write of this manifest had no condition, and so did not depend on the previous object.
+    pub(super) is_unconditional: bool,
 }
 
 /// The location of an object's bytes: inline with its metadata, in one sequence of chunks, or in the parts of a
@@ -145,6 +148,15 @@ impl Manifest {
         }
     }
 
+    /// Decodes the manifest that a read has found, if the object exists.
+    pub(super) fn of(found: &GetReply) -> Result<Option<Self>, FormatError> {
+        found.versions.first().map(|version| Self::decode(&version.value)).transpose()
+    }
+
+    pub(super) const fn is_multipart(&self) -> bool {
+        matches!(self.content, ManifestContent::Multipart { .. })
+    }
+
     /// Returns the ID of the upload that wrote the object's chunks, or `None` for an inline object.
     pub(super) const fn upload(&self) -> Option<u128> {
         match self.content {
@@ -178,7 +190,13 @@ mod tests {
 
     fn manifest(content: ManifestContent) -> Manifest {
         let etag = format!("{}-10000", "f".repeat(32));
-        Manifest { size: 3, etag, labels: ObjectLabels::with_content_type("text/plain"), content }
+        Manifest {
+            size: 3,
+            etag,
+            labels: ObjectLabels::with_content_type("text/plain"),
+            content,
+            is_unconditional: true,
+        }
     }
 
     #[test]

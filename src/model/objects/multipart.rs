@@ -1,32 +1,33 @@
 //! Multipart uploads, whose parts are sent in any order and then combined atomically.
 //!
 //! Each attempt to upload a part has its own chunks, so concurrent attempts cannot mix. Completion writes a part list,
-//! and then the manifest that references it. Attempts that the list omits are kept as long as the object, because a
-//! delayed manifest from another completion could reference them.
+//! and then the manifest that references it. At most one completion of an upload ever writes a manifest. Attempts that
+//! its list omits are kept as long as the object.
 
 use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, WriteId};
-use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::Address;
+use quorate_protocol::wire::{GetReply, RangeRequest};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunking::{ByteSource, Chunker};
+use super::commit::ObjectCondition;
 use super::error::ObjectError;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::gc_record::{GcCause, GcRecord};
 use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, encode_extents};
 use super::names::{BucketName, ObjectName};
-use super::read::{ObjectInfo, manifest_address, references_upload};
-use super::record::FormatError;
-use super::store::{ObjectStore, StoreError, malformed, newest};
+use super::read::{ObjectInfo, manifest_address};
+use super::store::{ObjectStore, StoreError, if_unchanged, malformed, with_sort_key};
 use super::upload::{
-    FIRST_NAME, FIRST_PART, ListedPart, OBJECTS_TABLE, PartRecord, Upload, UploadedPart, parse_part_key, part_address,
-    part_list_address, parts_table_address, upload_address,
+    FIRST_NAME, FIRST_PART, ListedPart, PartRecord, Upload, UploadedPart, first_manifest_address, parse_part_key,
+    part_address, part_list_address, parts_table_address, upload_address,
 };
 use super::write::UploadLease;
-use crate::item_store::ItemStore;
+use crate::registers::RegisterStore;
 
 /// The minimum size in bytes of every part except the last, as in Amazon S3.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
@@ -47,7 +48,7 @@ pub struct PartSelection {
     pub etag: Option<String>,
 }
 
-impl<I: ItemStore> ObjectStore<I> {
+impl<I: RegisterStore> ObjectStore<I> {
     /// Starts a multipart upload and returns its ID. `resume_key` is an arbitrary string by which the caller can find
     /// the upload again.
     pub async fn create_upload(
@@ -69,16 +70,14 @@ impl<I: ItemStore> ObjectStore<I> {
             multipart: Some(labels),
             resume_key,
         };
-        self.write(upload_address(bucket, name, id), upload.encode(), Bytes::new()).await?;
+        self.create_register(upload_address(bucket, name, id), upload.encode()).await?;
         Ok(id)
     }
 
     /// Returns a multipart upload that is in progress, or fails with [`ObjectError::NoSuchUpload`].
     pub async fn find_upload(&self, bucket: &BucketName, name: &ObjectName, id: u128) -> Result<Upload, StoreError<I>> {
         let found = self.read(upload_address(bucket, name, id)).await?;
-        let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
-        let upload = Upload::decode(&version.value)?;
-        if upload.multipart.is_some() { Ok(upload) } else { Err(ObjectError::NoSuchUpload) }
+        Upload::of(&found)?.filter(|upload| upload.multipart.is_some()).ok_or(ObjectError::NoSuchUpload)
     }
 
     /// Stores one part of a multipart upload. `etag` is called after all bytes have been read, like `digest` in
@@ -100,15 +99,11 @@ impl<I: ItemStore> ObjectStore<I> {
         let record =
             |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
         let address = part_address(upload, number, extent);
-        self.write(address.clone(), record(PART_RESERVED_CHUNKS, now), Bytes::new()).await?;
+        self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
         let mut lease = UploadLease { address, reserved: PART_RESERVED_CHUNKS, touched: now };
         let size = self.write_extent(extent, first, chunks, &mut lease, &record).await?;
         let ObjectDigest { etag, headers: checksums } = etag().map_err(ObjectError::Source)?.into();
         let completed = UploadedPart { size, etag };
-        let found = self.read(lease.address.clone()).await?;
-        if found.versions.is_empty() {
-            return Err(ObjectError::NoSuchUpload);
-        }
         let reserved = Extent { id: extent, size }.chunks();
         let part = PartRecord {
             reserved,
@@ -116,7 +111,8 @@ impl<I: ItemStore> ObjectStore<I> {
             completed: Some(completed.clone()),
             checksums,
         };
-        self.write(lease.address, part.encode(), found.token).await?;
+        let written = self.write_if(lease.address, Condition::Present, Change::put(part.encode())).await?;
+        written.map_err(|_| ObjectError::NoSuchUpload)?;
         // Mark the upload as active, and check that it still exists.
         self.refresh(&upload_address(bucket, name, upload)).await?;
         Ok(completed)
@@ -141,13 +137,14 @@ impl<I: ItemStore> ObjectStore<I> {
         Ok(newest.into_values().collect())
     }
 
-    /// Completes a multipart upload by creating the object from the `selected` parts.
+    /// Completes a multipart upload by creating the object from the `selected` parts, if `condition` holds.
     ///
     /// `etag` computes the object's ETag from those parts, or rejects them. The call can be retried safely if its
-    /// outcome is unknown.
+    /// outcome is unknown. If the condition fails, the upload stays in progress.
     pub async fn complete(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        condition: &ObjectCondition,
         selected: &[PartSelection],
         etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
@@ -169,27 +166,17 @@ impl<I: ItemStore> ObjectStore<I> {
         let list_hash = xxh3_128(&listed);
         let content = ManifestContent::Multipart { upload, list_hash };
         let Some(record) = record else { return self.find_completed((bucket, name, upload), &etag).await };
-        let address = part_list_address(upload, list_hash);
-        let found = self.read(address.clone()).await?;
-        self.write(address, listed, found.token).await?;
+        self.create_register(part_list_address(upload, list_hash), listed).await?;
         let labels = record.multipart.unwrap_or_default();
-        let address = upload_address(bucket, name, upload);
-        match self.refresh(&address).await {
-            // A concurrent call may have just completed the upload.
-            Err(ObjectError::NoSuchUpload) => return self.find_completed((bucket, name, upload), &etag).await,
-            refreshed => refreshed?,
-        }
-        let manifest = Manifest { size, etag, labels, content };
-        let own_write = match self.commit_manifest(bucket, name, &manifest).await {
-            Err(ObjectError::NoSuchUpload) => return self.find_completed((bucket, name, upload), &manifest.etag).await,
-            committed => committed?,
+        let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
+        let info = match self.commit((bucket, name), condition, Some(&manifest)).await {
+            Ok(_) => ObjectInfo::new(name, manifest, self.items.now()),
+            Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), &manifest.etag).await?,
+            Err(error) => return Err(error),
         };
-        match self.finish_upload(address).await {
-            Err(ObjectError::UploadAbandoned)
-                if self.is_committed_by_another((bucket, name, upload), own_write).await? => {}
-            finished => finished?,
-        }
-        Ok(ObjectInfo::new(name, manifest, self.items.now()))
+        // The object is stored, so ignore a failure. Object GC removes a leftover record and keeps the chunks.
+        drop(self.delete_register(upload_address(bucket, name, upload)).await);
+        Ok(info)
     }
 
     /// Returns the object if this upload was already completed with the same ETag.
@@ -199,7 +186,7 @@ impl<I: ItemStore> ObjectStore<I> {
         etag: &str,
     ) -> Result<ObjectInfo, StoreError<I>> {
         let found = self.read(manifest_address(bucket, name)).await?;
-        for version in &found.versions {
+        if let Some(version) = found.versions.first() {
             let manifest = Manifest::decode(&version.value)?;
             if manifest.upload() == Some(upload) && manifest.etag == etag {
                 return Ok(ObjectInfo::new(name, manifest, version.write_time().wall_time()));
@@ -208,36 +195,23 @@ impl<I: ItemStore> ObjectStore<I> {
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Returns whether another request also completed this multipart upload. That request may have deleted the upload's
-    /// in-progress marker.
-    ///
-    /// `own_write` is the write ID with which the caller stored the object's manifest, or `None` if a manifest for the
-    /// upload already existed.
-    async fn is_committed_by_another(
-        &self,
-        (bucket, name, upload): (&BucketName, &ObjectName, u128),
-        own_write: Option<WriteId>,
-    ) -> Result<bool, StoreError<I>> {
-        let Some(own_write) = own_write else { return Ok(true) };
-        let mut versions = self.read(manifest_address(bucket, name)).await?.versions;
-        versions.retain(|version| version.write_id != own_write);
-        Ok(references_upload(&versions, upload)?)
-    }
-
     /// Aborts a multipart upload. Object GC deletes its parts later, because another client may be completing it
     /// concurrently.
     pub async fn abort(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<(), StoreError<I>> {
-        let record = self.find_upload(bucket, name, upload).await?;
-        self.abandon(bucket, &record, (upload_address(bucket, name, upload), Bytes::new())).await
+        let address = upload_address(bucket, name, upload);
+        let found = self.read(address.clone()).await?;
+        let upload = Upload::of(&found)?.filter(|upload| upload.multipart.is_some());
+        self.abandon(bucket, &upload.ok_or(ObjectError::NoSuchUpload)?, address, &found).await
     }
 
-    /// Schedules an upload's chunks for garbage collection, then deletes its in-progress marker with the causal context
-    /// `token`.
+    /// Schedules an upload's chunks for garbage collection, then deletes its record, which was read as `found`. If the
+    /// delete does not apply, object GC abandons the upload again.
     pub(super) async fn abandon(
         &self,
         bucket: &BucketName,
         upload: &Upload,
-        (address, token): (Address, Bytes),
+        address: Address,
+        found: &GetReply,
     ) -> Result<(), StoreError<I>> {
         let gc_record = GcRecord {
             name: upload.name.clone(),
@@ -247,15 +221,17 @@ impl<I: ItemStore> ObjectStore<I> {
             multipart: upload.multipart.is_some(),
             created: self.items.now().as_millis(),
         };
-        self.schedule_gc(bucket, &gc_record).await?;
-        self.remove(address, token).await
+        self.schedule_gc(bucket, &gc_record, gc_record.first_due(&self.grace)).await?;
+        // A single-part upload may have reserved more chunks in the meantime, which the GC record would miss.
+        let condition = if gc_record.multipart { Condition::Present } else { if_unchanged(found)? };
+        self.write_if(address, condition, Change::Delete).await.map(drop)
     }
 
     /// Lists the multipart uploads in progress in a bucket, ordered by object name.
     pub async fn uploads(&self, bucket: &BucketName) -> Result<Vec<Upload>, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let all = self.all_uploads(bucket).await?;
-        let all = all.into_iter().map(|(.., upload)| upload).collect::<Result<Vec<_>, _>>()?;
+        let all = all.iter().filter_map(|(_, found)| Upload::of(found).transpose()).collect::<Result<Vec<_>, _>>()?;
         Ok(all.into_iter().filter(|upload| upload.multipart.is_some()).collect())
     }
 
@@ -263,63 +239,30 @@ impl<I: ItemStore> ObjectStore<I> {
     /// write if that time is recent, because many parts can finish concurrently.
     async fn refresh(&self, address: &Address) -> Result<(), StoreError<I>> {
         let found = self.read(address.clone()).await?;
-        let version = newest(&found.versions).ok_or(ObjectError::NoSuchUpload)?;
+        let upload = Upload::of(&found)?.ok_or(ObjectError::NoSuchUpload)?;
         let touched = self.items.now().as_millis();
-        if touched.abs_diff(version.hlc.wall_time().as_millis()) < self.grace.idle_multipart_ms / REFRESH_DIVISOR {
+        if touched.abs_diff(upload.touched) < self.grace.idle_multipart_ms / REFRESH_DIVISOR {
             return Ok(());
         }
-        let upload = Upload { touched, ..Upload::decode(&version.value)? };
-        match self.write(address.clone(), upload.encode(), found.token).await {
-            Err(ObjectError::Store(error)) if I::is_too_many_siblings(&error) => Ok(()),
-            written => written.map(drop),
-        }
+        let change = Change::put(Upload { touched, ..upload }.encode());
+        self.write_if(address.clone(), Condition::Present, change).await?.map_err(|_| ObjectError::NoSuchUpload)
     }
 
-    /// Returns every upload in progress in a bucket, with the address and causal context of the item that tracks it.
-    /// Decoding errors are returned per upload, so that garbage collection can process the others.
-    pub(super) async fn all_uploads(
-        &self,
-        bucket: &BucketName,
-    ) -> Result<Vec<(Address, Bytes, Result<Upload, FormatError>)>, StoreError<I>> {
-        let address = |sort: Bytes| {
-            Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort).map_err(|_| malformed("upload record"))
-        };
-        let (mut all, mut next) = (Vec::new(), Some(Bytes::new()));
-        while let Some(from) = next {
-            let range = RangeRequest {
-                until: Bytes::from_static(FIRST_NAME),
-                limit: RANGE_ITEMS_MAX,
-                ..RangeRequest::from(address(from)?)
-            };
-            let (items, rest) = self.read_page(range).await?;
-            for (sort, found) in items {
-                let Some(version) = newest(&found.versions) else { continue };
-                // Use the node's timestamp. If the writer's clock were days behind, the upload would seem abandoned.
-                let touched = version.hlc.wall_time().as_millis();
-                let upload = Upload::decode(&version.value).map(|upload| Upload { touched, ..upload });
-                all.push((address(sort)?, found.token, upload));
-            }
-            next = rest;
-        }
-        Ok(all)
+    /// Reads the record of every upload in progress in a bucket.
+    pub(super) async fn all_uploads(&self, bucket: &BucketName) -> Result<Vec<(Address, GetReply)>, StoreError<I>> {
+        let first = with_sort_key(&first_manifest_address(bucket), Bytes::new())?;
+        self.read_all(RangeRequest { until: FIRST_NAME.into(), ..RangeRequest::from(first) }).await
     }
 
     /// Lists the stored metadata of all parts of a multipart upload, with one entry for each attempt to send a part.
     /// Each entry is keyed by the part number and the ID under which that attempt stores its chunks.
     pub(super) async fn part_attempts(&self, upload: u128) -> Result<Vec<((u16, u128), PartRecord)>, StoreError<I>> {
-        let (mut attempts, mut next) = (Vec::new(), Some(Bytes::from_static(FIRST_PART)));
-        while let Some(from) = next {
-            let first = parts_table_address(upload, from);
-            let (items, rest) =
-                self.read_page(RangeRequest { limit: RANGE_ITEMS_MAX, ..RangeRequest::from(first) }).await?;
-            for (sort, found) in items {
-                let Some(version) = newest(&found.versions) else { continue };
-                attempts.push((
-                    parse_part_key(&sort).ok_or_else(|| malformed(PART_RECORD))?,
-                    PartRecord::decode(&version.value)?,
-                ));
-            }
-            next = rest;
+        let mut attempts = Vec::new();
+        let range = RangeRequest::from(parts_table_address(upload, FIRST_PART.into()));
+        for (address, found) in self.read_all(range).await? {
+            let Some(version) = found.versions.first() else { continue };
+            let key = parse_part_key(address.sort()).ok_or_else(|| malformed(PART_RECORD))?;
+            attempts.push((key, PartRecord::decode(&version.value)?));
         }
         Ok(attempts)
     }

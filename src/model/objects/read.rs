@@ -8,16 +8,17 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::types::{Address, Strictness, WallTime};
-use quorate_protocol::wire::GetRequest;
+use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
 use super::extent::{ChunkSlice, Extent, chunk_address, slices};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, decode_extents};
 use super::names::{BucketName, ObjectName};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
-use super::store::{ObjectStore, StoreError, newest};
+use super::record::FormatError;
+use super::store::{ObjectStore, StoreError};
 use super::upload::{OBJECTS_TABLE, part_list_address};
-use crate::item_store::ItemStore;
+use crate::registers::RegisterStore;
 
 /// The number of chunks that an object read fetches ahead of its consumer.
 const READ_AHEAD_CHUNKS: usize = 4;
@@ -69,12 +70,12 @@ impl ObjectInfo {
     }
 }
 
-impl<I: ItemStore> ObjectStore<I> {
+impl<I: RegisterStore> ObjectStore<I> {
     /// Opens the current version of an object for reading. Fails if the bucket or the object does not exist.
     pub async fn open(&self, bucket: &BucketName, name: &ObjectName) -> Result<Object<I>, StoreError<I>> {
         loop {
             let found = self.read(manifest_address(bucket, name)).await?;
-            let Some(version) = newest(&found.versions) else {
+            let Some(version) = found.versions.first() else {
                 self.find_bucket(bucket).await?;
                 return Err(ObjectError::NoSuchObject(bucket.clone(), name.clone()));
             };
@@ -86,7 +87,7 @@ impl<I: ItemStore> ObjectStore<I> {
                 }
                 ManifestContent::Multipart { upload, list_hash } => {
                     let list = self.read(part_list_address(*upload, *list_hash)).await?;
-                    let Some(list) = newest(&list.versions) else {
+                    let Some(list) = list.versions.first() else {
                         if self.is_referenced(bucket, name, *upload).await? {
                             return Err(ObjectError::Incomplete { found: 0, expected: 1 });
                         }
@@ -108,10 +109,10 @@ impl<I: ItemStore> ObjectStore<I> {
         }
     }
 
-    /// Returns whether any current version of the object uses the chunks that `upload` wrote.
+    /// Returns whether the current version of the object uses the chunks that `upload` wrote.
     async fn is_referenced(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<bool, StoreError<I>> {
         let found = self.read(manifest_address(bucket, name)).await?;
-        Ok(references_upload(&found.versions, upload)?)
+        Ok(references_upload(&found, upload)?)
     }
 
     /// Reads a slice of a chunk. If the chunk is missing or has the wrong length, the inner `Err` holds the length
@@ -132,20 +133,12 @@ impl<I: ItemStore> ObjectStore<I> {
     }
 }
 
-/// Returns whether any of an object's sibling `versions` uses the chunks that `upload` wrote.
-pub(super) fn references_upload(
-    versions: &[quorate_protocol::version::Version],
-    upload: u128,
-) -> Result<bool, super::record::FormatError> {
-    for version in versions {
-        if Manifest::decode(&version.value)?.upload() == Some(upload) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Returns whether the manifest that a read has found uses the chunks that `upload` wrote.
+pub(super) fn references_upload(found: &GetReply, upload: u128) -> Result<bool, FormatError> {
+    Ok(Manifest::of(found)?.is_some_and(|manifest| manifest.upload() == Some(upload)))
 }
 
-impl<I: ItemStore> Object<I> {
+impl<I: RegisterStore> Object<I> {
     /// Returns the object's name, size, ETag and other properties.
     #[must_use]
     pub const fn info(&self) -> &ObjectInfo {

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::wire::WriteMode;
 
-use super::store::{ObjectStore, StoreError, newest, store_error};
-use crate::item_store::ItemStore;
+use super::store::{ObjectStore, StoreError, store_error};
+use crate::registers::RegisterStore;
 
 /// The number of times per `GcGracePeriods::readers_ms` that a download checks its object.
 pub(super) const CHECKS_PER_GRACE_PERIOD: u64 = 8;
@@ -27,7 +27,7 @@ fn lease_address(upload: u128) -> Address {
     Address::new(OBJECT_GC_TABLE.into(), key.into(), Bytes::new()).expect("a 17-byte key is within the limit")
 }
 
-impl<I: ItemStore> ObjectStore<I> {
+impl<I: RegisterStore> ObjectStore<I> {
     /// Takes or renews the read lease on the chunks of `upload`. The lease is an empty value with a TTL.
     pub(super) async fn renew_read_lease(&self, upload: u128) -> Result<(), StoreError<I>> {
         let ttl = Expiry::relative(Duration::from_millis(self.grace.read_lease_ms)).expect("a lease is a valid TTL");
@@ -39,6 +39,6 @@ impl<I: ItemStore> ObjectStore<I> {
     /// Returns the time at which the read lease on the chunks of `upload` ends, if there is one.
     pub(super) async fn read_lease_end(&self, upload: u128) -> Result<Option<WallTime>, StoreError<I>> {
         let found = self.read(lease_address(upload)).await?;
-        Ok(newest(&found.versions).and_then(|lease| lease.expires_at.time()))
+        Ok(found.versions.iter().filter_map(|lease| lease.expires_at.time()).max())
     }
 }

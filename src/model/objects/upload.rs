@@ -1,16 +1,16 @@
 //! The records of uploads in progress and of their parts.
 //!
 //! ```text
-//!   table                  key      sort key                                      value
-//!   quorate.objects        bucket   00 | name (first 1,006 bytes) | 00 | upload   an upload record
-//!   quorate.object-parts   upload   number u16 | extent                           one attempt of a part
-//!                                   0 u16 | hash of the list                      a list of selected parts
+//!   table                      key      sort key                                      value
+//!   quorate.objects.cas        bucket   00 | name (first 1,006 bytes) | 00 | upload   an upload record
+//!   quorate.object-parts.cas   upload   number u16 | extent                           one attempt of a part
+//!                                       0 u16 | hash of the list                      a list of selected parts
 //! ```
 //!
 //! Object names contain no zero byte, so upload records cannot collide with manifests.
 //!
 //! A record reserves a number of chunks before they are written, so the collector knows which chunks an abandoned
-//! upload may have left. Upload records must be in the same partition as the manifests; see
+//! upload may have left. An upload record that was deleted is never written again; see
 //! [`gc_record`](super::gc_record).
 
 use std::collections::BTreeMap;
@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
 use super::extent::Extent;
@@ -26,10 +27,10 @@ use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
 
 /// The table that stores the metadata of objects and of uploads in progress.
-pub(super) const OBJECTS_TABLE: &str = "quorate.objects";
+pub(super) const OBJECTS_TABLE: &str = "quorate.objects.cas";
 /// The table that stores the metadata of each part of a multipart upload, and the lists of parts selected for completed
 /// objects.
-pub(super) const PARTS_TABLE: &str = "quorate.object-parts";
+pub(super) const PARTS_TABLE: &str = "quorate.object-parts.cas";
 /// The separator byte that surrounds the object name in the sort key of an upload's in-progress marker.
 const ZERO: u8 = 0;
 /// The lowest sort key under which a bucket can store an object's metadata. Uploads in progress sort before it.
@@ -147,8 +148,12 @@ impl Upload {
         record::encode(self)
     }
 
-    pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("upload record", value)
+    /// Decodes the upload record that a read has found, if it exists.
+    pub(super) fn of(found: &GetReply) -> Result<Option<Self>, FormatError> {
+        let Some(version) = found.versions.first() else { return Ok(None) };
+        // Use the node's timestamp. If the writer's clock were days behind, the upload would seem abandoned.
+        let touched = version.hlc.wall_time().as_millis();
+        Ok(Some(Self { touched, ..record::decode("upload record", &version.value)? }))
     }
 }
 

@@ -130,10 +130,6 @@ impl ItemStore for NodeItemStore {
         Ok(reply)
     }
 
-    fn is_too_many_siblings(failure: &Failure) -> bool {
-        failure.code == FailureCode::TooManySiblings
-    }
-
     fn replicas(&self) -> u8 {
         // Without a cluster every request fails anyway.
         self.shared.view().map_or(1, |view| view.layout.parameters().replicas)

@@ -13,6 +13,7 @@ use s3s::path::S3Path;
 use s3s::{S3Result, s3_error};
 
 use super::checksum::unknown_checksum;
+use super::conditions::CONDITIONAL_WRITES;
 use super::operations::is_supported;
 use super::signature::{self, QueryPairs};
 use crate::state::NodeShared;
@@ -34,13 +35,13 @@ const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
     ("x-amz-source-expected-bucket-owner", "accounts"),
     ("x-amz-rename-source", "renaming"),
 ];
-/// Prefixes of conditional headers, which are rejected on writes but allowed on reads.
+/// Prefixes of conditional headers, which are rejected on every write that does not evaluate them.
 const UNSUPPORTED_WRITE_HEADERS: &[(&str, &str)] = &[
-    ("if-match", "conditional writes"),
-    ("if-none-match", "conditional writes"),
-    ("if-modified-since", "conditional writes"),
-    ("if-unmodified-since", "conditional writes"),
-    ("x-amz-if-match-", "conditional writes"),
+    ("if-match", "conditions on this operation"),
+    ("if-none-match", "conditions on this operation"),
+    ("if-modified-since", "time or size conditions on writes"),
+    ("if-unmodified-since", "time or size conditions on writes"),
+    ("x-amz-if-match-", "time or size conditions on writes"),
 ];
 /// The header that selects the tags of a copied object. It is safe to ignore, because objects never have tags.
 const TAGGING_DIRECTIVE: &str = "x-amz-tagging-directive";
@@ -81,7 +82,7 @@ impl S3Access for S3Authorizer {
             return Err(s3_error!(NotImplemented, "{operation} is not supported; nothing was changed"));
         }
         authorize(key, operation, bucket)?;
-        reject_unsupported_headers(context.method(), context.headers())
+        reject_unsupported_headers(operation, context.method(), context.headers())
     }
 }
 
@@ -99,11 +100,14 @@ fn authorize(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result
     }
 }
 
-fn reject_unsupported_headers(method: &Method, headers: &HeaderMap) -> S3Result<()> {
+fn reject_unsupported_headers(operation: &str, method: &Method, headers: &HeaderMap) -> S3Result<()> {
     let is_write = !matches!(*method, Method::GET | Method::HEAD);
     let unsupported = UNSUPPORTED_HEADERS.iter().chain(UNSUPPORTED_WRITE_HEADERS.iter().filter(|_| is_write));
+    let is_evaluated =
+        |name: &str| matches!(name, "if-match" | "if-none-match") && CONDITIONAL_WRITES.contains(&operation);
     for name in headers.keys().map(axum::http::HeaderName::as_str).filter(|name| *name != TAGGING_DIRECTIVE) {
-        if let Some((_, what)) = unsupported.clone().find(|(prefix, _)| name.starts_with(prefix)) {
+        if let Some((_, what)) = unsupported.clone().find(|(prefix, _)| name.starts_with(prefix) && !is_evaluated(name))
+        {
             return Err(s3_error!(NotImplemented, "{name}: this server does not support {what}; nothing was changed"));
         }
     }
@@ -131,13 +135,13 @@ mod tests {
 
     fn rejection(method: &Method, name: &'static str, value: &'static str) -> Option<String> {
         let headers: HeaderMap = [(name.try_into().unwrap(), value.try_into().unwrap())].into_iter().collect();
-        let error = reject_unsupported_headers(method, &headers).err()?;
+        let error = reject_unsupported_headers("UploadPart", method, &headers).err()?;
         assert_eq!(error.code().as_str(), "NotImplemented");
         Some(error.message().unwrap().to_owned())
     }
 
     #[test]
-    fn conditional_writes_and_unsupported_headers_are_rejected() {
+    fn unsupported_conditions_and_headers_are_rejected() {
         for name in ["if-match", "if-none-match", "if-unmodified-since", "x-amz-if-match-size"] {
             for method in [Method::PUT, Method::POST, Method::DELETE] {
                 assert!(rejection(&method, name, "*").unwrap().contains(name), "{method} {name}");

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use quorate_model::objects::{NameError, ObjectError};
+use quorate_model::objects::{NameError, ObjectCondition, ObjectError};
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
 
@@ -38,6 +38,9 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
                 [("ProposedSize", &found), ("MinSizeAllowed", &min), ("PartNumber", &number)];
             return error_xml::error(Code::EntityTooSmall, text, &details);
         }
+        ObjectError::ConditionFailed(ObjectCondition::Absent) => return precondition_failed("If-None-Match"),
+        ObjectError::ConditionFailed(_) => return precondition_failed("If-Match"),
+        ObjectError::Contended => Code::SlowDown,
         ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
         ObjectError::Name(_) => Code::InvalidArgument,
@@ -55,7 +58,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
             Some(ChecksumError::LengthMismatch { .. }) | None => Code::IncompleteBody,
         },
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
-        ObjectError::Record(_) => Code::InternalError,
+        ObjectError::Record(_) | ObjectError::OutcomeUnknown(_) => Code::InternalError,
         ObjectError::Store(failure) => match failure.code {
             FailureCode::Overloaded | FailureCode::TooManySiblings => Code::SlowDown,
             FailureCode::BadInput | FailureCode::Conflict => Code::InvalidRequest,
@@ -77,4 +80,23 @@ pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Er
 
 pub(super) fn no_such_upload(id: &str) -> S3Error {
     error_xml::error(S3ErrorCode::NoSuchUpload, error_xml::NO_SUCH_UPLOAD, &[("UploadId", &id)])
+}
+
+/// Returns a `PreconditionFailed` error that names the failed conditional header.
+pub(super) fn precondition_failed(condition: &str) -> S3Error {
+    let text = "At least one of the pre-conditions you specified did not hold";
+    error_xml::error(S3ErrorCode::PreconditionFailed, text, &[("Condition", &condition)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_returns_500_whatever_its_cause() {
+        for code in [FailureCode::OutcomeUnknown, FailureCode::Overloaded, FailureCode::Conflict] {
+            let error = to_s3_error(ObjectError::OutcomeUnknown(Box::new(Failure::new(code, "no reply"))));
+            assert_eq!(error.status_code().unwrap(), 500);
+        }
+    }
 }

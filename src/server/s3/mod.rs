@@ -14,8 +14,7 @@
 //!
 //! # Limitations
 //!
-//! Buckets are addressed by path, not by host name. Versioning, per-object permissions and conditional writes are not
-//! supported, because a node would first have to reach agreement with all other nodes.
+//! Buckets are addressed by path, not by host name. Versioning and per-object permissions are not supported.
 //!
 //! # Modules
 //!
@@ -28,7 +27,7 @@
 //! | `operations`, `handler` | The supported operations, and their common setup and name validation |
 //! | `buckets`, `objects`, `lists` | Bucket operations, single-object operations and object listings |
 //! | `multipart`, `complete_multipart` | Multipart uploads, and validation of size and checksums on completion |
-//! | `ranges` | Byte range requests |
+//! | `ranges`, `conditions` | Byte range requests, and the conditions of writes |
 //! | `aws_chunked`, `checksum` | Limits on chunked bodies, and verification of body checksums |
 //! | `error`, `error_xml` | Conversion to S3 errors, and their XML bodies |
 
@@ -37,6 +36,7 @@ mod aws_chunked;
 mod buckets;
 mod checksum;
 mod complete_multipart;
+mod conditions;
 mod error;
 mod error_xml;
 mod handler;

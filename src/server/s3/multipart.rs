@@ -15,6 +15,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
 use super::checksum::{BodyHasher, ExpectedChecksums, checksum_header, multipart_etag};
+use super::conditions::write_condition;
 use super::error::{no_such_upload, to_s3_error, to_upload_error};
 use super::handler::{S3Handler, bucket_name, etag, parse_names, to_i64, to_timestamp};
 use super::lists::{KeyEncoding, PAGE_SIZE_MAX, page_limit};
@@ -126,8 +127,8 @@ impl S3Handler {
             return Err(error_xml::error(S3ErrorCode::MalformedXML, error_xml::MALFORMED_XML, &[]));
         }
         let upload = (&bucket, &name, upload_id(&input.upload_id)?);
-        let objects = self.objects(&request)?;
-        let completion = objects.complete(upload, &selected, |parts| {
+        let (objects, condition) = (self.objects(&request)?, write_condition(&request.headers)?);
+        let completion = objects.complete(upload, &condition, &selected, |parts| {
             complete_multipart::check(&request.headers, input, parts).map_err(io::Error::other)?;
             Ok(multipart_etag(parts.iter().map(|part| part.etag.as_str())))
         });

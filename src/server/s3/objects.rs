@@ -12,18 +12,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use quorate_model::objects::{Object, ObjectInfo, ObjectLabels, ObjectName};
+use quorate_model::objects::{Object, ObjectCondition, ObjectInfo, ObjectLabels, ObjectName};
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, ETagCondition, Error, GetObjectInput, GetObjectOutput,
     GetObjectTaggingInput, GetObjectTaggingOutput, HeadObjectInput, HeadObjectOutput, MetadataDirective,
     PutObjectInput, PutObjectOutput, StreamingBlob, Timestamp,
 };
-use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
+use s3s::{S3Request, S3Response, S3Result, s3_error};
 
 use super::checksum::{BodyHasher, ExpectedChecksums, checksum_header, checksum_name};
-use super::error::to_s3_error;
-use super::error_xml;
+use super::conditions::{etag_condition, write_condition};
+use super::error::{precondition_failed, to_s3_error};
 use super::error_xml::error_message;
 use super::handler::{S3Handler, bucket_name, etag, parse_names, to_timestamp};
 use super::ranges::ObjectRange;
@@ -50,7 +50,8 @@ impl S3Handler {
         let expected = ExpectedChecksums::from_request(&request.headers, request.trailing_headers.clone());
         let hasher = BodyHasher::new(&expected);
         let body = hasher.wrap(request.input.body.take());
-        let stored = self.objects(&request)?.put((&bucket, &name), labels, body, || hasher.finish(&expected)).await;
+        let (objects, condition) = (self.objects(&request)?, write_condition(&request.headers)?);
+        let stored = objects.put((&bucket, &name), &condition, labels, body, || hasher.finish(&expected)).await;
         let output = PutObjectOutput { e_tag: Some(etag(stored.map_err(to_s3_error)?.etag)), ..Default::default() };
         Ok(S3Response::with_headers(output, expected.response_headers()))
     }
@@ -134,14 +135,15 @@ impl S3Handler {
         Ok(S3Response::new(GetObjectTaggingOutput { tag_set: Vec::new(), version_id: None }))
     }
 
-    /// Deletes an object. Succeeds even if the object does not exist.
+    /// Deletes an object. Without `If-Match`, succeeds even if the object does not exist.
     pub(super) async fn delete_object(
         &self,
         request: S3Request<DeleteObjectInput>,
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
         reject_version_id(request.input.version_id.as_deref())?;
         let (bucket, name) = parse_names(&request.input.bucket, &request.input.key)?;
-        self.objects(&request)?.delete(&bucket, &name).await.map_err(to_s3_error)?;
+        let (objects, condition) = (self.objects(&request)?, write_condition(&request.headers)?);
+        objects.delete(&bucket, &name, &condition).await.map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteObjectOutput::default()))
     }
 
@@ -163,12 +165,16 @@ impl S3Handler {
             let (objects, bucket) = (objects.clone(), bucket.clone());
             async move {
                 let deleted = async {
-                    if object.e_tag.is_some() || object.last_modified_time.is_some() || object.size.is_some() {
-                        return Err(s3_error!(NotImplemented, "conditional writes are not supported"));
+                    if object.last_modified_time.is_some() || object.size.is_some() {
+                        return Err(s3_error!(NotImplemented, "time or size conditions on deletes are not supported"));
                     }
                     reject_version_id(object.version_id.as_deref())?;
                     let name = ObjectName::new(&object.key).map_err(|error| to_s3_error(error.into()))?;
-                    objects.delete(&bucket, &name).await.map_err(to_s3_error)
+                    let condition = match &object.e_tag {
+                        Some(etag) => etag_condition(etag.as_strong().unwrap_or_default())?,
+                        None => ObjectCondition::None,
+                    };
+                    objects.delete(&bucket, &name, &condition).await.map_err(to_s3_error)
                 };
                 (object.key.clone(), deleted.await)
             }
@@ -220,7 +226,8 @@ impl S3Handler {
         let hasher = BodyHasher::new(&expected);
         let (hasher_clone, size) = (hasher.clone(), source.info().size);
         let body = body_stream(source, 0..size).inspect_ok(move |bytes| hasher_clone.update(bytes));
-        let stored = self.objects(&request)?.put((&bucket, &name), labels, body, || hasher.finish(&expected)).await;
+        let (objects, condition) = (self.objects(&request)?, write_condition(&request.headers)?);
+        let stored = objects.put((&bucket, &name), &condition, labels, body, || hasher.finish(&expected)).await;
         let stored = stored.map_err(to_s3_error)?;
         let checksum = |name: &str| stored.labels.headers.get(&checksum_header(name)).cloned();
         let result = CopyObjectResult {
@@ -305,12 +312,6 @@ impl Preconditions<'_> {
             _ => Ok(()),
         }
     }
-}
-
-/// Returns a `PreconditionFailed` error that names the failed conditional header.
-fn precondition_failed(condition: &str) -> S3Error {
-    let text = "At least one of the pre-conditions you specified did not hold";
-    error_xml::error(S3ErrorCode::PreconditionFailed, text, &[("Condition", &condition)])
 }
 
 /// Returns whether the source of a copy is also its target.

@@ -207,17 +207,16 @@ fn i8_hint_for_non_member_is_redirected_to_owners() {
     }
 }
 
-/// Object GC treats the purge of an upload's record as proof that no manifest is still in transit.
 #[test]
-fn upload_record_is_not_purged_while_manifest_hint_is_pending() {
+fn tombstone_is_not_purged_while_an_older_hint_for_another_item_is_pending() {
     let mut cluster = three_owners_of(4);
-    let at = |sort: &'static str| Address::new("quorate.objects".into(), "bucket".into(), sort.into()).unwrap();
+    let at = |sort: &'static str| Address::new("quorate.object-garbage".into(), "bucket".into(), sort.into()).unwrap();
     let put = |cluster: &mut TestCluster, put: PutRequest| {
         let id = cluster.send_with_header(0, Kind::Put, put.to_body().into(), Header::as_model_write);
         cluster.wait_response(id).unwrap_put()
     };
     cluster.crash(2);
-    put(&mut cluster, PutRequest { w: 3, ..sloppy_put(&at("manifest"), 1, "v", &Bytes::new()) });
+    put(&mut cluster, PutRequest { w: 3, ..sloppy_put(&at("other"), 1, "v", &Bytes::new()) });
     cluster.drop_filter = Box::new(|packet| packet.from == 3 && packet.frame.kind() == Some(Kind::Merge));
     cluster.boot(2, false);
     let record = put(&mut cluster, sloppy_put(&at("record"), 2, "v", &Bytes::new()));

@@ -349,7 +349,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ReplaceableWithoutQuorum), &[Checker::Siblings], 2, 60),
     (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
-    (SimBug::CollectByMajority, &[Checker::AckedWrites], 11, 150),
+    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 1, 60),

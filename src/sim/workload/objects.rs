@@ -2,17 +2,17 @@
 //!
 //! Object clients put, read and delete objects, and GC sessions delete unreferenced chunks. Both are futures over a
 //! [`SimItemStore`], which passes their requests to the simulation. Some tasks are abandoned midway, as if the client
-//! had crashed. That leaves unacknowledged manifests on isolated owners or in hints, and these can appear long after
-//! chunks were collected.
+//! had crashed. Others stall just before they write a manifest, until after their chunks were collected.
 //!
 //! The workload checks that every visible object has all of its chunks, and that they come from a single put. Only a
-//! chunk or part list whose every copy was destroyed, with the loss accepted by an administrator, may be missing.
+//! chunk or part list whose every copy was destroyed, with the loss accepted by an administrator, may be missing. It
+//! also checks that at most one conditional write replaces each version of an object.
 //!
 //! # Limitations
 //!
 //! Simulated nodes do not accept values as large as a full chunk, so every object has a single small chunk.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -22,10 +22,13 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_model::item_store::{Attempt, ItemStore};
 use quorate_model::objects::gc_record::GcGracePeriods;
-use quorate_model::objects::{BucketName, ObjectError, ObjectLabels, ObjectName, ObjectStore, PartSelection};
+use quorate_model::objects::{
+    BucketName, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore, PartSelection,
+    first_manifest_address,
+};
 use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
+use quorate_protocol::register::{Condition, Revision};
 use quorate_protocol::types::{Address, WallTime};
-use quorate_protocol::version;
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, UpdateReply,
@@ -36,26 +39,25 @@ use super::registers::attempts::{self, RegisterRequest};
 use super::requests;
 use super::sessions::{OperationKind, SessionKind};
 use crate::bugs::SimBug;
+use crate::checkers::registers::is_within_tolerance;
 use crate::checkers::violation::Checker;
-use crate::cluster::{RunPhase, SimCluster, TOKEN_KEYS};
-use crate::event::SimEvent;
+use crate::cluster::{RunPhase, SimCluster};
+use crate::event::{MS, SimEvent};
 use crate::rng::SimRng;
 
 /// Object GC grace periods scaled to a short simulation run, so that an idle writer is soon presumed dead.
-///
-/// No request stays in flight for longer than `readers_ms` or `in_flight_ms`: both cover the sum of request timeouts,
-/// network delays and process pauses.
 const GC_GRACE_PERIODS: GcGracePeriods = GcGracePeriods {
     readers_ms: 15_000,
     read_lease_ms: 15_000,
-    completion_ms: 15_000,
     idle_writer_ms: 1_000,
     idle_multipart_ms: 3_000,
-    in_flight_ms: 15_000,
-    late_write_ms: 600_000,
-    recheck_ms_min: 500,
-    recheck_ms_max: 5_000,
+    in_flight_ms: 500,
+    full_pass_ms: 500,
 };
+/// The probability that a client stalls before it writes a manifest, in parts per million.
+const STALL_CHANCE: u32 = 30_000;
+/// The longest such stall. Object GC can abandon and collect an upload in less time.
+const STALL_MS_MAX: u64 = 10_000;
 /// The duration of the object workload, in nanoseconds. It is long enough for abandoned uploads to be collected.
 const OBJECT_LOAD_NS: u64 = 60_000_000_000;
 /// The number of distinct object names in the simulated workload. Half of all actions target a few hot objects, which
@@ -112,9 +114,10 @@ struct RequestQueue {
     wall_time: WallTime,
     rng: SimRng,
     replicas: u8,
-    /// Whether to inject a bug in which the object garbage collector decides what to delete after reading only a
-    /// majority of the replicas.
-    gc_by_majority: bool,
+    /// Whether to inject [`SimBug::SkipRevisionBump`].
+    skips_revision_bump: bool,
+    /// The ETag that the task's conditional write has matched, once that write is acknowledged.
+    matched_etag: Option<String>,
     /// Whether the current object read has requested an item of which every copy was destroyed.
     read_destroyed_item: bool,
 }
@@ -161,18 +164,13 @@ impl ItemStore for SimItemStore {
     type Error = RequestFailed;
 
     async fn get(&self, mut request: GetRequest) -> Result<GetReply, RequestFailed> {
-        let gc_by_majority = self.queue().gc_by_majority;
         // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
         let majority = self.replicas() / 2 + 1;
-        request.r = if gc_by_majority { majority } else { request.r.max(majority) };
-        let address = request.address.clone();
-        let ItemResponse::Get(mut reply) = self.request(ItemRequest::Get(request)).await else {
-            return Err(RequestFailed);
-        };
-        if gc_by_majority && reply.versions.is_empty() {
-            reply.token = version::CausalContext::default().to_token(&address, &TOKEN_KEYS);
+        request.r = request.r.max(majority);
+        match self.request(ItemRequest::Get(request)).await {
+            ItemResponse::Get(reply) => Ok(reply),
+            _ => Err(RequestFailed),
         }
-        Ok(reply)
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, RequestFailed> {
@@ -187,10 +185,6 @@ impl ItemStore for SimItemStore {
             ItemResponse::Range(page) => Ok(page),
             _ => Err(RequestFailed),
         }
-    }
-
-    fn is_too_many_siblings(_: &RequestFailed) -> bool {
-        false
     }
 
     fn replicas(&self) -> u8 {
@@ -213,7 +207,12 @@ impl RegisterStore for SimItemStore {
         request: &UpdateRequest,
         attempt: Attempt,
     ) -> Result<UpdateReply, WriteError<RequestFailed>> {
-        match self.request(ItemRequest::Update(request.clone(), attempt)).await {
+        let mut request = request.clone();
+        if self.queue().skips_revision_bump && is_manifest(&request.address) {
+            // No item has this revision, so the write only reads the manifest.
+            request.condition = Condition::Revision(Revision::new(u64::MAX));
+        }
+        match self.request(ItemRequest::Update(request, attempt)).await {
             ItemResponse::Update(result) => result,
             other => unreachable!("an update was answered with {other:?}"),
         }
@@ -238,6 +237,8 @@ struct ObjectSession {
     task: Option<ObjectTask>,
     /// The number of requests after which the task is abandoned, to simulate a client crash.
     requests_left: u64,
+    /// The time before which the task sends no request.
+    stalled_until: u64,
 }
 
 impl fmt::Debug for ObjectSession {
@@ -250,6 +251,8 @@ impl fmt::Debug for ObjectSession {
 #[derive(Debug, Clone, Copy)]
 enum ObjectAction {
     Put,
+    /// A put on the condition that the object is unchanged since a read.
+    PutIfUnchanged,
     PutMultipart,
     Delete,
     Read,
@@ -261,17 +264,26 @@ pub(crate) struct ObjectWorkload {
     rng: SimRng,
     /// The state of each object client and garbage collector, by session index.
     sessions: BTreeMap<usize, ObjectSession>,
+    /// The ETags that acknowledged conditional writes have matched. No two puts have the same ETag.
+    matched_etags: BTreeSet<String>,
 }
 
 impl ObjectWorkload {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { rng: SimRng::new(seed, "errands with objects"), sessions: BTreeMap::new() }
+        Self {
+            rng: SimRng::new(seed, "errands with objects"),
+            sessions: BTreeMap::new(),
+            matched_etags: BTreeSet::new(),
+        }
     }
 
     /// Runs a simulated object store client or garbage collector until its task finishes or issues a request, and sends
     /// that request. Starts a new task if there is none.
     pub(crate) fn poll_session(&mut self, sim: &mut SimCluster, session_idx: usize) {
         if sim.workload.sessions[session_idx].busy || !matches!(sim.phase, RunPhase::Load | RunPhase::Check) {
+            return;
+        }
+        if self.sessions.get(&session_idx).is_some_and(|session| sim.now < session.stalled_until) {
             return;
         }
         let mut session_state = match self.sessions.remove(&session_idx) {
@@ -289,6 +301,7 @@ impl ObjectWorkload {
         let Some(task) = session_state.task.as_mut() else { return };
         let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(result) = polled {
+            self.check_matched_etag(sim, &session_state.store);
             (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
             match result {
                 Ok(chunks) => sim.stats.gc_chunks += chunks,
@@ -303,6 +316,14 @@ impl ObjectWorkload {
         }
         let next = session_state.store.queue().waiting.pop_front();
         let (id, request) = next.expect("a pending object task has a queued request");
+        let writes_manifest = matches!(&request, ItemRequest::Update(update, _) if is_manifest(&update.address));
+        if writes_manifest && self.rng.chance(STALL_CHANCE) {
+            session_state.store.queue().waiting.push_front((id, request));
+            session_state.stalled_until = sim.now + self.rng.between(1, STALL_MS_MAX) * MS;
+            sim.events.push(session_state.stalled_until, SimEvent::SessionStep { session: session_idx });
+            self.sessions.insert(session_idx, session_state);
+            return;
+        }
         session_state.store.queue().in_flight = Some(id);
         if let ItemRequest::Get(get) = &request {
             let item = object_item(sim, &get.address);
@@ -314,6 +335,15 @@ impl ObjectWorkload {
         }
         self.sessions.insert(session_idx, session_state);
         send_request(sim, session_idx, request);
+    }
+
+    fn check_matched_etag(&mut self, sim: &mut SimCluster, store: &SimItemStore) {
+        let Some(etag) = store.queue().matched_etag.take() else { return };
+        if let Some(etag) = self.matched_etags.replace(etag)
+            && is_within_tolerance(sim)
+        {
+            sim.report_violation(Checker::AckedWrites, format!("two conditional writes both replaced ETag {etag}"));
+        }
     }
 
     /// Passes a response to a simulated client's running object store task. Does nothing if the client does not use
@@ -335,12 +365,15 @@ impl ObjectWorkload {
             wall_time: WallTime::default(),
             rng: SimRng::new(self.rng.next_u64(), "names"),
             replicas: sim.options.n,
-            gc_by_majority: session_kind == SessionKind::ObjectGc && sim.options.bug == Some(SimBug::CollectByMajority),
+            matched_etag: None,
+            skips_revision_bump: session_kind == SessionKind::ObjectGc
+                && sim.options.bug == Some(SimBug::SkipRevisionBump),
             read_destroyed_item: false,
         };
         ObjectSession {
             store: SimItemStore(Arc::new(Mutex::new(queue)), Arc::default()),
             task: None,
+            stalled_until: 0,
             requests_left: u64::MAX,
         }
     }
@@ -352,6 +385,8 @@ impl ObjectWorkload {
         let action = self.rng.pick(&[
             ObjectAction::Put,
             ObjectAction::Put,
+            ObjectAction::PutIfUnchanged,
+            ObjectAction::PutIfUnchanged,
             ObjectAction::PutMultipart,
             ObjectAction::Delete,
             ObjectAction::Read,
@@ -415,6 +450,11 @@ fn bucket() -> BucketName {
     BucketName::new("photos").expect("the bucket name is valid")
 }
 
+fn is_manifest(address: &Address) -> bool {
+    let first = first_manifest_address(&bucket());
+    address.table() == first.table() && address.sort() >= first.sort()
+}
+
 fn object_name(name: u64) -> ObjectName {
     ObjectName::new(&name.to_string()).expect("a number is a valid object name")
 }
@@ -433,13 +473,13 @@ fn check_error(name: impl fmt::Display, error: &ObjectError<RequestFailed>) -> R
 async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, content_id: u64) -> Result<u64, String> {
     let (objects, bucket, object) = (store.objects(), bucket(), object_name(name));
     let result = match action {
-        ObjectAction::Put => {
-            let put = objects
-                .put((&bucket, &object), ObjectLabels::default(), content(content_id), || Ok(content_id.to_string()));
-            put.await.map(drop)
-        }
+        ObjectAction::Put => put(&store, &object, ObjectCondition::None, content_id).await,
+        ObjectAction::PutIfUnchanged => match objects.open(&bucket, &object).await {
+            Ok(old) => put(&store, &object, ObjectCondition::ETag(old.info().etag.clone()), content_id).await,
+            Err(_) => put(&store, &object, ObjectCondition::Absent, content_id).await,
+        },
         ObjectAction::PutMultipart => put_multipart(&objects, (&bucket, &object), content_id).await,
-        ObjectAction::Delete => objects.delete(&bucket, &object).await.map(drop),
+        ObjectAction::Delete => objects.delete(&bucket, &object, &ObjectCondition::None).await.map(drop),
         ObjectAction::Read => match read(&store, name).await {
             Ok(verdict) => return verdict.map(|()| 0),
             Err(error) => Err(error),
@@ -453,6 +493,20 @@ async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, conten
     Ok(0)
 }
 
+async fn put(
+    store: &SimItemStore,
+    name: &ObjectName,
+    condition: ObjectCondition,
+    content_id: u64,
+) -> Result<(), ObjectError<RequestFailed>> {
+    let etag = || Ok(content_id.to_string());
+    store.objects().put((&bucket(), name), &condition, ObjectLabels::default(), content(content_id), etag).await?;
+    if let ObjectCondition::ETag(etag) = condition {
+        store.queue().matched_etag = Some(etag);
+    }
+    Ok(())
+}
+
 async fn put_multipart(
     objects: &ObjectStore<SimItemStore>,
     (bucket, name): (&BucketName, &ObjectName),
@@ -464,7 +518,13 @@ async fn put_multipart(
         objects.put_part((bucket, name, upload), 1, content(attempt), || Ok(attempt.to_string())).await?;
     }
     let chosen = [PartSelection { number: 1, etag: Some(content_id.to_string()) }];
-    objects.complete((bucket, name, upload), &chosen, |_| Ok(content_id.to_string())).await.map(drop)
+    let etag = |_: &[_]| Ok(content_id.to_string());
+    let complete = || objects.complete((bucket, name, upload), &ObjectCondition::None, &chosen, etag);
+    // Like an S3 client, repeat a completion whose outcome is unknown.
+    match complete().await {
+        Err(ObjectError::OutcomeUnknown(_)) => complete().await.map(drop),
+        result => result.map(drop),
+    }
 }
 
 /// Returns the object content for `content_id`. The ID also serves as the ETag, so readers can verify the content.

@@ -1,18 +1,23 @@
-//! An in-memory item store without replication, but with real contexts and siblings and with delayed writes.
+//! An in-memory item store without replication, but with real contexts and registers, and with delayed writes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::register::{Ballot, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{ActorId, Address, Hlc, WallTime};
+use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
 use quorate_protocol::wire::{
-    GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies, WriteMode,
+    Decision, Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies, UpdateReply,
+    UpdateRequest, WriteMode,
 };
 
-use crate::item_store::ItemStore;
+use crate::item_store::{Attempt, ItemStore};
+use crate::registers::{RegisterSession, RegisterStore, WriteError};
 
 const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous: None };
 
@@ -28,15 +33,20 @@ pub(super) enum MemoryError {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct MemoryStore(Arc<Mutex<MemoryState>>);
+pub(super) struct MemoryStore(Arc<Mutex<MemoryState>>, Arc<RegisterSession>);
 
 #[derive(Default)]
 struct MemoryState {
     items: BTreeMap<Address, Siblings>,
-    /// Writes that a simulated fallback holds until `deliver_hints`.
-    hints: Vec<(Address, Siblings)>,
-    /// Whether the next manifest write is stored as a hint and reported as failed.
-    loses_manifest: bool,
+    /// A write that stays in flight until `deliver_delayed`.
+    delayed: Option<UpdateRequest>,
+    /// Whether the next manifest write is delayed, and its outcome reported as unknown.
+    delays_manifest: bool,
+    /// The number of requests that may still execute before the others stall.
+    requests_left: Option<usize>,
+    stalled: Vec<Waker>,
+    /// Whether values are rejected outside the GC table.
+    is_disk_full: bool,
     /// The maximum number of times that a request yields before it executes.
     yields_max: u32,
     /// The RNG state that determines the number of yields.
@@ -63,9 +73,26 @@ impl MemoryStore {
         self.state().yields_max = yields_max;
     }
 
+    /// Stalls all requests after the given number, or resumes them.
+    pub(super) fn stall_after(&self, requests: Option<usize>) {
+        let mut state = self.state();
+        state.requests_left = requests;
+        state.stalled.drain(..).for_each(Waker::wake);
+    }
+
     async fn wait(&self) {
+        std::future::poll_fn(|cx| {
+            let mut state = self.state();
+            if state.requests_left != Some(0) {
+                return Poll::Ready(());
+            }
+            state.stalled.push(cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
         let yields = {
             let mut state = self.state();
+            state.requests_left = state.requests_left.map(|left| left - 1);
             state.rng = state.rng.wrapping_mul(1_103_515_245).wrapping_add(12_345);
             if state.yields_max == 0 { 0 } else { 1 + (state.rng >> 16) % state.yields_max }
         };
@@ -78,24 +105,18 @@ impl MemoryStore {
         self.state().page_items_max = Some(items);
     }
 
-    pub(super) fn lose_next_manifest(&self) {
-        self.state().loses_manifest = true;
+    pub(super) fn fill_disk(&self) {
+        self.state().is_disk_full = true;
     }
 
-    /// Merges all hints into the stored items.
-    pub(super) fn deliver_hints(&self) {
-        let mut state = self.state();
-        for (address, item) in std::mem::take(&mut state.hints) {
-            state.items.entry(address).or_default().join(&item, ConflictPolicy::Siblings);
-        }
+    pub(super) fn delay_next_manifest(&self) {
+        self.state().delays_manifest = true;
     }
 
-    /// Purges tombstones unless a hint is undelivered, following I8 (deletes are permanent).
-    pub(super) fn purge(&self) {
+    pub(super) fn deliver_delayed(&self) {
         let mut state = self.state();
-        if state.hints.is_empty() {
-            state.items.retain(|_, item| !item.is_deleted());
-        }
+        let request = state.delayed.take().unwrap();
+        state.update(&request);
     }
 
     pub(super) fn tombstones_scanned(&self) -> usize {
@@ -109,7 +130,52 @@ impl MemoryStore {
     }
 }
 
+impl MemoryState {
+    fn update(&mut self, request: &UpdateRequest) -> Decision {
+        self.next_id += 1;
+        // Write IDs never get too old, so only its condition can stop a delayed write.
+        let (now, receipt_window) = (WallTime::from_millis(self.now), Duration::MAX);
+        let clock = RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
+        let mut state = RegisterState::of(&self.items.get(&request.address).cloned().unwrap_or_default(), Hlc::ZERO);
+        let Evaluation::Executed(receipt) = state.apply(request, false, &clock) else { panic!("{request:?}") };
+        let current = (!receipt.outcome.is_applied()).then(|| state.read());
+        let id = ProposalId { ballot: Ballot::from_bits(1), counter: self.next_id };
+        if state.is_changed() {
+            self.items.insert(request.address.clone(), state.into_proposal(&request.address, id, &clock));
+        }
+        let (outcome, revision, write_id, dot) = (receipt.outcome, receipt.revision, request.write_id, id.dot());
+        Decision { outcome, revision, write_id, dot, replayed: false, contended: false, voters: Vec::new(), current }
+    }
+}
+
+impl RegisterStore for MemoryStore {
+    async fn send_update(&self, request: &UpdateRequest, _: Attempt) -> Result<UpdateReply, WriteError<MemoryError>> {
+        self.wait().await;
+        let mut state = self.state();
+        if state.is_disk_full && request.change.value().is_some() {
+            return Err(WriteError::NotApplied(MemoryError::Unavailable));
+        }
+        let is_manifest = request.address.table().as_str() == "quorate.objects.cas" && request.address.sort()[0] != 0;
+        if is_manifest && std::mem::take(&mut state.delays_manifest) {
+            state.delayed = Some(request.clone());
+            return Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause: MemoryError::Unavailable });
+        }
+        Ok(UpdateReply::Decided(state.update(request)))
+    }
+
+    fn session(&self) -> &RegisterSession {
+        &self.1
+    }
+
+    fn local_error(failure: Failure) -> MemoryError {
+        panic!("{failure}")
+    }
+}
+
 fn get_reply(address: &Address, item: &Siblings) -> GetReply {
+    if address.table().is_linearizable() {
+        return RegisterState::of(item, Hlc::ZERO).read();
+    }
     let visible = item.visible(quorate_protocol::types::WallTime::default());
     GetReply { token: visible.context.to_token(address, &KEYS), versions: visible.live, horizon: Hlc::ZERO }
 }
@@ -127,6 +193,10 @@ impl ItemStore for MemoryStore {
     async fn put(&self, request: PutRequest) -> Result<PutReply, MemoryError> {
         self.wait().await;
         let mut state = self.state();
+        assert!(!request.address.table().is_linearizable());
+        if state.is_disk_full && !request.mode.is_delete() && request.address.table().as_str() != OBJECT_GC_TABLE {
+            return Err(MemoryError::Unavailable);
+        }
         state.next_id += 1;
         let dot = Dot::new(ActorId::new(1), state.next_id);
         let mut item = state.items.get(&request.address).cloned().unwrap_or_default();
@@ -155,11 +225,6 @@ impl ItemStore for MemoryStore {
         };
         assert!(request.mode.is_delete() || version.has_valid_checksum(&request.address));
         item.put(&context, version, ConflictPolicy::Siblings);
-        let is_manifest = request.address.table().as_str() == "quorate.objects" && request.address.sort()[0] != 0;
-        if is_manifest && std::mem::take(&mut state.loses_manifest) {
-            state.hints.push((request.address, item));
-            return Err(MemoryError::Unavailable);
-        }
         let token = context.after_write(dot, &item).to_token(&request.address, &KEYS);
         let versions = u16::try_from(item.visible(quorate_protocol::types::WallTime::default()).live.len()).unwrap();
         state.items.insert(request.address, item);
@@ -189,10 +254,6 @@ impl ItemStore for MemoryStore {
             }
         }
         Ok(RangeReply { end: true, last_sort_key: last_key, items })
-    }
-
-    fn is_too_many_siblings(error: &MemoryError) -> bool {
-        *error == MemoryError::TooManySiblings
     }
 
     fn replicas(&self) -> u8 {

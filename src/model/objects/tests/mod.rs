@@ -1,6 +1,7 @@
 //! Tests of the object store against an in-memory item store.
 
 mod memory;
+mod races;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -11,7 +12,7 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use memory::{MemoryError, MemoryStore};
 use proptest::prelude::*;
-use quorate_protocol::types::limits::{SORT_KEY_BYTES_MAX, VERSIONS_MAX};
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 
 use super::gc_record::GcGracePeriods;
 use super::*;
@@ -19,9 +20,11 @@ use super::*;
 const CHUNKS: &str = "quorate.object-chunks";
 const DAY: u64 = 24 * 3_600_000;
 const READERS_MS: u64 = GcGracePeriods::DEFAULT.readers_ms;
-const COMPLETION_MS: u64 = GcGracePeriods::DEFAULT.completion_ms;
 const IDLE_MULTIPART_MS: u64 = GcGracePeriods::DEFAULT.idle_multipart_ms;
 const IDLE_WRITER_MS: u64 = GcGracePeriods::DEFAULT.idle_writer_ms;
+const ALWAYS: &ObjectCondition = &ObjectCondition::None;
+
+type TestResult<T> = Result<T, ObjectError<MemoryError>>;
 
 /// Runs a future that must complete without waiting.
 fn poll_once<T>(work: impl Future<Output = T>) -> T {
@@ -43,12 +46,18 @@ impl Fixture {
         Self { memory, objects, bucket }
     }
 
-    fn put(&self, name: &str, content: &Bytes) -> Result<ObjectInfo, ObjectError<MemoryError>> {
+    fn put(&self, name: &str, content: &Bytes) -> TestResult<ObjectInfo> {
         let etag = || Ok(format!("{:x}", content.len()));
-        poll_once(self.objects.put((&self.bucket, &object_name(name)), ObjectLabels::default(), source(content), etag))
+        poll_once(self.objects.put(
+            (&self.bucket, &object_name(name)),
+            ALWAYS,
+            ObjectLabels::default(),
+            source(content),
+            etag,
+        ))
     }
 
-    fn get(&self, name: &str) -> Result<Vec<u8>, ObjectError<MemoryError>> {
+    fn get(&self, name: &str) -> TestResult<Vec<u8>> {
         read(poll_once(self.objects.open(&self.bucket, &object_name(name)))?, 0..u64::MAX)
     }
 
@@ -61,7 +70,7 @@ fn object_name(name: &str) -> ObjectName {
     ObjectName::new(name).unwrap()
 }
 
-fn read(object: Object<MemoryStore>, range: std::ops::Range<u64>) -> Result<Vec<u8>, ObjectError<MemoryError>> {
+fn read(object: Object<MemoryStore>, range: std::ops::Range<u64>) -> TestResult<Vec<u8>> {
     let all: Vec<Bytes> = poll_once(object.read(range).try_collect())?;
     Ok(all.concat())
 }
@@ -90,8 +99,8 @@ fn objects_of_all_sizes_support_full_and_range_reads() {
         assert_eq!(object.parts(), None, "{size} bytes");
         assert!(read(object, from as u64..until as u64).unwrap() == content[from..until], "a part of {size} bytes");
     }
-    assert!(poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"))).unwrap());
-    assert!(!poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"))).unwrap());
+    assert!(poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), ALWAYS)).unwrap());
+    assert!(!poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), ALWAYS)).unwrap());
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
     fixture.memory.advance(READERS_MS);
     fixture.collect_garbage();
@@ -123,7 +132,7 @@ fn slow_download_keeps_a_deleted_object_until_its_lease_ends() {
     for (number, expected) in content.chunks(CHUNK_BYTES).enumerate() {
         if number == 2 {
             assert_eq!(fixture.memory.count("quorate.object-garbage"), 0, "a current object needs no lease");
-            poll_once(fixture.objects.delete(&fixture.bucket, &name)).unwrap();
+            poll_once(fixture.objects.delete(&fixture.bucket, &name, ALWAYS)).unwrap();
         }
         fixture.memory.advance(READERS_MS / 2);
         assert_eq!(fixture.collect_garbage().chunks, 0);
@@ -137,7 +146,8 @@ fn slow_download_keeps_a_deleted_object_until_its_lease_ends() {
 fn deleter_with_a_slow_clock_does_not_shorten_the_grace_period() {
     let (fixture, cause) = (Fixture::new(), gc_record::GcCause::Replaced);
     let record = gc_record::GcRecord { name: "a".into(), upload: 7, cause, chunks: 1, multipart: false, created: 0 };
-    poll_once(fixture.objects.schedule_gc(&fixture.bucket, &record)).unwrap();
+    poll_once(fixture.objects.schedule_gc(&fixture.bucket, &record, record.first_due(&GcGracePeriods::DEFAULT)))
+        .unwrap();
     fixture.memory.advance(READERS_MS - 1);
     assert_eq!(fixture.collect_garbage().chunks, 0);
     fixture.memory.advance(1);
@@ -160,32 +170,7 @@ fn collector_with_a_cursor_skips_tombstones_until_its_next_full_pass() {
     assert_eq!(collect_after(READERS_MS - 500).0, 1);
     assert_eq!(collect_after(1_000), (1, 0));
     assert_eq!(collect_after(1_000), (0, 0));
-    assert!(collect_after(GcGracePeriods::DEFAULT.recheck_ms_min).1 >= 2);
-}
-
-/// If the chunks were deleted, a hinted manifest could arrive later and replace a good object with an unreadable one.
-#[test]
-fn chunks_are_kept_while_a_hint_may_deliver_their_manifest() {
-    let fixture = Fixture::new();
-    let (old, new) = (bytes(2_000_000, 1), bytes(3_000_000, 2));
-    fixture.put("a", &old).unwrap();
-    fixture.memory.lose_next_manifest();
-    assert!(matches!(fixture.put("a", &new), Err(ObjectError::Store(_))));
-    for _ in 0..20 {
-        fixture.memory.advance(IDLE_WRITER_MS);
-        fixture.memory.purge();
-        assert_eq!(fixture.collect_garbage().chunks, 0, "a hint is still undelivered");
-        assert!(fixture.get("a").unwrap() == old);
-    }
-    fixture.memory.deliver_hints();
-    assert!(fixture.get("a").unwrap() == new);
-    for _ in 0..3 {
-        fixture.memory.advance(IDLE_WRITER_MS);
-        fixture.memory.purge();
-        fixture.collect_garbage();
-    }
-    assert!(fixture.get("a").unwrap() == new);
-    assert_eq!(fixture.memory.count(CHUNKS), 3, "the old object's chunks must be deleted");
+    assert!(collect_after(GcGracePeriods::DEFAULT.full_pass_ms).1 >= 2);
 }
 
 #[test]
@@ -193,19 +178,13 @@ fn chunks_of_an_abandoned_upload_are_collected() {
     let fixture = Fixture::new();
     let torn = stream::iter([Ok(bytes(9_000_000, 1)), Err(io::Error::other("the cat pulled the plug"))]);
     let name = object_name("a");
-    let put = fixture.objects.put((&fixture.bucket, &name), ObjectLabels::default(), torn, || Ok(String::new()));
+    let put =
+        fixture.objects.put((&fixture.bucket, &name), ALWAYS, ObjectLabels::default(), torn, || Ok(String::new()));
     assert!(matches!(poll_once(put), Err(ObjectError::Source(_))));
     assert!(fixture.memory.count(CHUNKS) >= 4);
     assert_eq!(fixture.collect_garbage(), GcStats::default(), "the writer may still be active");
     fixture.memory.advance(IDLE_WRITER_MS);
     assert_eq!(fixture.collect_garbage().abandoned, 1);
-    fixture.memory.advance(DAY);
-    assert_eq!(
-        fixture.collect_garbage(),
-        GcStats { deferred: 1, ..GcStats::default() },
-        "the upload record's tombstone is not purged yet"
-    );
-    fixture.memory.purge();
     fixture.memory.advance(DAY);
     fixture.collect_garbage();
     assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-garbage")), (0, 0));
@@ -223,8 +202,13 @@ fn put_fails_if_gc_has_abandoned_its_upload() {
         Ok(String::new())
     };
     let name = object_name("a");
-    let put =
-        fixture.objects.put((&fixture.bucket, &name), ObjectLabels::default(), source(&bytes(5_000_000, 1)), etag);
+    let put = fixture.objects.put(
+        (&fixture.bucket, &name),
+        ALWAYS,
+        ObjectLabels::default(),
+        source(&bytes(5_000_000, 1)),
+        etag,
+    );
     assert!(matches!(poll_once(put), Err(ObjectError::UploadAbandoned)));
     assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
 }
@@ -258,7 +242,11 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     };
     let etag_of = |parts: &[ListedPart]| parts.iter().map(|part| part.etag.as_str()).collect::<Vec<_>>().join("-");
     let complete = |parts: &[(u16, &str)]| {
-        poll_once(fixture.objects.complete((&fixture.bucket, &name, id), &selected(parts), |parts| Ok(etag_of(parts))))
+        poll_once(
+            fixture
+                .objects
+                .complete((&fixture.bucket, &name, id), ALWAYS, &selected(parts), |parts| Ok(etag_of(parts))),
+        )
     };
     assert!(matches!(complete(&[]), Err(ObjectError::InvalidPartOrder)));
     assert!(matches!(complete(&[(2, "two"), (1, "one")]), Err(ObjectError::InvalidPartOrder)));
@@ -275,31 +263,14 @@ fn multipart_upload_accepts_any_order_and_completes_idempotently() {
     assert_eq!(complete(&[(1, "one"), (2, "two"), (3, "three")]).unwrap().etag, "one-two-three");
     assert!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().is_empty());
 
-    poll_once(fixture.objects.delete(&fixture.bucket, &name)).unwrap();
+    poll_once(fixture.objects.delete(&fixture.bucket, &name, ALWAYS)).unwrap();
     fixture.memory.advance(READERS_MS);
-    assert_eq!(fixture.collect_garbage().chunks, 0, "another completion may be in flight");
-    fixture.memory.advance(COMPLETION_MS);
     fixture.collect_garbage();
-    assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-parts")), (0, 0));
+    assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.object-parts.cas")), (0, 0));
 }
 
-/// Regression test: the 65th concurrent writer failed with a "too large" error.
 #[tokio::test]
-async fn concurrent_puts_beyond_the_sibling_limit_all_succeed() {
-    let fixture = Fixture::new();
-    fixture.memory.interleave(1);
-    let (name, content) = (object_name("a"), bytes(9, 1));
-    let put = || {
-        fixture.objects.put((&fixture.bucket, &name), ObjectLabels::default(), source(&content), || Ok(String::new()))
-    };
-    for stored in join_all((0..3 * VERSIONS_MAX).map(|_| put())).await {
-        stored.unwrap();
-    }
-}
-
-/// Regression test: every part rewrote the upload record, which exceeded its sibling limit.
-#[tokio::test]
-async fn concurrent_parts_beyond_the_sibling_limit_all_succeed() {
+async fn many_concurrent_parts_all_succeed() {
     for idle_ms in [0, DAY] {
         let fixture = Fixture::new();
         let (name, content) = (object_name("a"), bytes(9, 1));
@@ -309,7 +280,7 @@ async fn concurrent_parts_beyond_the_sibling_limit_all_succeed() {
         fixture.memory.interleave(1);
         let target = (&fixture.bucket, &name, id);
         let put = |number| fixture.objects.put_part(target, number, source(&content), || Ok(String::new()));
-        for stored in join_all((1..=3 * u16::try_from(VERSIONS_MAX).unwrap()).map(put)).await {
+        for stored in join_all((1..=200).map(put)).await {
             stored.unwrap();
         }
     }
@@ -324,7 +295,7 @@ async fn concurrent_identical_completions_both_succeed() {
         let id = fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "").await.unwrap();
         let (target, selected) = ((&fixture.bucket, &name, id), [PartSelection { number: 1, etag: None }]);
         fixture.objects.put_part(target, 1, source(&bytes(9, 1)), || Ok("part".to_owned())).await.unwrap();
-        let complete = || fixture.objects.complete(target, &selected, |_| Ok("whole".to_owned()));
+        let complete = || fixture.objects.complete(target, ALWAYS, &selected, |_| Ok("whole".to_owned()));
         let (one, other) = tokio::join!(complete(), complete());
         assert_eq!((one.unwrap().etag, other.unwrap().etag), ("whole".to_owned(), "whole".to_owned()));
     }
@@ -346,36 +317,18 @@ async fn concurrent_different_completions_leave_one_intact_object() {
                 .unwrap();
         }
         let complete = async |number: u16| {
-            fixture.objects.complete(target, &[PartSelection { number, etag: None }], |_| Ok(number.to_string())).await
+            fixture
+                .objects
+                .complete(target, ALWAYS, &[PartSelection { number, etag: None }], |_| Ok(number.to_string()))
+                .await
         };
         let (one, other) = tokio::join!(complete(1), complete(2));
-        assert!(one.is_ok() || other.is_ok());
+        assert!(one.is_ok() != other.is_ok());
         let object = fixture.objects.open(&fixture.bucket, &name).await.unwrap();
         let number = object.info().etag.parse().unwrap();
         assert_eq!(object.read(0..9).try_collect::<Vec<_>>().await.unwrap().concat(), bytes(9, number));
         assert!(matches!(complete(3).await, Err(ObjectError::NoSuchUpload)), "a third part list is not a retry");
     }
-}
-
-/// The client never learned that the completion succeeded, so it could retry while the chunks are being deleted.
-#[test]
-fn completable_upload_is_aborted_before_its_chunks_are_collected() {
-    let (fixture, name) = (Fixture::new(), object_name("a"));
-    let id = poll_once(fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "")).unwrap();
-    let (target, selected) = ((&fixture.bucket, &name, id), [PartSelection { number: 1, etag: None }]);
-    poll_once(fixture.objects.put_part(target, 1, source(&bytes(9, 1)), || Ok(String::new()))).unwrap();
-    fixture.memory.lose_next_manifest();
-    poll_once(fixture.objects.complete(target, &selected, |_| Ok(String::new()))).unwrap_err();
-    fixture.memory.deliver_hints();
-    assert!(poll_once(fixture.objects.delete(&fixture.bucket, &name)).unwrap());
-    fixture.memory.advance(COMPLETION_MS);
-    assert_eq!(
-        (fixture.collect_garbage().chunks, poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap().len()),
-        (0, 0)
-    );
-    fixture.memory.purge();
-    fixture.memory.advance(DAY);
-    assert_eq!(fixture.collect_garbage().chunks, 1);
 }
 
 #[test]
@@ -410,7 +363,7 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     assert!(matches!(poll_once(fixture.objects.create_bucket(&fixture.bucket)), Err(ObjectError::BucketExists(_))));
     fixture.put("a", &bytes(9, 1)).unwrap();
     assert!(matches!(poll_once(fixture.objects.delete_bucket(&fixture.bucket)), Err(ObjectError::BucketNotEmpty(_))));
-    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"))).unwrap();
+    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), ALWAYS)).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     assert!(matches!(fixture.put("a", &bytes(9, 1)), Err(ObjectError::NoSuchBucket(_))));
     assert!(poll_once(fixture.objects.buckets()).unwrap().is_empty());
@@ -420,14 +373,16 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
         etag: String::new(),
         labels: ObjectLabels::default(),
         content: manifest::ManifestContent::Inline(b"x".to_vec()),
+        is_unconditional: true,
     };
-    poll_once(fixture.objects.commit_manifest(&fixture.bucket, &object_name("late"), &manifest)).unwrap();
+    poll_once(fixture.objects.commit((&fixture.bucket, &object_name("late")), ALWAYS, Some(&manifest))).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+    poll_once(fixture.objects.find_bucket(&fixture.bucket)).unwrap();
     assert_eq!(fixture.get("late").unwrap(), b"x");
-    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("late"))).unwrap();
+    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("late"), ALWAYS)).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
-    assert_eq!(fixture.memory.count("quorate.buckets"), 0);
+    assert_eq!(poll_once(fixture.objects.gc_buckets()).unwrap().len(), 0);
 }
 
 proptest! {
@@ -474,10 +429,10 @@ fn paging_continues_after_a_sort_key_of_maximum_length() {
     let names = ["a", "b", "c"].map(|letter| object_name(&letter.repeat(SORT_KEY_BYTES_MAX)));
     for name in &names {
         let etag = || Ok(String::new());
-        poll_once(objects.put((bucket, name), ObjectLabels::default(), source(&bytes(1, 0)), etag)).unwrap();
+        poll_once(objects.put((bucket, name), ALWAYS, ObjectLabels::default(), source(&bytes(1, 0)), etag)).unwrap();
         poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
     }
-    poll_once(objects.delete(bucket, &names[0])).unwrap();
+    poll_once(objects.delete(bucket, &names[0], ALWAYS)).unwrap();
     let uploads = poll_once(objects.uploads(bucket)).map(|uploads| uploads.len());
     let found = (uploads, poll_once(objects.has_objects(bucket)));
     assert!(matches!(found, (Ok(3), Ok(true))), "{found:?}");
@@ -491,7 +446,10 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
     let gc_record = gc_record::gc_record_address(&bucket, quorate_protocol::types::WallTime::from_millis(1), 0);
     let outcomes = [gc_record, upload::upload_address(&bucket, &object_name("a"), 0)].map(|address| {
         let fixture = Fixture::new();
-        poll_once(fixture.objects.write(address.clone(), "garbage".into(), Bytes::new())).unwrap();
+        match address.table().is_linearizable() {
+            true => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
+            false => poll_once(fixture.objects.write(address.clone(), "garbage".into())).unwrap(),
+        }
         for seed in 0..2 {
             fixture.put("a", &bytes(CHUNK_BYTES, seed)).unwrap();
         }
@@ -502,15 +460,4 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
         fixture.memory.count(CHUNKS)
     });
     assert_eq!(outcomes, [1, 1], "only the current object's chunk remains");
-}
-
-#[test]
-fn stalled_completion_of_a_finished_upload_does_not_replace_a_newer_object() {
-    let (fixture, newer) = (Fixture::new(), bytes(9, 1));
-    fixture.put("a", &newer).unwrap();
-    let content = manifest::ManifestContent::Multipart { upload: 7, list_hash: 0 };
-    let stale = manifest::Manifest { size: 1, etag: String::new(), labels: ObjectLabels::default(), content };
-    let result = poll_once(fixture.objects.commit_manifest(&fixture.bucket, &object_name("a"), &stale));
-    assert!(matches!(result, Err(ObjectError::NoSuchUpload)));
-    assert!(fixture.get("a").unwrap() == newer);
 }

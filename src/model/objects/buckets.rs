@@ -1,0 +1,131 @@
+//! Creating, listing and deleting buckets.
+//!
+//! Object GC must still visit a deleted bucket, so the bucket's record is first copied to the GC table. Nodes accept
+//! that write and the delete even on a full disk.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, OBJECT_GC_TABLE, WallTime};
+use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
+
+use super::error::ObjectError;
+use super::gc_record::gc_record_address;
+use super::names::BucketName;
+use super::record::{self, FormatError};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, malformed};
+use super::upload::first_manifest_address;
+use crate::registers::RegisterStore;
+
+/// The table that stores the creation time of every bucket, under a single key.
+const BUCKETS_TABLE: &str = "quorate.buckets.cas";
+const BUCKETS_KEY: &str = "all";
+/// The key of the deleted buckets in the GC table. It is not a valid bucket name.
+const DELETED_KEY: &str = "_deleted";
+const BUCKET_RECORD: &str = "bucket record";
+
+/// The name and creation time of a bucket in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedBucket {
+    /// The bucket's name.
+    pub name: BucketName,
+    /// The time at which the bucket was created.
+    pub created: WallTime,
+}
+
+fn bucket_address(name: Bytes) -> Address {
+    Address::new(BUCKETS_TABLE.into(), BUCKETS_KEY.into(), name).expect("a bucket name fits in a sort key")
+}
+
+fn deleted_bucket_address(name: Bytes) -> Address {
+    Address::new(OBJECT_GC_TABLE.into(), DELETED_KEY.into(), name).expect("a bucket name fits in a sort key")
+}
+
+fn creation_time(found: &GetReply) -> Result<Option<WallTime>, FormatError> {
+    let millis = found.versions.first().map(|version| record::decode(BUCKET_RECORD, &version.value));
+    Ok(millis.transpose()?.map(WallTime::from_millis))
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Creates a bucket, or fails with [`ObjectError::BucketExists`]. Only one of several concurrent calls succeeds.
+    pub async fn create_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
+        let change = Change::put(record::encode(&self.items.now().as_millis()));
+        let written = self.write_if(bucket_address(name.to_key()), Condition::Absent, change).await?;
+        written.map_err(|_| ObjectError::BucketExists(name.clone()))
+    }
+
+    /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
+    pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
+        let found = self.read(bucket_address(name.to_key())).await?;
+        creation_time(&found)?.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+    }
+
+    /// Deletes an empty bucket. If an object is put into it concurrently, object GC later restores the bucket.
+    pub async fn delete_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
+        let address = bucket_address(name.to_key());
+        for _ in 0..CAS_ATTEMPTS_MAX {
+            let found = self.read(address.clone()).await?;
+            let value = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?.value.clone();
+            if self.has_objects(name).await? {
+                return Err(ObjectError::BucketNotEmpty(name.clone()));
+            }
+            self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await?;
+            if self.write_if(address.clone(), if_unchanged(&found)?, Change::Delete).await?.is_ok() {
+                return Ok(());
+            }
+        }
+        Err(ObjectError::Contended)
+    }
+
+    /// Lists all buckets in name order.
+    pub async fn buckets(&self) -> Result<Vec<ListedBucket>, StoreError<I>> {
+        Ok(self.read_buckets(bucket_address(Bytes::new())).await?.into_iter().map(|(bucket, _)| bucket).collect())
+    }
+
+    /// Returns the buckets that garbage collection must visit, including deleted ones that are not yet cleaned up.
+    pub async fn gc_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
+        let live = self.read_buckets(bucket_address(Bytes::new())).await?;
+        let deleted = self.read_buckets(deleted_bucket_address(Bytes::new())).await?;
+        Ok(live.into_iter().chain(deleted).map(|(bucket, _)| bucket.name).collect())
+    }
+
+    /// Removes the records of deleted buckets that have no data left. Restores a deleted bucket if a concurrent put has
+    /// added an object to it.
+    pub async fn collect_deleted_buckets(&self) -> Result<(), StoreError<I>> {
+        for (ListedBucket { name, created }, token) in self.read_buckets(deleted_bucket_address(Bytes::new())).await? {
+            let address = bucket_address(name.to_key());
+            let found = self.read(address.clone()).await?;
+            // Chunks pass from an upload to an object to a GC record, so checking in that order misses none.
+            let has_uploads = !self.all_uploads(&name).await?.is_empty();
+            let is_finished = if !found.versions.is_empty() {
+                // The bucket was created again, or its delete is still in flight.
+                self.bump_revision(address, &found).await?.is_ok()
+            } else if self.has_objects(&name).await? {
+                let restore = Change::put(record::encode(&created.as_millis()));
+                self.write_if(address, if_unchanged(&found)?, restore).await?.is_ok()
+            } else {
+                !has_uploads && !self.has_items(gc_record_address(&name, WallTime::from_millis(0), 0)).await?
+            };
+            if is_finished {
+                self.remove(deleted_bucket_address(name.to_key()), token).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a bucket contains at least one object.
+    pub(super) async fn has_objects(&self, bucket: &BucketName) -> Result<bool, StoreError<I>> {
+        self.has_items(first_manifest_address(bucket)).await
+    }
+
+    /// Reads the bucket records from `first` on, each with its context token.
+    async fn read_buckets(&self, first: Address) -> Result<Vec<(ListedBucket, Bytes)>, StoreError<I>> {
+        let decode = |(address, found): (Address, GetReply)| {
+            let name = str::from_utf8(address.sort()).ok().and_then(|name| BucketName::new(name).ok());
+            let (name, created) = name.zip(creation_time(&found)?).ok_or_else(|| malformed(BUCKET_RECORD))?;
+            Ok((ListedBucket { name, created }, found.token))
+        };
+        self.read_all(RangeRequest::from(first)).await?.into_iter().map(decode).collect()
+    }
+}

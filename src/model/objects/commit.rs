@@ -1,0 +1,155 @@
+//! Replacing and deleting manifests, with or without a condition.
+//!
+//! Every change of an object is one compare-and-set loop:
+//!
+//! 1. Read the manifest, and evaluate the [`ObjectCondition`].
+//! 2. Check that the new manifest's upload record still exists.
+//! 3. Write a GC record for the old manifest's chunks. If they are from a multipart upload, delete its upload record.
+//! 4. Write the manifest if it still has the revision from step 1. Otherwise, start again.
+//!
+//! No write can thus come between a condition and its change. [Object GC](super::gc_record) relies on this order.
+
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::version::Version;
+use quorate_protocol::wire::GetReply;
+
+use super::error::ObjectError;
+use super::extent::Extent;
+use super::gc_record::{GcCause, GcRecord};
+use super::manifest::{Manifest, ManifestContent};
+use super::names::{BucketName, ObjectName};
+use super::read::manifest_address;
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
+use super::upload::upload_address;
+use crate::registers::RegisterStore;
+
+/// The state that an object must have for a put, completion or delete to apply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ObjectCondition {
+    /// Any state.
+    None,
+    /// The object does not exist, as with `If-None-Match: *`.
+    Absent,
+    /// The object exists, as with `If-Match: *`.
+    Present,
+    /// The object exists and has this ETag.
+    ETag(String),
+}
+
+/// The way in which a change of a manifest succeeded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommitOutcome {
+    /// The manifest was written or deleted.
+    Written,
+    /// The object to delete did not exist.
+    AlreadyAbsent,
+    /// An unconditional change lost a race with an unconditional put. It counts as applied immediately before that put,
+    /// where no request could have observed it. Racing puts would otherwise need a quadratic number of attempts.
+    Superseded,
+}
+
+impl ObjectCondition {
+    fn check<E: std::error::Error>(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        current: Option<&Manifest>,
+    ) -> Result<(), ObjectError<E>> {
+        match (self, current) {
+            (Self::None, _) | (Self::Absent, None) | (Self::Present, Some(_)) => Ok(()),
+            (Self::ETag(etag), Some(current)) if *etag == current.etag => Ok(()),
+            (_, None) => Err(ObjectError::NoSuchObject(bucket.clone(), name.clone())),
+            (_, Some(_)) => Err(ObjectError::ConditionFailed(self.clone())),
+        }
+    }
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Deletes an object if `condition` holds. Returns `false` if it did not exist.
+    pub async fn delete(
+        &self,
+        bucket: &BucketName,
+        name: &ObjectName,
+        condition: &ObjectCondition,
+    ) -> Result<bool, StoreError<I>> {
+        let outcome = self.commit((bucket, name), condition, None).await;
+        if matches!(outcome, Ok(CommitOutcome::AlreadyAbsent) | Err(ObjectError::NoSuchObject(..))) {
+            self.find_bucket(bucket).await?;
+        }
+        Ok(outcome? != CommitOutcome::AlreadyAbsent)
+    }
+
+    /// Replaces an object's manifest with `new`, or deletes it, if `condition` holds.
+    ///
+    /// Fails with `NoSuchUpload` if the upload of `new` was abandoned or is already committed.
+    pub(super) async fn commit(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        new: Option<&Manifest>,
+    ) -> Result<CommitOutcome, StoreError<I>> {
+        let (address, upload) = (manifest_address(bucket, name), new.and_then(Manifest::upload));
+        let change = new.map_or(Change::Delete, |new| Change::put(new.encode()));
+        let may_create = matches!(condition, ObjectCondition::None | ObjectCondition::Absent);
+        let mut found = if may_create && new.is_some() && upload.is_none() {
+            // Creating an inline object involves no chunks, so it needs no read.
+            match self.write_if(address.clone(), Condition::Absent, change.clone()).await? {
+                Ok(()) => return Ok(CommitOutcome::Written),
+                Err(current) => current,
+            }
+        } else {
+            self.read(address.clone()).await?
+        };
+        // The parts of a superseded completion could not be discarded, because another one may still commit them.
+        let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
+        // Unlike the revision, the write time stays the same when object GC bumps the revision.
+        let write_time = |found: &GetReply| found.versions.first().map(Version::write_time);
+        let first_seen = write_time(&found);
+        for _ in 0..CAS_ATTEMPTS_MAX {
+            let old = Manifest::of(&found)?;
+            match &old {
+                Some(old) if upload.is_some() && old.upload() == upload => return Err(ObjectError::NoSuchUpload),
+                Some(old) if may_be_superseded && old.is_unconditional && write_time(&found) != first_seen => {
+                    return Ok(CommitOutcome::Superseded);
+                }
+                old => condition.check((bucket, name), old.as_ref())?,
+            }
+            if let Some(upload) = upload
+                && self.read(upload_address(bucket, name, upload)).await?.versions.is_empty()
+            {
+                return Err(ObjectError::NoSuchUpload);
+            }
+            match &old {
+                Some(old) => self.release_chunks(bucket, name, old).await?,
+                None if new.is_none() => return Ok(CommitOutcome::AlreadyAbsent),
+                None => {}
+            }
+            match self.write_if(address.clone(), if_unchanged(&found)?, change.clone()).await? {
+                Ok(()) => return Ok(CommitOutcome::Written),
+                Err(current) => found = current,
+            }
+        }
+        Err(ObjectError::Contended)
+    }
+
+    /// Schedules garbage collection for the chunks of a manifest that is about to be replaced, or will never be
+    /// written.
+    pub(super) async fn release_chunks(
+        &self,
+        bucket: &BucketName,
+        name: &ObjectName,
+        manifest: &Manifest,
+    ) -> Result<(), StoreError<I>> {
+        let (upload, chunks) = match manifest.content {
+            ManifestContent::Inline(_) => return Ok(()),
+            ManifestContent::Extent(id) => (id, Extent { id, size: manifest.size }.chunks()),
+            ManifestContent::Multipart { upload, .. } => {
+                // The completion may have left its upload record, which would allow a second completion.
+                self.delete_register(upload_address(bucket, name, upload)).await?;
+                (upload, 0)
+            }
+        };
+        let (cause, multipart, created) = (GcCause::Replaced, manifest.is_multipart(), self.items.now().as_millis());
+        let record = GcRecord { name: name.to_string(), upload, cause, chunks, multipart, created };
+        self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await
+    }
+}

@@ -1,0 +1,179 @@
+//! Conditional writes, and writes that are delayed past other writers and object GC.
+
+use super::*;
+
+/// A size that needs one chunk.
+const SIZE: usize = 5_000;
+/// An upper bound on the number of requests of one operation.
+const REQUESTS_MAX: usize = 12;
+
+impl Fixture {
+    /// Puts the object `a`, with `seed` as its ETag.
+    async fn put_if(&self, condition: ObjectCondition, size: usize, seed: usize) -> TestResult<ObjectInfo> {
+        let (labels, content, etag) = (ObjectLabels::default(), source(&bytes(size, seed)), || Ok(seed.to_string()));
+        self.objects.put((&self.bucket, &object_name("a")), &condition, labels, content, etag).await
+    }
+
+    fn delete(&self) -> TestResult<bool> {
+        poll_once(self.objects.delete(&self.bucket, &object_name("a"), ALWAYS))
+    }
+
+    fn upload_one_part(&self) -> u128 {
+        let (bucket, name) = (&self.bucket, &object_name("a"));
+        let id = poll_once(self.objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
+        poll_once(self.objects.put_part((bucket, name, id), 1, source(&bytes(9, 9)), || Ok(String::new()))).unwrap();
+        id
+    }
+
+    async fn complete(&self, id: u128, condition: &ObjectCondition) -> TestResult<ObjectInfo> {
+        let (name, parts) = (object_name("a"), [PartSelection { number: 1, etag: None }]);
+        self.objects.complete((&self.bucket, &name, id), condition, &parts, |_| Ok(String::new())).await
+    }
+
+    /// Lets every grace period pass, and returns the number of chunks that remain.
+    fn collect_all(&self) -> usize {
+        for _ in 0..2 {
+            self.memory.advance(IDLE_MULTIPART_MS);
+            self.collect_garbage();
+        }
+        self.memory.count(CHUNKS)
+    }
+
+    /// Runs `work` until it has made `requests` requests, then `meanwhile`, and then the rest of `work`.
+    fn stall<T>(&self, work: impl Future<Output = T>, requests: usize, meanwhile: impl FnOnce()) -> T {
+        let mut work = Box::pin(work);
+        self.memory.stall_after(Some(requests));
+        let early = work.as_mut().now_or_never();
+        self.memory.stall_after(None);
+        assert!(early.is_some() || requests < REQUESTS_MAX, "the later requests are never stalled");
+        meanwhile();
+        early.unwrap_or_else(|| poll_once(work))
+    }
+}
+
+#[test]
+fn plain_put_between_etag_and_if_match_fails_it() {
+    for (size, requests) in [9, SIZE].into_iter().flat_map(|size| (0..=REQUESTS_MAX).map(move |at| (size, at))) {
+        let (fixture, mut was_first) = (Fixture::new(), false);
+        poll_once(fixture.put_if(ObjectCondition::None, size, 1)).unwrap();
+        let result = fixture.stall(fixture.put_if(ObjectCondition::ETag("1".into()), size, 2), requests, || {
+            was_first = fixture.get("a").unwrap() == bytes(size, 2);
+            poll_once(fixture.put_if(ObjectCondition::None, size, 3)).unwrap();
+        });
+        assert!(matches!((was_first, result), (true, Ok(_)) | (false, Err(ObjectError::ConditionFailed(_)))));
+        assert!(fixture.get("a").unwrap() == bytes(size, 3));
+    }
+}
+
+#[test]
+fn plain_put_is_not_superseded_by_a_conditional_put_or_by_gc() {
+    for requests in 0..=REQUESTS_MAX {
+        for is_gc in [false, true] {
+            let fixture = Fixture::new();
+            poll_once(fixture.put_if(ObjectCondition::None, SIZE, 1)).unwrap();
+            let result = fixture.stall(fixture.put_if(ObjectCondition::None, 9, 2), requests, || match is_gc {
+                true => _ = fixture.collect_all(),
+                false => drop(poll_once(fixture.put_if(ObjectCondition::ETag("1".into()), SIZE, 3))),
+            });
+            assert!(result.is_ok() && fixture.get("a").unwrap() == bytes(9, 2));
+            assert_eq!(fixture.collect_all(), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn chunks_of_puts_that_lose_a_race_are_collected() {
+    const WRITERS: usize = 3 * store::CAS_ATTEMPTS_MAX;
+    let fixture = Fixture::new();
+    for (condition, successes) in [(ObjectCondition::Absent, 1), (ObjectCondition::None, WRITERS)] {
+        fixture.memory.interleave(2);
+        let results = join_all((0..WRITERS).map(|seed| fixture.put_if(condition.clone(), SIZE, seed))).await;
+        assert_eq!(results.iter().flatten().count(), successes);
+        fixture.memory.interleave(0);
+        fixture.memory.advance(READERS_MS);
+        fixture.collect_garbage();
+        assert_eq!((fixture.memory.count(CHUNKS), fixture.memory.count("quorate.objects.cas")), (1, 1));
+        fixture.get("a").unwrap();
+    }
+}
+
+#[test]
+fn abandoned_manifest_never_surfaces() {
+    for old in [None, Some(bytes(9, 1)), Some(bytes(SIZE, 1))] {
+        let fixture = Fixture::new();
+        let stored = old.as_ref().map(|old| fixture.put("a", old).unwrap());
+        fixture.memory.delay_next_manifest();
+        assert!(matches!(fixture.put("a", &bytes(SIZE, 2)), Err(ObjectError::OutcomeUnknown(_))));
+        assert_eq!(fixture.collect_all(), old.as_ref().map_or(0, |old| old.len() / SIZE));
+        fixture.memory.deliver_delayed();
+        assert!(fixture.get("a").ok().map(Bytes::from) == old);
+        let found = poll_once(fixture.objects.open(&fixture.bucket, &object_name("a")));
+        assert_eq!(found.ok().map(|object| object.info().clone()), stored, "the modification time stays too");
+    }
+}
+
+#[test]
+fn manifest_that_arrives_during_gc_keeps_its_chunks_or_fails() {
+    let outcomes = (0..=REQUESTS_MAX).map(|requests| {
+        let fixture = Fixture::new();
+        fixture.memory.delay_next_manifest();
+        fixture.put("a", &bytes(SIZE, 1)).unwrap_err();
+        fixture.memory.advance(IDLE_WRITER_MS);
+        assert_eq!(fixture.collect_garbage().abandoned, 1);
+        fixture.memory.advance(DAY);
+        let gc = fixture.objects.collect_garbage(&fixture.bucket);
+        fixture.stall(gc, requests, || fixture.memory.deliver_delayed()).unwrap();
+        (fixture.memory.count("quorate.objects.cas"), fixture.collect_all())
+    });
+    assert_eq!(outcomes.collect::<BTreeSet<_>>(), [(0, 0), (1, 1)].into());
+}
+
+/// The first completion applies without a reply, so it leaves its upload record. The client sends a second one.
+#[test]
+fn stalled_second_completion_never_revives_a_deleted_object() {
+    for requests in 0..=REQUESTS_MAX {
+        let fixture = Fixture::new();
+        let id = fixture.upload_one_part();
+        fixture.memory.delay_next_manifest();
+        poll_once(fixture.complete(id, ALWAYS)).unwrap_err();
+        drop(fixture.stall(fixture.complete(id, ALWAYS), requests, || {
+            fixture.memory.deliver_delayed();
+            assert!(fixture.delete().unwrap());
+            assert_eq!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap(), []);
+            assert_eq!(fixture.collect_all(), 0);
+        }));
+        assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
+    }
+}
+
+#[test]
+fn conditional_completion_can_be_repeated_after_failure_and_success() {
+    let fixture = Fixture::new();
+    let id = fixture.upload_one_part();
+    let complete = || poll_once(fixture.complete(id, &ObjectCondition::Absent));
+    fixture.put("a", &bytes(9, 1)).unwrap();
+    assert!(matches!(complete(), Err(ObjectError::ConditionFailed(_))));
+    fixture.delete().unwrap();
+    fixture.memory.delay_next_manifest();
+    complete().unwrap_err();
+    fixture.memory.deliver_delayed();
+    assert_eq!(complete().unwrap(), complete().unwrap());
+    assert!(fixture.collect_all() == 1 && fixture.get("a").unwrap() == bytes(9, 9));
+}
+
+#[test]
+fn objects_uploads_and_buckets_are_deleted_on_a_full_disk() {
+    let fixture = Fixture::new();
+    poll_once(fixture.complete(fixture.upload_one_part(), ALWAYS)).unwrap();
+    let open = fixture.upload_one_part();
+    fixture.memory.fill_disk();
+    fixture.put("b", &bytes(9, 1)).unwrap_err();
+    assert!(fixture.delete().unwrap());
+    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), open)).unwrap();
+    poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
+    for buckets in [1, 0] {
+        poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+        assert_eq!(poll_once(fixture.objects.gc_buckets()).unwrap().len(), buckets);
+        assert_eq!(fixture.collect_all(), 0);
+    }
+}
