@@ -616,7 +616,9 @@ impl AntiEntropy {
 
     /// Skips a corrupt item. A linearizable one never counts as compared: I17 (votes are durable).
     fn skip_corrupt(&mut self, cx: &mut ShardContext<'_>, exchange_id: u64, key: &ItemKey, address: &Address) {
-        match address.table().is_linearizable() && !cx.env().accepts_lost_votes() {
+        let is_accepted =
+            self.running.get(&exchange_id).is_some_and(|it| cx.env().accepts_lost_votes(it.pair.partition));
+        match address.table().is_linearizable() && !is_accepted {
             true => self.skip_unavailable(cx, exchange_id, key),
             false => self.finish_item(cx, exchange_id, key, SyncResult::Unreadable),
         }

@@ -548,9 +548,13 @@ impl ShardEnv {
         self.view.layout.parameters().replicas / 2 + 1
     }
 
-    /// Returns whether a recovery may proceed without the votes in a corrupt linearizable item.
-    pub(crate) fn accepts_lost_votes(&self) -> bool {
-        self.config.accept_loss || self.has_bug(InjectedBug::SkipCorruptRegister)
+    /// Returns whether a recovery may proceed without the votes in a corrupt linearizable item of `partition`.
+    /// An operator allows that with `--accept-loss`, either on this node or when removing one of the owners.
+    pub(crate) fn accepts_lost_votes(&self, partition: PartitionId) -> bool {
+        let is_accepted = |node| self.view.registry.removal(node).is_some_and(|removal| removal.accept_loss);
+        self.config.accept_loss
+            || self.owner_nodes(partition).any(is_accepted)
+            || self.has_bug(InjectedBug::SkipCorruptRegister)
     }
 
     /// Validates a request's R and W, substituting the cluster's default for a value of zero.

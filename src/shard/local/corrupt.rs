@@ -36,10 +36,10 @@ pub(crate) struct CorruptItem {
     pub(crate) record: Bytes,
     /// The owners that have not replied yet.
     waiting: BTreeSet<u16>,
-    /// The number of owners that could not read their copies of the item. `also_lost` counts the owners whose copies
-    /// are corrupt too or, for a linearizable item, unverified.
+    /// The number of owners that could not read their copies of the item. `also_corrupt` counts the owners whose copies
+    /// are corrupt too.
     unavailable: u8,
-    also_lost: u8,
+    also_corrupt: u8,
     /// The merge of the copies received so far.
     pub(crate) merged: Siblings,
     /// Whether the local item was still corrupt when it was reread after all other owners had replied. If so, the
@@ -52,7 +52,7 @@ impl CorruptItem {
     /// Returns the number of replicas, including this node, that have contributed no copy to the repair of a corrupt
     /// item.
     pub(crate) const fn missing_copies(&self) -> u8 {
-        1 + self.unavailable + self.also_lost
+        1 + self.unavailable + self.also_corrupt
     }
 
     /// Returns whether the missing copies, with those of removed owners, could have formed a majority. An owner
@@ -107,7 +107,7 @@ impl CorruptItems {
             record,
             waiting: others,
             unavailable: 0,
-            also_lost: 0,
+            also_corrupt: 0,
             merged: Siblings::default(),
             confirmed: false,
             deadline: now.instant.after(REPAIR_TIMEOUT),
@@ -155,19 +155,14 @@ impl ShardContext<'_> {
         &mut self,
         key: &ItemKey,
         peer: u16,
-        mut reply: Option<ReadReply>,
+        reply: Option<ReadReply>,
     ) -> Option<(PartitionId, Address)> {
         let corrupt = self.local.corrupt.items.get_mut(key)?;
         let initial_policy = self.env.initial_policy(corrupt.address.table());
         let restores_votes = corrupt.address.table().is_linearizable();
-        // An unverified owner cannot finish its own recovery while this copy is corrupt, so waiting for it would deadlock.
-        // Its copy counts as lost instead.
-        if let Some(reply) = &mut reply
-            && restores_votes
-            && matches!(reply.result, ReadResult::Absent | ReadResult::Found(_))
-        {
-            corrupt.also_lost += u8::from(std::mem::take(&mut reply.unverified));
-        }
+        // An unverified owner cannot finish its own recovery while this copy is corrupt, so waiting for it would
+        // deadlock. Nor does its copy count as lost: a power loss makes a node unverified but loses no vote.
+        let reply = reply.map(|reply| ReadReply { unverified: reply.unverified && !restores_votes, ..reply });
         let item = match reply {
             Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
             Some(ReadReply { result: ReadResult::Found(record), unverified: false }) => {
@@ -178,7 +173,7 @@ impl ShardContext<'_> {
                 Some(Siblings::default())
             }
             Some(ReadReply { result: ReadResult::Corrupt, .. }) => {
-                corrupt.also_lost += 1;
+                corrupt.also_corrupt += 1;
                 Some(Siblings::default())
             }
             _ => None,
@@ -194,7 +189,7 @@ impl ShardContext<'_> {
         }
         // I17 (votes are durable): the owner that cannot read its copy may be the coordinator that has this node's vote.
         let may_lose_votes = corrupt.unavailable > 0 || corrupt.may_lack_majority(self.env);
-        if restores_votes && may_lose_votes && !self.env.accepts_lost_votes() {
+        if restores_votes && may_lose_votes && !self.env.accepts_lost_votes(corrupt.partition) {
             return None;
         }
         corrupt.merged.join(&item, initial_policy);

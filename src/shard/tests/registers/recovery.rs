@@ -88,7 +88,7 @@ fn i17_corrupt_majority_waits_until_the_loss_is_accepted() {
         s.add(0, &[0, 1]);
         s.cluster.network.clear();
         corrupt_record(&mut s.cluster, 0, &s.k);
-        s.cluster.swap_disk(1, TestDisk::default());
+        corrupt_record(&mut s.cluster, 1, &s.k);
         [false, true].map(|accept_loss| {
             s.cluster.accept_loss = accept_loss;
             restart(&mut s.cluster, 0);
