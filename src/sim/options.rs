@@ -519,12 +519,7 @@ impl SimOptions {
     /// sole owner would stay unverified until an operator accepts the loss.
     pub(crate) fn tolerates_power_loss(&self) -> bool {
         let has_only_registers = self.load.operations == 0 && self.load.object_clients == 0;
-        let has_partners = self.n > 1
-            && !self
-                .nemesis
-                .kinds
-                .iter()
-                .any(|it| matches!(it, Fault::ShrinkCluster | Fault::CorruptValue | Fault::CorruptHeader));
+        let has_partners = self.n > 1 && !self.nemesis.kinds.contains(&Fault::ShrinkCluster);
         self.durability == Durability::Sync || has_only_registers && has_partners
     }
 

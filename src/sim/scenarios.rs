@@ -48,6 +48,10 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             with_purging(options, &[Fault::LoseDisk, Fault::LosePurgeGossip, Fault::Replay, Fault::Replay]);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 500);
         }
+        // An owner misses a move, and then asks for votes under the old replica configuration.
+        SimBug::Shard(InjectedBug::IgnoreConfigMismatch) if overrides.registers => {
+            shard_scenario(options, InjectedBug::SkipRecheck);
+        }
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }
@@ -245,7 +249,7 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         | InjectedBug::IgnoreReceiptHorizon
         | InjectedBug::ReportUnknownAsNotApplied => with_registers(options, &[Fault::Partition]),
         // Reads meet rounds whose messages are delayed.
-        InjectedBug::JoinRunningRound | InjectedBug::ReadIgnoresPromise | InjectedBug::RangeIgnoresPromise => {
+        InjectedBug::JoinRunningRound => {
             with_registers(options, &[Fault::Delay, Fault::Reset, Fault::OneWayCut]);
             (options.load.registers.reads, options.network.reorder) = (800_000, 300_000);
         }
@@ -263,16 +267,11 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 1_500);
             (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
         }
-        InjectedBug::SkipCorruptRegister => {
-            with_registers(options, &[Fault::CorruptValue, Fault::ReadErrors, Fault::OneWayCut]);
-            (options.r, options.w) = (2, 2);
-        }
         // Deleted items are idle until they are purged, and are then used again.
         InjectedBug::BallotBelowCut
         | InjectedBug::PurgeRecentPromise
         | InjectedBug::ForgetPurgedReceipts
-        | InjectedBug::ForgetPurgedRevision
-        | InjectedBug::RecoverFromLaterEpoch => {
+        | InjectedBug::ForgetPurgedRevision => {
             with_registers(options, &[]);
             (options.purge_tick_ms, options.load.think_us_max, options.disk.read_us_max) = (80, 500_000, 20_000);
             (options.load.registers.deletes, options.load.registers.active_items) = (800_000, 20);

@@ -20,7 +20,7 @@ use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::checkers::coverage::{CHECKER_COVERAGE, contains_code};
 use quorate_sim::scale::{GrowthCost, measure_growth};
-use quorate_sim::{Checker, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, run};
+use quorate_sim::{Checker, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, SimStats, run};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The commit under test. A seed replays only on the commit that ran it.
@@ -84,7 +84,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x928f_4185_9f94_4c17;
+const OPTIONS_HASH: u64 = 0xd7c0_7390_8f40_4f6c;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -262,6 +262,7 @@ fn first_100_seeds_cover_each_feature() {
     let count = |holds: &dyn Fn(&RunReport) -> bool| reports.iter().filter(|report| holds(report)).count();
     reached("acknowledged writes", count(&|report| report.stats.puts > 50));
     reached("successful reads", count(&|report| report.stats.gets > 50));
+    reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("scans", count(&|report| report.stats.scans > 5));
     reached("ranges", count(&|report| report.stats.ranges > 5));
     reached("batches", count(&|report| report.stats.batches > 3));
@@ -284,6 +285,55 @@ fn first_100_seeds_cover_each_feature() {
     reached("pruned vectors", count(&|report| report.stats.pruned > 0));
     reached("members marked unreachable", count(&|report| report.stats.unreachable_verdicts > 0));
     reached("quorums that tolerate data loss", count(&|report| report.options.data_loss_owners_max() > 0));
+}
+
+/// Runs seeds that have only register clients, asserts that they pass, and returns their combined stats.
+fn assert_registers_pass(seeds: std::ops::Range<u64>, faults: Option<FaultSet>) -> SimStats {
+    let overrides = Overrides { registers: true, faults, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&seeds.collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    stats
+}
+
+#[test]
+fn register_histories_are_linearizable_and_cover_each_feature() {
+    let stats = assert_registers_pass(0..100, None);
+    assert!(stats.register_histories > 300 && stats.register_replies > 15_000, "{stats:?}");
+    assert!(stats.register_histories_cut_short * 10 < stats.register_histories, "{stats:?}");
+    let features = [
+        stats.register_replays,
+        stats.register_renumbers,
+        stats.register_cancellations,
+        stats.registers_purged_under_load,
+    ];
+    assert!(features.iter().all(|count| *count > 10), "{stats:?}");
+}
+
+/// The repair of a corrupt register and the verification of an owner that had lost power waited for each other.
+#[test]
+fn corrupt_register_is_repaired_from_owners_that_lost_power() {
+    assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::CorruptValue, Fault::PowerLoss])));
+}
+
+/// A corrupt register blocked the move of its partition although the loss of the other owners had been accepted.
+#[test]
+fn corrupt_register_does_not_block_a_move_after_an_accepted_loss() {
+    let faults = "ChangeLayout,PowerLoss,CloneNode,AcceptLoss,CorruptValue".parse().ok();
+    for seed in 1_798_412_497_230..1_798_412_497_265 {
+        let report = run(seed, &Overrides { nodes: Some(6), faults, registers: true, ..Overrides::default() });
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    }
+}
+
+#[test]
+fn layout_changes_with_one_fault_kind_keep_registers_linearizable() {
+    for other in [Fault::Partition, Fault::RestoreBackup, Fault::CorruptValue, Fault::LoseDisk] {
+        let stats = assert_registers_pass(0..60, Some(FaultSet::of(&[Fault::ChangeLayout, other])));
+        assert!(stats.layouts > 200 && stats.register_replies > 5_000, "{other:?}: {stats:?}");
+    }
 }
 
 /// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.
@@ -389,9 +439,40 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         400,
     ),
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 423, 4_000),
+    // Linearizable items.
+    (SimBug::Shard(InjectedBug::AcceptBelowPromise), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::ReuseForeignBallot), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 1, 60),
+    (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::VoteBeforeFsync), &[Checker::Durability], 1, 60),
+    (SimBug::Shard(InjectedBug::VoteByDurability), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::OwnPromiseLast), &[Checker::Durability], 0, 60),
+    (SimBug::Shard(InjectedBug::VoteWhileUnverified), &[Checker::Consensus, Checker::Linearizability], 10, 300),
+    (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 4, 300),
+    (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 20, 300),
+    (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
+    (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::IgnoreReceiptHorizon), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::ForgetPurgedReceipts), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::ReportUnknownAsNotApplied), &[Checker::Consensus], 0, 60),
+    (SimBug::Shard(InjectedBug::ForgetPurgedRevision), &[Checker::Consensus, Checker::Linearizability], 0, 60),
 ];
 
-/// Injected bugs that no checker detected in thousands of seeds, each with the unit test that covers it and the reason.
+/// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.
+const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
+    (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::Consensus, Checker::Linearizability], 8, 300),
+    (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::Consensus, Checker::Linearizability], 1, 60),
+    (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes, Checker::Consensus], 1, 60),
+];
+
+/// Injected bugs that no checker has detected, each with the unit test that covers it and the reason.
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
@@ -403,6 +484,26 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::UseStalePreRead),
         "`lww_attempt_with_stale_pre_read_does_not_beat_later_write`: \
          the later write nearly always brings the receipt along",
+    ),
+    (
+        SimBug::Shard(InjectedBug::ReadIgnoresPromise),
+        "`copied_proposal_below_a_promise_is_not_read`: \
+         anti-entropy must copy an outbid proposal between the two phases of another round",
+    ),
+    (
+        SimBug::Shard(InjectedBug::RangeIgnoresPromise),
+        "`copied_proposal_below_a_promise_is_not_read`: \
+         as for `ReadIgnoresPromise`",
+    ),
+    (
+        SimBug::Shard(InjectedBug::SkipCorruptRegister),
+        "`i17_corrupt_majority_waits_until_the_loss_is_accepted`: \
+         the nemesis never corrupts a majority of the copies",
+    ),
+    (
+        SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),
+        "`i19_replica_does_not_recover_from_owners_in_a_later_purge_epoch`: \
+         a replica must recover and coordinate before it learns of the epoch that purged the item",
     ),
 ];
 
@@ -416,8 +517,17 @@ fn every_injected_bug_is_pinned_or_listed_as_undetected() {
 
 #[test]
 fn every_pinned_bug_is_detected_by_its_checker() {
-    let missed = parallel_map(INJECTED_BUGS, |(bug, checkers, pinned, seeds)| {
-        let overrides = Overrides { bug: Some(*bug), ..Overrides::default() };
+    assert_detected(INJECTED_BUGS, Overrides::default());
+}
+
+#[test]
+fn register_checkers_detect_bugs_in_shared_mechanisms() {
+    assert_detected(BUGS_UNDER_REGISTERS, Overrides { registers: true, ..Overrides::default() });
+}
+
+fn assert_detected(bugs: &[(SimBug, &[Checker], u64, u64)], overrides: Overrides) {
+    let missed = parallel_map(bugs, |(bug, checkers, pinned, seeds)| {
+        let overrides = Overrides { bug: Some(*bug), ..overrides };
         let violation = |seed| run(seed, &overrides).violation.map(|violation| (seed, violation));
         // A bug may violate another guarantee first, so search until one of its expected checkers reports it. A write
         // that a read misses is reported by the black-box checker first.

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode, MemberRegistry, Removal, RemovedBy, TableSettings};
-use quorate_protocol::types::{NodeId, TableName};
+use quorate_protocol::types::{Durability, NodeId, TableName};
 use quorate_shard::{InjectedBug, Shard};
 
 use super::sessions::{LWW_TABLE, TABLES};
@@ -114,7 +114,9 @@ impl AdminWorkload {
         if !removes || sim.cloned_node == Some(node_idx) {
             return None;
         }
-        let is_dead = dies && sim.declared_dead.is_none() && degraded::try_degrade(sim, node_idx);
+        // A dead owner and one that is unverified after a power loss would wait for an operator to accept the loss.
+        let may_die = sim.options.durability == Durability::Sync || !sim.options.tolerates_power_loss();
+        let is_dead = dies && may_die && sim.declared_dead.is_none() && degraded::try_degrade(sim, node_idx);
         self.removed.insert(node_idx);
         if is_dead {
             sim.declared_dead = Some(node_idx);

@@ -105,6 +105,9 @@ impl RegisterWorkload {
         let audit = |&item| [(item, None), (item, Some(Change::add(1))), (item, None)];
         self.audits = self.histories.keys().flat_map(audit).collect();
         if !self.audits.is_empty() {
+            // With a wrong clock, a write that a node forwards twice is not renumbered and cannot be resolved.
+            let auditor = &mut self.clients[0];
+            (auditor.clock_offset, auditor.last_write) = (0, WriteId::of_caller(self.rng.next_u64(), Hlc::ZERO));
             self.step(sim, 0);
         }
     }
