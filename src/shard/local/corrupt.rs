@@ -187,7 +187,7 @@ impl ShardContext<'_> {
         if corrupt.unavailable > 0 && corrupt.missing_copies() >= self.env.view.write_quorum {
             return None;
         }
-        // I17 (votes are durable): the owner that cannot read its copy may be the coordinator that has this node's vote.
+        // I17 (votes are durable): an unreadable copy may be that of the coordinator that has this node's vote.
         let may_lose_votes = corrupt.unavailable > 0 || corrupt.may_lack_majority(self.env);
         if restores_votes && may_lose_votes && !self.env.accepts_lost_votes(corrupt.partition) {
             return None;
