@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::objects::ObjectStore;
-use quorate_model::registers::write_with_id;
+use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, AddressError, TableName, WriteId};
 use quorate_protocol::wire::{Decision, NodeStatus, UpdateRequest, ViewReply, WriteMode};
@@ -66,6 +66,30 @@ impl Client {
     /// A counter is a value that holds a signed 64-bit integer in decimal. An absent item counts as 0.
     pub fn add(&self, address: Address, delta: i64) -> Add<'_> {
         Add::new(&self.0, address, delta)
+    }
+
+    /// Atomically changes an item of a `.cas` table as `function` decides from its value.
+    ///
+    /// The function runs again whenever another writer came first, and only its last run counts. It must not block.
+    /// Concurrent calls for one item through this client and its clones run in order and share one write. If the future
+    /// is dropped, the update may still be applied.
+    ///
+    /// # Errors
+    /// Fails if a request fails, or if other writers came first for as long as the request timeout. The update may have
+    /// been applied only if the error is [`ClientError::OutcomeUnknown`]; use [`Client::resolve`] to find out.
+    pub async fn update(
+        &self,
+        address: Address,
+        function: impl FnMut(Option<&Bytes>) -> Edit + Send + 'static,
+    ) -> Result<UpdateResult, ClientError> {
+        address.table().require_linearizable()?;
+        let timeout = self.0.timeouts.request;
+        Ok(update(&ClientItemStore::new(&self.0, timeout), address, timeout, function).await?)
+    }
+
+    /// Returns a builder that acquires the lock stored in an item of a `.cas` table.
+    pub fn lock(&self, address: Address) -> Lock<ClientItemStore> {
+        Lock::new(ClientItemStore::new(&self.0, self.0.timeouts.request), address)
     }
 
     /// Settles a write to a `.cas` table whose outcome is unknown.

@@ -158,6 +158,7 @@ pub use keys::KeysPage;
 pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use quorate_model::records::{Attributes, RecordError};
+pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
 pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;

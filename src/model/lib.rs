@@ -11,7 +11,7 @@
 //! | [`set`] | A key with a sorted set of values |
 //! | [`records`] | An item with individually updatable attributes, as in `SimpleDB` and `DynamoDB` |
 //! | [`row`] | A key with columns in families, each with its newest versions, as in Bigtable and Cassandra |
-//! | [`registers`] | Conditional writes and counters in linearizable tables |
+//! | [`registers`] | Conditional writes, counters, atomic updates and locks in linearizable tables |
 //! | [`objects`] | Buckets of objects of any size |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |

@@ -1,17 +1,28 @@
 //! Writes to linearizable items, which are the items of tables whose names end in `.cas`.
 //!
-//! [`write`] sends one conditional write, and always reports one of four results: applied, condition failed, not
+//! [`write()`] sends one conditional write, and always reports one of four results: applied, condition failed, not
 //! applied or outcome unknown. Reads use [`ItemStore::get`], whose reply has the item's revision.
+//! [`update()`] and [`Lock`] are built on these two.
 
 mod callers;
+mod clock;
+mod contender;
+mod lock;
 mod outcome;
+#[cfg(test)]
+mod tests;
+mod update;
 
-use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, WriteId};
-use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateReply, UpdateRequest};
+use bytes::Bytes;
+use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::types::{Address, Strictness, WriteId};
+use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
+pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
+use self::update::UpdateQueues;
+pub use self::update::{Edit, UpdateResult, update};
 use crate::item_store::{Attempt, ItemStore};
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
@@ -39,6 +50,7 @@ pub trait RegisterStore: ItemStore {
 #[derive(Debug, Default)]
 pub struct RegisterSession {
     callers: CallerPool,
+    updates: UpdateQueues,
 }
 
 /// A write to a linearizable item that got no [`Decision`].
@@ -56,6 +68,35 @@ pub enum WriteError<E> {
         /// The error of the last attempt.
         cause: E,
     },
+}
+
+impl<E> WriteError<E> {
+    fn map<F>(self, convert: impl FnOnce(E) -> F) -> WriteError<F> {
+        match self {
+            Self::NotApplied(cause) => WriteError::NotApplied(convert(cause)),
+            Self::OutcomeUnknown { write_id, cause } => WriteError::OutcomeUnknown { write_id, cause: convert(cause) },
+        }
+    }
+}
+
+/// The value of a linearizable item at one revision.
+struct Snapshot {
+    value: Option<Bytes>,
+    revision: Revision,
+}
+
+impl Snapshot {
+    async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
+        let request = GetRequest { address: address.clone(), r: 0, strictness: Strictness::Strict };
+        Self::from_reply::<S>(store.get(request).await?)
+    }
+
+    fn from_reply<S: RegisterStore>(mut reply: GetReply) -> Result<Self, S::Error> {
+        let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
+        let revision =
+            reply.revision().ok_or_else(|| S::local_error(Failure::new(FailureCode::Unsupported, message)))?;
+        Ok(Self { value: reply.versions.pop().map(|version| version.value), revision })
+    }
 }
 
 /// The attempts of one write that may have been applied or may still be.
@@ -132,10 +173,10 @@ pub async fn write<S: RegisterStore>(
     Err(WriteError::NotApplied(S::local_error(Failure::new(FailureCode::NotApplied, message))))
 }
 
-/// Like [`write`], but with a write ID that may have been sent before. See [`WriteId::of_caller`] for its form.
+/// Like [`write()`], but with a write ID that may have been sent before. See [`WriteId::of_caller`] for its form.
 ///
 /// # Errors
-/// Fails like [`write`]. The outcome is also unknown if the ID is older than the receipts that the item has kept.
+/// Fails like [`write()`]. The outcome is also unknown if the ID is older than the receipts that the item has kept.
 pub async fn write_with_id<S: RegisterStore>(
     store: &S,
     request: &UpdateRequest,
