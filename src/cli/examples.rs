@@ -431,6 +431,14 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "lock",
+        &[
+            ("quorate lock schema -- ./migrate.sh", "Wait for the lock, and run the script while holding it"),
+            ("quorate lock schema --shared --wait 1m -- ./report.sh", "Share the lock, and wait at most a minute"),
+            ("quorate lock backup --nonblock -- ./backup.sh", "Skip the job if another machine is running it"),
+        ],
+    ),
+    (
         "import",
         &[
             ("quorate import items.jsonl", "Import a file, or resume an interrupted import"),

@@ -28,6 +28,10 @@ pub(crate) enum CommandOutcome {
     Success,
     /// The command failed at least partly and has already printed the reason.
     Failed,
+    /// `quorate lock` stopped its command because the lease could not be renewed.
+    LeaseLost,
+    /// The command of `quorate lock` ended with this exit code.
+    Exited(u8),
     /// A read returned several concurrent versions.
     Siblings,
     /// The requested data does not exist.
@@ -41,6 +45,8 @@ impl From<CommandOutcome> for ExitCode {
         Self::from(match outcome {
             CommandOutcome::Success => 0,
             CommandOutcome::Failed => 1,
+            CommandOutcome::LeaseLost => 7,
+            CommandOutcome::Exited(code) => code,
             CommandOutcome::Siblings => 3,
             CommandOutcome::NotFound => 4,
             CommandOutcome::ConditionFailed => EXIT_CONDITION_FAILED,

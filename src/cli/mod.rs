@@ -13,6 +13,7 @@
 //! | 4 | Not found |
 //! | 5 | Quorum not met or outcome unknown; a write may still take effect |
 //! | 6 | Condition failed; for `server`, the data directory is too old to rejoin its cluster |
+//! | 7 | `lock` lost its lease and stopped its command, whose exit code it otherwise passes on |
 //!
 //! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
 //! `NO_COLOR` is set.
@@ -36,6 +37,7 @@ mod get;
 mod import;
 mod key;
 mod keys;
+mod lock;
 mod object;
 mod put;
 mod range;
@@ -102,6 +104,7 @@ enum Command {
     Set(set::SetArgs),
     Record(record::RecordArgs),
     Row(row::RowArgs),
+    Lock(lock::LockArgs),
     Object(object::ObjectArgs),
     S3(s3::S3Args),
     Delete(delete::DeleteArgs),
@@ -160,6 +163,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Set(args) => set::run(&args, &connector),
         Command::Record(args) => record::run(&args, &connector),
         Command::Row(args) => row::run(&args, &connector),
+        Command::Lock(args) => lock::run(&args, &connector),
         Command::Object(args) => object::run(&args, &connector),
         Command::S3(args) => s3::run(&args, &connector),
         Command::Delete(args) => delete::run(&args, &connector),

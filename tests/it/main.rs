@@ -23,6 +23,7 @@
 //! | `ttl` | Expiry of values |
 //! | `tables` | Creating, changing and dropping tables while a node is down |
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
+//! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
 //! | `merkle_restart` | Recovery of Merkle trees from checkpoints after a crash |
@@ -76,6 +77,7 @@ mod hinted_handoff;
 mod import_export;
 mod kv;
 mod layout_errors;
+mod lock_command;
 mod merkle_restart;
 mod objects;
 mod openapi;
