@@ -23,6 +23,7 @@
 //! | `ttl` | Expiry of values |
 //! | `tables` | Creating, changing and dropping tables while a node is down |
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
+//! | `cas_chaos` | Registers, counters and locks under faults and cluster changes |
 //! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
@@ -61,6 +62,7 @@ mod batch;
 mod bench_report;
 mod bench_run;
 mod cas;
+mod cas_chaos;
 mod cert_rotation;
 mod chaos;
 mod clock_skew;

@@ -72,7 +72,7 @@ fn wait_for_transfer(cluster: &TestCluster) {
 }
 
 /// Waits until all replicas are in place and `nodes` hold no extra copies.
-fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
+pub(crate) fn wait_for_rebalance(cluster: &TestCluster, nodes: &[usize]) {
     let started = Instant::now();
     wait_for_within(REBALANCE_TIMEOUT, "all replicas are in place", || {
         let now = progress(cluster);

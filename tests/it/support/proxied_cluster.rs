@@ -34,17 +34,23 @@ impl ProxiedCluster {
 
     /// Starts the cluster after `configure` has adjusted its nodes.
     pub(crate) fn start_with(configure: impl FnOnce(&mut TestCluster)) -> Self {
+        let mut cluster = Self::prepare();
+        configure(&mut cluster);
+        cluster.launch();
+        cluster
+    }
+
+    /// Starts the proxy, but no node.
+    pub(crate) fn prepare() -> Self {
         let options =
             ClusterOptions { nodes: NAMES.len(), shards: 1, durability: "os", proxy_port_offset: PROXY_PORT_OFFSET };
-        let mut cluster = TestCluster::prepare(options);
+        let cluster = TestCluster::prepare(options);
         let node_ports = |node| NodePorts {
             real: cluster.ports.control(node),
             advertised: cluster.address(node),
             ports: PORTS_PER_NODE,
         };
         let proxy = FaultProxy::start(&[0, 1, 2, 3, 4].map(node_ports));
-        configure(&mut cluster);
-        cluster.launch();
         Self { cluster, proxy }
     }
 
