@@ -12,7 +12,7 @@ use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 use super::output;
 use super::put::WriteArgs;
-use super::register::{ConditionArgs, report_failure};
+use super::register::{ConditionArgs, keep_unknown, report_failure, warn_if_unprinted};
 use super::request::RequestArgs;
 
 /// Delete an item, or all items of a key.
@@ -46,9 +46,10 @@ pub(crate) struct DeleteArgs {
 /// Fails if a request fails. A quorum error reports which replicas stored the tombstone.
 pub(crate) fn run(args: &DeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
-    connector.with_client(args.request.timeout, async |client| {
+    let outcome = connector.with_client(args.request.timeout, async |client| {
         if args.all { delete_key(args, client, &address).await } else { delete_item(args, client, &address).await }
-    })
+    });
+    outcome.map_err(|error| keep_unknown(error, &address, args.write.write_id))
 }
 
 async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> anyhow::Result<CommandOutcome> {
@@ -64,7 +65,7 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
     if args.request.json {
         let mut json = output::write_result_json(&written, &roster);
         json["existed"] = existed.into();
-        output::print_json(&json)?;
+        warn_if_unprinted(output::print_json(&json));
     } else {
         let summary = match (existed, written.versions) {
             (_, 1..) => format!("{address:?} still has a concurrent value; tombstone stored"),
@@ -73,13 +74,13 @@ async fn delete_item(args: &DeleteArgs, client: &Client, address: &Address) -> a
             (None, 0) if is_linearizable => format!("deleted {address:?}"),
             (None, 0) => format!("tombstone for {address:?} stored"),
         };
-        output::print(output::write_result_text(&summary, &written, &roster).as_bytes())?;
+        warn_if_unprinted(output::print(output::write_result_text(&summary, &written, &roster).as_bytes()));
         args.write.report_context(&written.context);
     }
     match before {
         Ok(KeyState { has_item, has_sort_keys: true }) => {
             output::print_stderr("the key has items with sort keys, which were not deleted; use --all to delete them");
-            return Ok(if has_item { CommandOutcome::Success } else { CommandOutcome::NotFound });
+            return Ok(if has_item || is_linearizable { CommandOutcome::Success } else { CommandOutcome::NotFound });
         }
         Ok(_) => {}
         Err(error) => output::print_stderr(&format!("warning: cannot determine which items the key had: {error}")),

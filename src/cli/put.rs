@@ -15,7 +15,7 @@ use super::address::AddressArgs;
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
-use super::register::{ConditionArgs, report_failure};
+use super::register::{ConditionArgs, keep_unknown, report_failure, warn_if_unprinted};
 use super::request::{RequestArgs, replica_count_parser};
 
 /// Write an item.
@@ -60,7 +60,7 @@ pub(super) struct WriteArgs {
     /// Write ID, 32 hexadecimal digits. Reuse it to safely retry a write whose outcome is unknown. For a .cas table, it
     /// must start with the current time, like a version 7 UUID.
     #[arg(long, value_name = "ID")]
-    write_id: Option<WriteId>,
+    pub(super) write_id: Option<WriteId>,
     /// Print the resulting causal context to standard error, for use with --context in a later write.
     #[arg(long)]
     print_context: bool,
@@ -98,16 +98,16 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
     let address = args.address.validate()?;
     let value = read_value(&args.value)?;
     let written = connector.with_client(args.request.timeout, async |client| {
-        let put = client.put(address, value).condition(args.condition.to_condition());
+        let put = client.put(address.clone(), value).condition(args.condition.to_condition());
         let put = if let Some(ttl) = args.ttl { put.ttl(ttl) } else { put };
         let put = args.write.apply(if args.sibling { put.sibling() } else { put }, args.request.strict);
         Ok((put.send().await.map_err(|error| report_failure(error, args.request.json))?, client.view().roster))
     });
-    let (written, roster) = written?;
+    let (written, roster) = written.map_err(|error| keep_unknown(error, &address, args.write.write_id))?;
     if args.request.json {
-        output::print_json(&output::write_result_json(&written, &roster))?;
+        warn_if_unprinted(output::print_json(&output::write_result_json(&written, &roster)));
     } else {
-        output::print(output::write_result_text("stored", &written, &roster).as_bytes())?;
+        warn_if_unprinted(output::print(output::write_result_text("stored", &written, &roster).as_bytes()));
         args.write.report_context(&written.context);
     }
     Ok(CommandOutcome::Success)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::{ClientError, Condition, Decision, Outcome, Revision};
 use quorate_model::registers::{describe_outcome, outcome_name};
-use quorate_protocol::types::WriteId;
+use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::wire::FailureCode;
 use serde_json::json;
 
@@ -110,17 +110,18 @@ pub(crate) fn add(args: &AddArgs, connector: &Connector) -> anyhow::Result<Comma
         return Err(UsageError(format!("--min {min} is greater than --max {max}")).into());
     }
     let added = connector.with_client(args.timeout, async |client| {
-        let add = client.add(address, args.delta).min(min).max(max).condition(args.condition.to_condition());
+        let add = client.add(address.clone(), args.delta).min(min).max(max).condition(args.condition.to_condition());
         let add = if let Some(ttl) = args.ttl { add.ttl(ttl) } else { add };
         let add = if let Some(id) = args.write_id { add.write_id(id) } else { add };
         add.send().await.map_err(|error| report_failure(error, args.json))
-    })?;
-    if args.json {
+    });
+    let added = added.map_err(|error| keep_unknown(error, &address, args.write_id))?;
+    warn_if_unprinted(if args.json {
         let (revision, write_id) = (added.revision.to_string(), added.write_id.to_string());
-        output::print_json(&json!({ "sum": added.sum, "revision": revision, "write_id": write_id }))?;
+        output::print_json(&json!({ "sum": added.sum, "revision": revision, "write_id": write_id }))
     } else {
-        output::print(format!("{}\n", added.sum).as_bytes())?;
-    }
+        output::print(format!("{}\n", added.sum).as_bytes())
+    });
     Ok(CommandOutcome::Success)
 }
 
@@ -146,6 +147,22 @@ pub(crate) fn resolve(args: &ResolveArgs, connector: &Connector) -> anyhow::Resu
     let printed = if args.json { output::print_json(&json) } else { output::print(text.as_bytes()) };
     // A closed pipe counts as success, which must not hide that the write was not applied.
     if outcome.is_applied() { printed.map(|()| CommandOutcome::Success) } else { Ok(CommandOutcome::ConditionFailed) }
+}
+
+/// Reports a failure to connect as an unknown outcome if the command repeats an earlier write to a linearizable item.
+pub(super) fn keep_unknown(error: anyhow::Error, address: &Address, repeated: Option<WriteId>) -> anyhow::Error {
+    let is_unreachable = matches!(error.downcast_ref(), Some(ClientError::Unreachable { .. }));
+    let Some(write_id) = repeated.filter(|_| is_unreachable && address.table().is_linearizable()) else { return error };
+    error
+        .downcast()
+        .map_or_else(|other| other, |cause| ClientError::OutcomeUnknown { write_id, cause: Box::new(cause) }.into())
+}
+
+/// Warns if the result of an applied write could not be printed. An error exit code would invite a second write.
+pub(super) fn warn_if_unprinted(printed: Result<(), impl std::fmt::Display>) {
+    if let Err(error) = printed {
+        output::print_stderr(&format!("warning: the write was applied, but its result was not printed: {error:#}"));
+    }
 }
 
 /// Converts the error of a write. With `--json`, also prints what a script needs for its next step: the current item

@@ -67,7 +67,8 @@ pub enum ClientError {
     /// A write to a `.cas` table was not applied because of the item's state.
     #[error(transparent)]
     ConditionFailed(Box<ConditionFailure>),
-    /// A write to a `.cas` table may have been applied or may still be. After any other error, it never applies.
+    /// A write to a `.cas` table may have been applied or may still be. After any other error, the call has
+    /// had no effect, although an earlier call with the same write ID may have.
     ///
     /// Repeat the write with this ID, or pass the ID to [`Client::resolve`](crate::Client::resolve).
     #[error("the outcome of write {write_id} is unknown: {cause}{}", resolve_advice(cause))]

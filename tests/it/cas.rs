@@ -50,6 +50,8 @@ fn all_apis_agree_on_revisions_and_outcomes() {
     run(&cluster, &format!("resolve new {id} --timeout 500ms")).expect_code(5).expect_stderr(&[&id]);
     let repeat = http.request("POST", target, &[("Quorate-Write-Id", &id)], b"");
     repeat.expect_error(504, "outcome_unknown", &[&id]);
+    cluster.nodes[0].kill();
+    run(&cluster, &format!("add new 1 --write-id {id} --timeout 500ms")).expect_code(5).expect_stderr(&[&id]);
 }
 
 #[test]

@@ -111,11 +111,16 @@ pub(crate) struct OperationFields<'a> {
     #[schemars(range(max = u64::MAX))]
     ttl_ms: Option<u64>,
     /// Writes only if the item has no value. Like all conditions, it needs a .cas table.
+    #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
     if_absent: Option<bool>,
     /// Writes only if the item has a value.
+    #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
     if_present: Option<bool>,
     /// Writes only if the item has this revision.
-    #[serde(borrow, default)]
+    #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     if_revision: Option<Cow<'a, str>>,
     /// The number that an `add` adds.
     #[serde(default, deserialize_with = "deserialize_integer")]
@@ -131,10 +136,16 @@ pub(crate) struct OperationFields<'a> {
     max: Option<i64>,
 }
 
+/// Deserializes a condition that may be omitted but not `null`, which a script produces when it has no revision.
+fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
 /// Deserializes an optional integer. Also accepts forms such as `2.0`, which some JSON encoders use for all numbers.
 fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     let number = Option::<serde_json::Number>::deserialize(deserializer)?.map(|number| match number.as_f64() {
-        Some(float) if number.is_f64() => float.to_string(),
+        // A larger one may have been rounded.
+        Some(float) if number.is_f64() && float.abs() < 2_f64.powi(53) => float.to_string(),
         _ => number.to_string(),
     });
     let parsed = number.as_ref().map(|text| text.parse());
@@ -460,4 +471,19 @@ fn decode_base64(name: &str, base64: &str) -> Result<Bytes, ApiError> {
 
 fn bad_input(message: impl Into<String>) -> ApiError {
     ApiError::failed(FailureCode::BadInput, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Operation;
+
+    #[test]
+    fn null_condition_and_rounded_number_are_rejected() {
+        for (field, is_valid) in
+            [(r#""delta":2.0"#, true), (r#""if_revision":null"#, false), (r#""delta":9007199254740993.0"#, false)]
+        {
+            let text = format!(r#"{{"op":"add","table":"t.cas","key":"k",{field}}}"#);
+            assert_eq!(serde_json::from_str::<Operation<'_>>(&text).is_ok(), is_valid, "{text}");
+        }
+    }
 }

@@ -60,7 +60,8 @@ impl CorruptItem {
     fn may_lack_majority(&self, env: &ShardEnv) -> bool {
         let removals = env.owner_nodes(self.partition).filter_map(|node| env.view.registry.removal(node));
         let removed = removals.filter(|removal| !removal.accept_loss).count();
-        usize::from(self.missing_copies()) + removed >= usize::from(env.majority())
+        usize::from(self.missing_copies()) + removed
+            >= usize::from(env.majority()).min(env.owners(self.partition).count())
     }
 }
 
