@@ -26,7 +26,7 @@ use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, Frame, Kind, ReplicaConfigReply, ReplicaConfigRequest};
 
 use crate::env::{Correlation, InjectedBug, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{ShardContext, ShardEvent, transfer_cursor_mutation};
+use crate::local::{ShardContext, ShardEvent, ready_marker, transfer_cursor_mutation};
 
 /// Interval at which rebalancing messages are resent until they take effect, because frames can be lost.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,8 +60,10 @@ struct MoveState {
     last_announcement: Option<(LayoutId, CatchUpStatus, Instant)>,
     /// The source and correlation ID of each configuration request that still needs a reply.
     requesters: Vec<(Source, u64)>,
-    /// Whether the local copy has caught up with the owners since this process started.
+    /// Whether the local copy has caught up with the owners during this move.
     was_ready: bool,
+    /// The configuration for which `was_ready` has been stored.
+    stored_ready: Option<LayoutId>,
     /// Whether storage for the partition has been requested with `Output::Create`.
     creating: bool,
     /// The number of queries sent to learn the partition's owners.
@@ -102,6 +104,25 @@ pub(crate) struct Rebalancer {
     wake_at: Option<Instant>,
     /// Whether the initial check of all partitions against the layout has run.
     started: bool,
+}
+
+impl MoveState {
+    /// Tracks whether the local copy has caught up, and stores that for the next process. A restart just before the
+    /// promotion would otherwise look like a lost disk, and next to a dead owner would need `--accept-loss`.
+    fn update_ready(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, role: ReplicaRole) {
+        self.was_ready |= cx.local_mut().readiness_mut().take_restored_ready(partition);
+        self.was_ready = role == ReplicaRole::Owner || self.was_ready && role == ReplicaRole::Joining;
+        let (env, config_id) = (cx.env(), cx.env().config_id(partition));
+        let is_joining = !env.replica_config(partition).current().owners().contains(&env.view.me);
+        // The marker must not replace that of a loss or of an unfinished transfer.
+        let is_complete = self.next_config.is_none()
+            && cx.local().has_partition(partition)
+            && !cx.is_unverified(partition)
+            && !cx.local().readiness().is_transferring(partition);
+        if self.was_ready && is_joining && is_complete && self.stored_ready.replace(config_id) != Some(config_id) {
+            cx.write_metadata(transfer_cursor_mutation(partition, ready_marker(env, partition)));
+        }
+    }
 }
 
 impl Rebalancer {
@@ -189,6 +210,7 @@ impl Rebalancer {
                 last_announcement: None,
                 requesters,
                 was_ready: false,
+                stored_ready: None,
                 creating: false,
                 queries_sent: 0,
                 responded,
@@ -385,7 +407,7 @@ impl Rebalancer {
         let actions = state.ownership.actions(others);
         let is_idle = state.ownership.is_stable() && state.next_config.is_none() && !Self::needs_config(cx, partition);
         let role = state.ownership.role();
-        state.was_ready = role == ReplicaRole::Owner || state.was_ready && role == ReplicaRole::Joining;
+        state.update_ready(cx, partition, role);
         cx.env_mut().set_role(partition, role);
         if role == ReplicaRole::Learner && !cx.local().has_partition(partition) {
             self.create(cx, partition);
@@ -453,8 +475,8 @@ impl Rebalancer {
         // configuration, because the next process would otherwise trust the disk.
         let (me, current) = (cx.env().view.me, config.current().owners());
         let is_new_owner = !cx.env().replica_config(partition).owners().contains(&me);
-        // The node can also relearn the move in stages from a peer that missed its end. A plain restart is
-        // indistinguishable from that, so mark the copy unverified only if another owner remains to verify it.
+        // The node can also relearn the move in stages from a peer that missed its end. A crash before the ready
+        // marker is stored looks the same, so mark the copy unverified only if another owner can verify it.
         let is_remaining_owner = |node: &NodeId| *node != me && cx.env().view.registry.removal(*node).is_none();
         let is_unverified =
             current.contains(&me) && (is_new_owner || !state.was_ready && current.iter().any(is_remaining_owner));

@@ -42,7 +42,7 @@ pub(super) use merkle::TreePageResult;
 pub(super) use orphans::OrphanHints;
 pub use orphans::{OrphanHint, OrphanReason};
 pub(super) use pending::{LocalCopy, LocalRead, StoredItem, latch_full_error, latch_full_failure};
-pub(super) use state::{LocalState, pairs_of, transfer_cursor_mutation};
+pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
 
 use std::collections::VecDeque;
 

@@ -52,6 +52,8 @@ pub(crate) struct PartitionReadiness {
     /// The last item key received for each partition with an unfinished transfer. Exchanges wait for the transfer to
     /// end.
     transfer_cursors: BTreeMap<PartitionId, Bytes>,
+    /// The moving partitions on which the previous process had caught up.
+    ready_at_startup: BTreeSet<PartitionId>,
 }
 
 impl PartitionReadiness {
@@ -197,6 +199,15 @@ impl PartitionReadiness {
 
     pub(super) fn cancel_awaited(&mut self, partition: PartitionId) {
         self.awaited_exchanges.retain(|pair| pair.partition != partition);
+    }
+
+    pub(super) fn restore_ready(&mut self, partition: PartitionId) {
+        self.ready_at_startup.insert(partition);
+    }
+
+    /// Returns, once, whether the previous process had caught up under the stored replica configuration.
+    pub(crate) fn take_restored_ready(&mut self, partition: PartitionId) -> bool {
+        self.ready_at_startup.remove(&partition)
     }
 
     pub(crate) fn is_transferring(&self, partition: PartitionId) -> bool {

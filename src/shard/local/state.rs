@@ -83,6 +83,11 @@ impl LocalState {
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
                 // A new owner finishes its transfer before its promotion, so an unfinished one indicates data loss.
                 let is_current_owner = env.replica_config(partition).current().owners().contains(&env.view.me);
+                if cursor == Some(ready_marker(env, partition)) {
+                    readiness.restore_ready(partition);
+                }
+                let cursor =
+                    cursor.map(|it| if it.starts_with(TRANSFER_READY) { TRANSFER_COMPLETE.into() } else { it });
                 if is_current_owner && cursor.as_ref().is_some_and(|after| after != TRANSFER_COMPLETE) {
                     lost.insert(partition);
                 }
@@ -412,6 +417,14 @@ impl LocalState {
 /// Returns the mutation that persists a partition's transfer progress: the last key received, or a completion marker.
 pub(crate) fn transfer_cursor_mutation(partition: PartitionId, after: Bytes) -> Mutation {
     Mutation { partition, key: Bytes::from_static(&[KeyKind::TransferProgress as u8]), value: Some(after) }
+}
+
+/// The prefix of a [`ready_marker`]. Otherwise it means the same as [`TRANSFER_COMPLETE`].
+const TRANSFER_READY: &[u8] = &[u8::MAX, 1];
+
+/// Returns the transfer progress which records that a joining owner has caught up under the present configuration.
+pub(crate) fn ready_marker(env: &ShardEnv, partition: PartitionId) -> Bytes {
+    [TRANSFER_READY, &env.replica_config(partition).to_record()].concat().into()
 }
 
 /// Returns one anti-entropy pair (partition and peer) for each other owner of `partition`.

@@ -527,3 +527,20 @@ fn partition_transfer_resumes_after_restart() {
     run_handoff(&mut cluster);
     assert!(pages.borrow().is_empty(), "{:?}", pages.borrow());
 }
+
+#[test]
+fn ready_owner_that_restarts_before_its_promotion_stays_verified() {
+    let mut cluster = three_owners_of(5);
+    // Node 3 becomes ready, but the move waits for node 4.
+    let is_joint_exchange = joint_phase_exchanges(&cluster);
+    cluster.drop_filter = Box::new(move |packet| packet.from == 4 && is_joint_exchange(packet));
+    change_layout(&mut cluster, &[0, 3, 4]);
+    super::anti_entropy::run_exchanges(&mut cluster);
+    // After the restart, node 3 can neither catch up again nor be verified.
+    cluster.drop_filter = Box::new(|packet| packet.from == 3 && packet.frame.kind() == Some(Kind::Compare));
+    cluster.nodes[3].shard = None;
+    cluster.boot(3, false);
+    (0..2).for_each(|_| super::anti_entropy::run_exchanges(&mut cluster));
+    assert_eq!(owners(&cluster, 3, PartitionId::new(0)), [0, 3, 4]);
+    assert!(!shard(&cluster, 3).is_unverified());
+}
