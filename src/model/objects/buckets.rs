@@ -15,7 +15,7 @@ use super::gc_record::gc_record_address;
 use super::names::BucketName;
 use super::record::{self, FormatError};
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, malformed};
-use super::upload::first_manifest_address;
+use super::upload::{Upload, first_manifest_address};
 use crate::registers::RegisterStore;
 
 /// The table that stores the creation time of every bucket, under a single key.
@@ -61,7 +61,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         creation_time(&found)?.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
     }
 
-    /// Deletes an empty bucket. If an object is put into it concurrently, object GC later restores the bucket.
+    /// Deletes an empty bucket and aborts its multipart uploads. If an object is put into it concurrently, object GC
+    /// later restores the bucket.
     pub async fn delete_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let address = bucket_address(name.to_key());
         for _ in 0..CAS_ATTEMPTS_MAX {
@@ -70,12 +71,27 @@ impl<I: RegisterStore> ObjectStore<I> {
             if self.has_objects(name).await? {
                 return Err(ObjectError::BucketNotEmpty(name.clone()));
             }
+            for (address, found) in self.all_uploads(name).await? {
+                if let Some(upload) = Upload::of(&found)?.filter(|upload| upload.multipart.is_some()) {
+                    self.abandon(name, &upload, address, &found).await?;
+                }
+            }
             self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await?;
             if self.write_if(address.clone(), if_unchanged(&found)?, Change::Delete).await?.is_ok() {
                 return Ok(());
             }
         }
         Err(ObjectError::Contended)
+    }
+
+    /// Lets object GC restore a bucket that was deleted while an object was being stored. GC may already have dropped
+    /// the record of that deletion.
+    pub(super) async fn keep_bucket(&self, name: &BucketName, created: WallTime) -> Result<(), StoreError<I>> {
+        if !self.read(bucket_address(name.to_key())).await?.versions.is_empty() {
+            return Ok(());
+        }
+        let value = record::encode(&created.as_millis());
+        self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await
     }
 
     /// Lists all buckets in name order.

@@ -185,14 +185,24 @@ impl<I: RegisterStore> ObjectStore<I> {
             self.abandon(bucket, &upload, address, &found).await?;
             return Ok(GcAction::Keep);
         }
-        let address = manifest_address(bucket, &name);
+        Ok(if self.fence_manifest(bucket, &name, gc_record.upload).await? { GcAction::Keep } else { GcAction::Collect })
+    }
+
+    /// Returns whether the manifest references an upload whose record was deleted. If not, it never will.
+    pub(super) async fn fence_manifest(
+        &self,
+        bucket: &BucketName,
+        name: &ObjectName,
+        upload: u128,
+    ) -> Result<bool, StoreError<I>> {
+        let address = manifest_address(bucket, name);
         let mut found = self.read(address.clone()).await?;
-        if !references_upload(&found, gc_record.upload)?
+        if !references_upload(&found, upload)?
             && let Err(current) = self.bump_revision(address, &found).await?
         {
             found = current;
         }
-        Ok(if references_upload(&found, gc_record.upload)? { GcAction::Keep } else { GcAction::Collect })
+        Ok(references_upload(&found, upload)?)
     }
 
     /// Deletes the chunks of an object upload and the metadata of its parts. Returns the number of deleted chunks.

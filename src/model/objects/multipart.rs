@@ -100,8 +100,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
         let address = part_address(upload, number, extent);
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
-        let mut lease = UploadLease { address, reserved: PART_RESERVED_CHUNKS, touched: now };
-        let size = self.write_extent(extent, first, chunks, &mut lease, &record).await?;
+        let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
+        let size = self.write_extent(first, chunks, &mut lease, &record).await?;
         let ObjectDigest { etag, headers: checksums } = etag().map_err(ObjectError::Source)?.into();
         let completed = UploadedPart { size, etag };
         let reserved = Extent { id: extent, size }.chunks();
@@ -112,7 +112,11 @@ impl<I: RegisterStore> ObjectStore<I> {
             checksums,
         };
         let written = self.write_if(lease.address, Condition::Present, Change::put(part.encode())).await?;
-        written.map_err(|_| ObjectError::NoSuchUpload)?;
+        if written.is_err() {
+            // Object GC has collected this attempt, except for the chunks that were written since.
+            self.delete_extent(extent, reserved).await?;
+            return Err(ObjectError::NoSuchUpload);
+        }
         // Mark the upload as active, and check that it still exists.
         self.refresh(&upload_address(bucket, name, upload)).await?;
         Ok(completed)
@@ -195,13 +199,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         Err(ObjectError::NoSuchUpload)
     }
 
-    /// Aborts a multipart upload. Object GC deletes its parts later, because another client may be completing it
-    /// concurrently.
+    /// Aborts a multipart upload. Fails with `NoSuchUpload` if a concurrent completion came first.
     pub async fn abort(&self, bucket: &BucketName, name: &ObjectName, upload: u128) -> Result<(), StoreError<I>> {
         let address = upload_address(bucket, name, upload);
         let found = self.read(address.clone()).await?;
         let upload = Upload::of(&found)?.filter(|upload| upload.multipart.is_some());
-        self.abandon(bucket, &upload.ok_or(ObjectError::NoSuchUpload)?, address, &found).await
+        let upload = upload.ok_or(ObjectError::NoSuchUpload)?;
+        self.abandon(bucket, &upload, address, &found).await?;
+        // The fence cannot be written on a full disk, where an abort must still succeed. Object GC repeats it.
+        match self.fence_manifest(bucket, name, upload.id).await {
+            Ok(true) => Err(ObjectError::NoSuchUpload),
+            Ok(false) | Err(_) => Ok(()),
+        }
     }
 
     /// Schedules an upload's chunks for garbage collection, then deletes its record, which was read as `found`. If the

@@ -47,6 +47,7 @@ const DELETE_CONCURRENCY: usize = 8;
 /// is persisted in the item that tracks the upload or part.
 pub(super) struct UploadLease {
     pub(super) address: Address,
+    pub(super) extent: u128,
     pub(super) reserved: u32,
     pub(super) touched: u64,
 }
@@ -60,12 +61,26 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         condition: &ObjectCondition,
-        mut labels: ObjectLabels,
+        labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         labels.validate()?;
-        self.find_bucket(bucket).await?;
+        let created = self.find_bucket(bucket).await?;
+        let stored = self.store_object((bucket, name), condition, labels, source, digest).await?;
+        // The object is stored, so an error would misreport the outcome of a conditional put.
+        drop(self.keep_bucket(bucket, created).await);
+        Ok(stored)
+    }
+
+    async fn store_object<S: Into<ObjectDigest>>(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        mut labels: ObjectLabels,
+        source: impl ByteSource,
+        digest: impl FnOnce() -> io::Result<S> + Send,
+    ) -> Result<ObjectInfo, StoreError<I>> {
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let is_unconditional = *condition == ObjectCondition::None;
@@ -93,9 +108,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         let address = upload_address(bucket, name, id);
         self.create_register(address.clone(), upload.encode()).await?;
-        let mut lease = UploadLease { address, reserved, touched: now };
+        let mut lease = UploadLease { address, extent: id, reserved, touched: now };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
-        let size = self.write_extent(id, first, chunks, &mut lease, &record).await?;
+        let size = self.write_extent(first, chunks, &mut lease, &record).await?;
         let ObjectDigest { etag, headers } = digest().map_err(ObjectError::Source)?.into();
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
@@ -119,7 +134,6 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// number of bytes written.
     pub(super) async fn write_extent<S: ByteSource>(
         &self,
-        extent: u128,
         first: Bytes,
         mut chunks: Chunker<S>,
         lease: &mut UploadLease,
@@ -141,7 +155,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             while in_flight.len() >= WRITE_CONCURRENCY {
                 in_flight.next().await.transpose()?;
             }
-            in_flight.push(self.write(chunk_address(extent, number), chunk));
+            in_flight.push(self.write(chunk_address(lease.extent, number), chunk));
             number += 1;
             // Keep polling the writes in flight while waiting for the next chunk.
             next = loop {
@@ -169,6 +183,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         lease.touched = self.items.now().as_millis();
         let change = Change::put(record(lease.reserved, lease.touched));
         let renewed = self.write_if(lease.address.clone(), Condition::Present, change).await?;
+        if renewed.is_err() {
+            // Object GC may already have run, and would then never see the chunks that were written since.
+            self.delete_extent(lease.extent, lease.reserved).await?;
+        }
         renewed.map_err(|_| ObjectError::UploadAbandoned)
     }
 

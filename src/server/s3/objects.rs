@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use quorate_model::objects::{Object, ObjectCondition, ObjectInfo, ObjectLabels, ObjectName};
+use quorate_model::objects::{Object, ObjectCondition, ObjectError, ObjectInfo, ObjectLabels, ObjectName};
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, ETagCondition, Error, GetObjectInput, GetObjectOutput,
@@ -225,9 +225,17 @@ impl S3Handler {
         let expected = ExpectedChecksums::for_copy(requested.or(source_checksum));
         let hasher = BodyHasher::new(&expected);
         let (hasher_clone, size) = (hasher.clone(), source.info().size);
+        let condition = write_condition(&request.headers)?;
+        // A copy onto itself must not bring back the bytes that a concurrent put has replaced.
+        let is_guarded = is_same_object(&input.copy_source, &input.bucket, &input.key)
+            && matches!(condition, ObjectCondition::None | ObjectCondition::Present);
+        let condition = if is_guarded { ObjectCondition::ETag(source.info().etag.clone()) } else { condition };
         let body = body_stream(source, 0..size).inspect_ok(move |bytes| hasher_clone.update(bytes));
-        let (objects, condition) = (self.objects(&request)?, write_condition(&request.headers)?);
-        let stored = objects.put((&bucket, &name), &condition, labels, body, || hasher.finish(&expected)).await;
+        let objects = self.objects(&request)?;
+        let stored = match objects.put((&bucket, &name), &condition, labels, body, || hasher.finish(&expected)).await {
+            Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),
+            other => other,
+        };
         let stored = stored.map_err(to_s3_error)?;
         let checksum = |name: &str| stored.labels.headers.get(&checksum_header(name)).cloned();
         let result = CopyObjectResult {

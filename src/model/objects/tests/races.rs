@@ -177,3 +177,44 @@ fn objects_uploads_and_buckets_are_deleted_on_a_full_disk() {
         assert_eq!(fixture.collect_all(), 0);
     }
 }
+
+#[test]
+fn delayed_completion_does_not_apply_after_an_abort() {
+    let fixture = Fixture::new();
+    let id = fixture.upload_one_part();
+    fixture.memory.delay_next_manifest();
+    poll_once(fixture.complete(id, ALWAYS)).unwrap_err();
+    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), id)).unwrap();
+    fixture.memory.deliver_delayed();
+    assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
+}
+
+#[test]
+fn deleting_a_bucket_aborts_its_uploads() {
+    let fixture = Fixture::new();
+    let id = fixture.upload_one_part();
+    poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
+    assert!(matches!(poll_once(fixture.complete(id, ALWAYS)), Err(ObjectError::NoSuchUpload)));
+}
+
+#[test]
+fn slow_put_restores_a_bucket_whose_deletion_was_collected() {
+    let fixture = Fixture::new();
+    let collect = || poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+    let delete = || {
+        poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
+        collect();
+    };
+    fixture.stall(fixture.put_if(ObjectCondition::None, 9, 1), 1, delete).unwrap();
+    collect();
+    poll_once(fixture.objects.find_bucket(&fixture.bucket)).unwrap();
+}
+
+#[test]
+fn part_that_outlives_its_upload_leaves_no_chunks() {
+    let (fixture, name) = (Fixture::new(), object_name("a"));
+    let id = fixture.upload_one_part();
+    let part = fixture.objects.put_part((&fixture.bucket, &name, id), 2, source(&bytes(9, 1)), || Ok(String::new()));
+    fixture.stall(part, 2, || assert_eq!(fixture.collect_all(), 0)).unwrap_err();
+    assert_eq!(fixture.collect_all(), 0);
+}
