@@ -88,8 +88,17 @@ pub(crate) fn run(args: &LockArgs, connector: &Connector) -> anyhow::Result<Comm
             Err(LockError::Store(error)) => return Err(error).context(format!("cannot lock {address:?}")),
             Err(error) => return Err(error).context(format!("cannot lock {address:?}")),
         };
-        let outcome = run_supervisor(args, &guard, &mut signals).await;
-        if outcome.is_err() {
+        // The supervisor may itself be suspended or killed. This process then stops the command.
+        let lost = async {
+            guard.lost().await;
+            tokio::time::sleep(lease / 20).await;
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = run_supervisor(args, &guard, &mut signals) => outcome,
+            () = lost => Ok(CommandOutcome::LeaseLost),
+        };
+        if !matches!(outcome, Ok(CommandOutcome::Exited(_))) {
             supervisor::stop_descendants(Duration::ZERO)?;
         }
         if let Err(error) = guard.release().await {

@@ -255,8 +255,12 @@ async fn use_lock(client: Client, log: SharedLog) {
         let (lock, is_shared) = (client.lock(address(TABLE, "lock")).lease(LEASE), random_below(3) == 0);
         let guard = if is_shared { lock.shared() } else { lock }.acquire().await.expect("the wait has no limit");
         let granted = Instant::now();
-        let lease_end = granted + guard.remaining();
-        sleep(PACE * 3).await;
+        let mut lease_end = granted + guard.remaining();
+        // Some holders stay long enough to renew their lease.
+        sleep(if random_below(40) == 0 { LEASE / 2 } else { PACE * 3 }).await;
+        if let (now, false) = (Instant::now(), guard.remaining().is_zero()) {
+            lease_end = now;
+        }
         if granted < lease_end {
             let time = granted..lease_end.min(Instant::now());
             log.lock().lock_periods.push(LockPeriod { time, token: guard.token(), is_shared });
@@ -314,6 +318,7 @@ impl Workloads {
         }
         for (index, CounterLog { sums, unknown }) in log.counters.iter().enumerate() {
             let total = read_value(client, &counter_address(index)).await.unwrap_or_default();
+            assert!(sums.len() > 2 * *unknown, "counter {index}: {unknown} outcomes stayed unknown");
             check_counter(sums, *unknown, total).unwrap_or_else(|error| panic!("counter {index}: {error}"));
             eprintln!("counter {index}: {total} additions, {unknown} unknown outcomes");
         }

@@ -44,6 +44,16 @@ fn lock_passes_on_the_token_input_signals_and_exit_code() {
     run(&cluster, &["job", "--nonblock"], "true").expect_code(6).expect_stderr(&["busy"]);
     run(&cluster, &["job", "--wait", "100ms"], "true").expect_code(6);
 
+    // The lease is far from its end, so only the death of `quorate lock` can stop this command.
+    let mut orphaned =
+        start(&cluster, &["other", "--lease", "1h"], "trap 'echo warned' TERM; echo started; sleep 600 & wait");
+    orphaned.wait_for_log("started");
+    orphaned.kill();
+    wait_for("the command is stopped", || {
+        let log = fs::read_to_string(cluster.path("other--lease1h.log")).unwrap();
+        if log.contains("warned") { Ok(()) } else { Err(log) }
+    });
+
     let read_queue = || cluster.quorate().args(["get", "job", "--table", "locks.cas"]).run();
     let mut waiter = start(&cluster, &["job"], "true");
     wait_for("the waiter is in the queue", || {

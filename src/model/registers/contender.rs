@@ -30,6 +30,8 @@ pub(super) const ENTRIES_MAX: usize = 256;
 const POLL_MIN: Duration = Duration::from_millis(10);
 /// The interval at which a waiter polls a queue that has not advanced for a long time.
 const POLL_MAX: Duration = Duration::from_secs(1);
+/// The time for which a new contender leaves the lock to a late renewal: enough for two intercontinental round trips.
+const LATE_RENEWAL_PAUSE: Duration = Duration::from_millis(300);
 /// The pause after a failed request, which the store has already retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time for which a contender retries to remove its entry, so that an outage does not block its shutdown.
@@ -123,6 +125,11 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
         let started = now();
         let (mut blockers, mut advanced_at, mut setbacks) = (0, started, 0);
         let mut last_request = self.read().await;
+        // A stream of short acquisitions could otherwise outrun every renewal of a more distant holder.
+        if self.queue.iter().any(|it| self.is_renewal_late(it)) {
+            self.pause_until(now() + LATE_RENEWAL_PAUSE).await;
+            last_request = self.read().await;
+        }
         while !self.expiry.is_closed() {
             let patience = self.lock.wait.saturating_sub(now() - started);
             match last_request {
@@ -304,6 +311,12 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
     fn appears_alive(&self, observed: &ObservedEntry) -> bool {
         let age_ms = self.lock.store.now().as_millis().abs_diff(observed.entry.heartbeat);
         observed.was_renewed || age_ms < observed.entry.lease_ms
+    }
+
+    /// Guesses whether an entry's contender is running but failing to renew its lease.
+    fn is_renewal_late(&self, observed: &ObservedEntry) -> bool {
+        let age_ms = self.lock.store.now().as_millis().saturating_sub(observed.entry.heartbeat);
+        (observed.entry.lease_ms / 2..observed.entry.lease_ms).contains(&age_ms)
     }
 
     fn renewal_time(&self) -> Instant {

@@ -147,7 +147,11 @@ async fn serve_queue<S: RegisterStore + TimedItemStore>(
                     }
                 }
                 // An invalid value, such as one that is too large, must fail only the call that produced it.
-                Err(WriteError::NotApplied(error)) if batch.len() > 1 && !S::is_unavailable(&error) => {
+                Err(WriteError::NotApplied(error))
+                    if batch.len() > 1
+                        && S::failure_code(&error).is_none_or(|code| code == FailureCode::TooLarge)
+                        && !S::is_unavailable(&error) =>
+                {
                     let second_half = batch.split_off(batch.len() / 2);
                     batches.extend([second_half, batch]);
                 }
