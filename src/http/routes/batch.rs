@@ -482,7 +482,7 @@ mod tests {
         for (field, is_valid) in
             [(r#""delta":2.0"#, true), (r#""if_revision":null"#, false), (r#""delta":9007199254740993.0"#, false)]
         {
-            let text = format!(r#"{{"op":"add","table":"t.cas","key":"k",{field}}}"#);
+            let text = format!(r#"{{"add":{{"table":"t.cas","key":"k",{field}}}}}"#);
             assert_eq!(serde_json::from_str::<Operation<'_>>(&text).is_ok(), is_valid, "{text}");
         }
     }

@@ -18,6 +18,8 @@ const LABELS: &[(&str, &str)] = &[
     ("operation", "get, put, read, merge"),
     ("outcome", "ok and the failure codes"),
     ("code", "the failure codes"),
+    ("result", "six"),
+    ("path", "peek, accept, prepare"),
     ("table", "32 per shard"),
     ("peer", "the roster; 64 for histograms"),
     ("partition", "the partitions of this node"),
