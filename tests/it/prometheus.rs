@@ -124,6 +124,7 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
             http.put(&target, context.as_deref(), format!("value {round}").as_bytes());
             http.get(&format!("{path}?quorum=strict&r=3"));
         }
+        http.request("POST", "/v1/kv/counters.cas/visits?add=1", &[], b"");
         http.get(&item_path("nowhere", "nothing"));
         http.get("/v1/kv/UPPER/x");
         http.get("/readyz");
