@@ -43,7 +43,7 @@ pub(crate) fn check_commit(
         let knows_config =
             !node.is_degraded() && shard.is_none_or(|it| it.replica_config(mutation.partition).is_known());
         let copy_kind = if hint.is_some() { CopyKind::Hint { knows_config } } else { CopyKind::Owner };
-        sim.oracle.check_commit((identity, copy_kind), mutation.partition, key, record)?;
+        sim.oracle.check_commit((identity, copy_kind), mutation.partition, key, record, sim.purge.horizon)?;
     }
     let Some(at) = sim.oracle.index_of(key) else { return Ok(()) };
     let after = mutation.value.as_ref().and_then(|record| Siblings::decode(record).ok()).unwrap_or_default();

@@ -187,6 +187,7 @@ impl Oracle {
         partition: PartitionId,
         key: &Bytes,
         record: &Bytes,
+        horizon: Hlc,
     ) -> Result<(), Violation> {
         let node = format_args!("n{}", node_idx + 1);
         let Some(&at) = self.by_key.get(key) else {
@@ -228,7 +229,11 @@ impl Oracle {
             return Err(Violation::new(Checker::Siblings, message));
         }
         let stored_dots: Vec<Dot> = state.versions().iter().map(|version| version.dot).collect();
-        item.check_concurrency(&stored_dots)
+        // A value that expired below the horizon is as good as purged. A coordinator that has purged it cannot record
+        // it as replaced, while a replica with a slower clock still stores it. No read may return it.
+        let is_purgeable = |version: &&Version| version.expires_at.time().is_some_and(|end| Hlc::at(end) < horizon);
+        let current: Vec<Dot> = state.versions().iter().filter(|it| !is_purgeable(it)).map(|it| it.dot).collect();
+        item.check_concurrency(&current)
             .and_then(|()| item.check_dominance(&state.context(), &stored_dots))
             .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
     }

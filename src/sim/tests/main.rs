@@ -71,6 +71,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_364_287_445, "the checker assumed that a sloppy read sees the acknowledged attempt of a retried write"),
     (1_798_371_386_061, "the checker required an object chunk whose replicas had all been destroyed"),
     (1_798_391_142_112, "the checker missed that the horizon passed a tombstone while its only replica was down"),
+    (1_798_415_200_568, "the checker counted an expired value that other replicas had purged as a sibling"),
     (825_897_211_325_832, "an attempt under last-writer-wins survived the overwrite of its retry under siblings"),
 ];
 
