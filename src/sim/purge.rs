@@ -1,7 +1,7 @@
 //! Runs each node's `PurgeTracker`. The counterpart of `server::cluster::purge`.
 //!
 //! Every epoch costs an exchange per pair of replicas. After the load, nodes therefore report only for as long as
-//! something is left to purge, which also lets the final check see an idle cluster.
+//! something is left to purge or a node is an epoch behind, which also lets the final check see an idle cluster.
 
 use std::time::Duration;
 
@@ -84,8 +84,13 @@ pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
 /// Lets every node that is not paused report its progress in the current tombstone GC round, and schedules the next
 /// such poll.
 pub(crate) fn tick(sim: &mut SimCluster) {
-    let has_work =
-        |node: &SimNode| !node.removed && (!node.is_admitted() || node.disk.has_purge_rows_below(sim.required_horizon));
+    // A node that missed the start of an epoch cannot complete an exchange until a peer's tick repeats the gossip.
+    let lags = |node: &SimNode| {
+        node.shards.iter().flat_map(|it| &it.shard).any(|it| it.purge_progress().epoch < sim.purge.epoch)
+    };
+    let has_work = |node: &SimNode| {
+        !node.removed && (!node.is_admitted() || lags(node) || node.disk.has_purge_rows_below(sim.required_horizon))
+    };
     let (is_active, interval) = match sim.phase {
         RunPhase::Load => (true, sim.options.purge_tick_ms * MS),
         RunPhase::Heal => (sim.nodes.iter().any(has_work), HEAL_TICK_NS),

@@ -214,6 +214,15 @@ fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
     }
 }
 
+/// The simulator stopped the purge gossip while a node was an epoch behind, so none of that node's exchanges counted.
+#[test]
+fn move_completes_after_a_node_missed_the_last_purge_epoch() {
+    for seed in [1_798_417_748_627, 1_798_417_750_012] {
+        let report = run(seed, &Overrides { registers: true, ..Overrides::default() });
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    }
+}
+
 /// The effects of a pruned version vector entry can appear long after the pruning.
 #[test]
 fn long_regression_seeds_find_no_violation() {
