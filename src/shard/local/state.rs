@@ -240,6 +240,8 @@ impl LocalState {
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);
+        // An exchange with a removed owner may still complete, and must not count for a copy that no longer exists.
+        self.cancel_exchanges(partition);
         self.items.dirty_partitions.remove(&partition);
     }
 
