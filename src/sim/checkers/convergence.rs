@@ -73,7 +73,12 @@ pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
                 let description = if has_partition { "still stores" } else { "does not store" };
                 return Some(format!("n{} {description} {partition}; owners (0-based): {owners:?}", node_idx + 1));
             }
-            let Some(shard) = shard_of(node, partition).filter(|_| has_partition) else { continue };
+            if !has_partition || sim.stats.layouts == 0 && shard_of(node, partition).is_none() {
+                continue;
+            }
+            let Some(shard) = shard_of(node, partition) else {
+                return Some(format!("n{} is down and may not have finished moving {partition}", node_idx + 1));
+            };
             let replica_config = shard.replica_config(partition);
             if !replica_config.pending().is_empty()
                 || !replica_config.current().owners().iter().copied().eq(layout.owners(partition))
@@ -226,6 +231,8 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     let frames_max = FRAMES_SLACK + (exchanges + config_updates) * FRAMES_PER_EXCHANGE;
     let bytes_max = (FRAMES_SLACK + exchanges + config_updates) * BYTES_PER_EXCHANGE;
     let requests = (sim.workload.started + sim.register_requests.started).max(1);
+    // A node that starts contacts the owners of each partition, however few requests the run has.
+    let startup_bytes = sim.stats.starts * u64::from(sim.options.partitions) * n * BYTES_PER_EXCHANGE;
     let message = match busy {
         Some((node_idx, count)) => {
             format!("n{node_idx} still has requests in flight long after the load ended (count: {count})")
@@ -236,7 +243,7 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
                  identical replicas needs at most {frames_max} frames ({bytes_max} bytes)"
             )
         }
-        None if sim.stats.bytes / requests > BYTES_PER_REQUEST_MAX * n => {
+        None if sim.stats.bytes.saturating_sub(startup_bytes) / requests > BYTES_PER_REQUEST_MAX * n => {
             format!("excessive traffic: nodes sent each other {} bytes for {requests} requests", sim.stats.bytes)
         }
         None => return,

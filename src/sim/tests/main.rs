@@ -214,10 +214,16 @@ fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
     }
 }
 
-/// The simulator stopped the purge gossip while a node was an epoch behind, so none of that node's exchanges counted.
 #[test]
-fn move_completes_after_a_node_missed_the_last_purge_epoch() {
-    for seed in [1_798_417_748_627, 1_798_417_750_012] {
+fn register_regression_seeds_find_no_violation() {
+    let seeds = [
+        (1_798_417_748_627, "the purge gossip stopped while a node was an epoch behind"),
+        (1_798_417_750_012, "the purge gossip stopped while a node was an epoch behind"),
+        (1_798_417_758_144, "an exchange that completed after a partition was dropped kept the node from draining"),
+        (1_798_417_760_225, "a dead owner counted as replaced while all nodes were down, so a second one lost data"),
+    ];
+    for (seed, description) in seeds {
+        println!("seed {seed}: {description}");
         let report = run(seed, &Overrides { registers: true, ..Overrides::default() });
         assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
     }
