@@ -10,7 +10,7 @@
 //! the same write ID, which the error includes if the write may take effect. `stored` is present if some nodes stored a
 //! write even though it failed.
 
-use axum::http::header::{ALLOW, CONNECTION, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
@@ -249,10 +249,9 @@ impl ApiError {
             ErrorCode::NotAuthenticated(challenge) => {
                 headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
             }
-            ErrorCode::HeadersTooLarge | ErrorCode::BodyTimedOut => {
-                headers.insert(CONNECTION, HeaderValue::from_static("close"));
-            }
             ErrorCode::Failed(_)
+            | ErrorCode::HeadersTooLarge
+            | ErrorCode::BodyTimedOut
             | ErrorCode::NotFound
             | ErrorCode::ConditionFailed
             | ErrorCode::NoSuchPath

@@ -157,6 +157,7 @@ fn checksum_trailer_works_over_tls_and_plain_http_is_rejected() {
     for needle in ["STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-trailer"] {
         assert!(copied.stderr.contains(needle), "the client did not send {needle}, so the test is vacuous");
     }
+    assert!(!copied.stderr.contains("'connection': 'close'"), "a successful upload closed its connection");
     s3.run(&format!("{} && cmp large back", aws("public", 1, "s3 cp s3://vault/large back"))).expect_code(0);
 
     let untrusted = s3.run(&aws("public", 0, "s3 ls"));

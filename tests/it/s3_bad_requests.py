@@ -2,6 +2,7 @@
 
 import datetime
 import hashlib
+import http.client
 import socket
 import time
 import xml.etree.ElementTree
@@ -119,6 +120,14 @@ expect_error(found, 400, "MetadataTooLarge")
 found = request("PUT", "/vault/" + "a" * 1025, signed("PUT", "/vault/" + "a" * 1025) | {"content-length": "0"})
 expect_error(found, 400, "KeyTooLongError")
 assert s3.get_object(Bucket="vault", Key="a")["Body"].read() == b"old"
+
+# A client that reuses its connection unless told otherwise can continue after a refusal, with any kind of body.
+connection = http.client.HTTPConnection(address.netloc, timeout=60)
+for body in (b"small", bytes(1 << 20), iter([b"two", b"chunks"]), bytes(32 << 20), None):
+    connection.request("PUT", "/vault/a", body)
+    response = connection.getresponse()
+    assert response.status == 403 and b"AccessDenied" in response.read()
+assert not response.will_close
 
 # Unsupported operations return 501.
 for method, query in (("PUT", "policy"), ("PUT", "versioning"), ("PUT", "lifecycle"), ("GET", "cors"), ("PUT", "tagging")):

@@ -89,6 +89,11 @@ impl ConnectionActivity {
         self.close_after_response.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether the connection is marked to be closed after a response.
+    pub(crate) fn closes_after_response(&self) -> bool {
+        self.close_after_response.load(Ordering::Relaxed)
+    }
+
     /// Signals the HTTP connection to close, to make room for a new one under the listener's connection limit.
     pub(crate) fn evict(&self) {
         self.evicted.notify_one();
@@ -113,10 +118,14 @@ impl ConnectionActivity {
     }
 
     /// Records that the response is ready, which makes the connection evictable again. Adds `Connection: close` if the
-    /// connection is marked for closing.
+    /// connection is marked for closing, or if the request body was not read to its end.
     pub(crate) fn on_response(&self, mut response: Response) -> Response {
         self.header_bytes.store(0, Ordering::Relaxed);
-        if self.close_after_response.load(Ordering::Relaxed) {
+        // hyper gives up on an unread body only after it has sent the response, too late to announce the close.
+        if !self.is_busy.load(Ordering::Relaxed) {
+            self.set_close_after_response();
+        }
+        if self.closes_after_response() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         self.touch();

@@ -28,7 +28,7 @@ use crate::identity::ClientIdentity;
 
 /// The minimum rate at which a client must send an HTTP request body: half the upstream bandwidth of the slowest
 /// network connections. At this rate 1 MiB may take 16 s, plus [`crate::HttpTimeouts::body`].
-const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
+pub(super) const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
 /// The minimum upload rate of HTTP clients on this machine, which are not behind a slow network. All programs on
 /// loopback share one memory quota, so only their rate distinguishes them.
 const LOCAL_BYTES_PER_SECOND_MIN: u32 = 512 * 1024;
@@ -256,7 +256,7 @@ impl Drop for Reservation {
     }
 }
 
-fn transfer_time(bytes: usize, rate: u32) -> Duration {
+pub(super) fn transfer_time(bytes: usize, rate: u32) -> Duration {
     Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / rate
 }
 

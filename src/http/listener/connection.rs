@@ -9,11 +9,14 @@
 //! At the connection limit, the longest-idle connection is evicted in favor of the new one
 //! ([`super::connection_limit`]), so idle connections cannot lock other clients out.
 //!
-//! # Lingering close
+//! # Unread request bodies
 //!
-//! A request can be rejected before its body is read (413, 401). Closing a socket with unread data makes the kernel
-//! send a reset, which can prevent the client from reading the error response. The write half is therefore shut down
-//! first, and incoming data is read and discarded for a short time.
+//! A request can be rejected before its body is read (413, 401). The next request cannot be found in the stream without
+//! reading that body, so the response says `Connection: close` ([`ConnectionActivity::on_response`]).
+//!
+//! Many clients read the response only after they have sent the whole body. Closing a socket with unread data makes the
+//! kernel send a reset, and such a client would never see the error. The write half is therefore shut down first, and
+//! incoming data is discarded for as long as it arrives at the minimum upload rate (a lingering close).
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -45,7 +48,7 @@ use tokio_rustls::server::TlsStream;
 use tower::{Service, ServiceExt};
 
 use super::activity::{ConnectionActivity, TrackedRequestBody};
-use super::body_budget::BodyBudget;
+use super::body_budget::{BYTES_PER_SECOND_MIN, BodyBudget, transfer_time};
 use super::connection_limit::ConnectionLimit;
 use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
 use super::memory_budget::{HttpMemoryBudget, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
@@ -62,8 +65,10 @@ use crate::{Backend, ClientIdentity, HttpTimeouts, TlsSource};
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The longest time for which a closing connection discards incoming data.
-const LINGER: Duration = Duration::from_secs(2);
+/// The longest time for which a closing connection waits for more data to discard.
+pub(crate) const LINGER: Duration = Duration::from_secs(2);
+/// The most data that a closing connection discards: the 5 GiB that S3 clients send in one request, and their framing.
+const LINGER_BYTES_MAX: u64 = 6 << 30;
 
 impl Listeners {
     /// Serves connections on the current tokio runtime until `stop` becomes true or its sender is dropped.
@@ -391,7 +396,7 @@ where
             // No request has arrived, so close without a response.
             () = activity.first_request_timeout(self.timeouts.first_request) => return,
         };
-        let linger = result.is_some();
+        let ended_by_itself = result.is_some();
         let result = if let Some(result) = result {
             result
         } else {
@@ -402,6 +407,8 @@ where
             tracing::debug!(%error, "HTTP connection ended with an error");
         }
         let (stream, rejection) = connection.into_parts().io.into_inner().into_parts();
+        // An idle connection must not delay the shutdown.
+        let linger = ended_by_itself || activity.closes_after_response();
         close_stream(stream, rejection, self.format, linger).await;
     }
 }
@@ -434,13 +441,16 @@ where
             // If this write fails, there is no other way to reach the client.
             drop(stream.write_all(&encode_error_response(rejection, format)).await);
         }
-        if stream.shutdown().await.is_ok() && linger {
-            let mut dropped = [0; 8192];
-            while stream.read(&mut dropped).await.is_ok_and(|count| count > 0) {}
-        }
+        stream.shutdown().await
     };
-    // A client that has not read the response by then is not going to.
-    drop(timeout(LINGER, closing).await);
+    let mut deadline = Instant::now() + LINGER;
+    if !matches!(timeout_at(deadline, closing).await, Ok(Ok(()))) || !linger {
+        return;
+    }
+    let (mut input, mut discarded) = (stream.take(LINGER_BYTES_MAX), [0; 8192]);
+    while let Ok(Ok(bytes @ 1..)) = timeout_at(deadline, input.read(&mut discarded)).await {
+        deadline = (deadline + transfer_time(bytes, BYTES_PER_SECOND_MIN)).min(Instant::now() + LINGER);
+    }
 }
 
 /// Resolves when shutdown is requested or the sender of the signal is dropped.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::client::{DEADLINE, TestResponse, call, connect, exchange, get, put, read_reply};
 use super::fake_node::ScriptedReply;
 use super::{TestServer, open_config, wait_for};
+use crate::listener::connection::LINGER;
 use crate::{HEADER_BYTES_MAX, HttpTimeouts, ListenerConfig};
 
 const SHORT: Duration = Duration::from_millis(200);
@@ -110,6 +111,44 @@ fn early_error_reaches_a_client_that_is_still_sending() {
     let mut stream = connect(server.address);
     stream.write_all(&put("/v1/kv/t/k", vec![7; 16 << 20]).to_bytes()).unwrap();
     read_reply(&mut stream).assert_error(413, "too_large", &["16777216 bytes"]);
+}
+
+#[test]
+fn early_error_reaches_a_client_whose_upload_outlasts_the_linger_time() {
+    let server = TestServer::open();
+    let mut stream = connect(server.address);
+    for piece in put("/v1/kv/t/k", vec![7; 30 << 17]).to_bytes().chunks(1 << 17) {
+        stream.write_all(piece).unwrap();
+        // The pace is the behavior under test.
+        std::thread::sleep(LINGER / 20);
+    }
+    read_reply(&mut stream).assert_status(413);
+}
+
+#[test]
+fn response_announces_the_close_if_the_body_is_unread() {
+    let server = TestServer::open();
+    let oversized_chunk = [b"100000\r\n".as_slice(), &vec![7; 1 << 19]].concat();
+    for (target, status) in [("/nowhere", 404), ("/healthz", 405), ("/v1/kv/t/k?w=x", 400), ("/v1/kv/t/k", 413)] {
+        let request = call("PUT", target).header("Connection", "keep-alive");
+        let sized = request.clone().header("Content-Length", "1000000");
+        let chunked = request.header("Transfer-Encoding", "chunked").body(&oversized_chunk);
+        for request in [sized.clone().body("start"), sized.header("Expect", "100-continue"), chunked] {
+            let response = request.send_to(server.address);
+            assert_eq!((response.status, response.header("connection")), (status, Some("close")), "{target}");
+        }
+    }
+}
+
+#[test]
+fn connection_survives_a_refusal_that_leaves_nothing_unread() {
+    let server = TestServer::open();
+    let chunked = put("/v1/kv/t/k", "1\r\nx\r\n0\r\n\r\n").header("Transfer-Encoding", "chunked");
+    for refused in [get("/nowhere"), put("/v1/kv/t/k", "x"), chunked] {
+        let refused = refused.header("Quorate-Context", "AAAA").header("Connection", "keep-alive");
+        let response = exchange(connect(server.address), &[refused.to_bytes(), get("/healthz").to_bytes()].concat());
+        assert!(response.status >= 400 && response.text().ends_with("ok\n"), "{response:?}");
+    }
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! A blocking client for a node's HTTP API that authenticates with the bearer token.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -18,7 +17,7 @@ const BODY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// A client for one node's HTTP API. Clones share the connection pool.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
-    agent: Arc<Mutex<ureq::Agent>>,
+    agent: ureq::Agent,
     pub(crate) address: SocketAddr,
 }
 
@@ -32,17 +31,13 @@ pub(crate) struct HttpResponse {
 
 impl HttpClient {
     pub(crate) fn new(address: SocketAddr) -> Self {
-        Self { agent: Arc::new(Mutex::new(Self::new_agent())), address }
-    }
-
-    fn new_agent() -> ureq::Agent {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
             .max_redirects_will_error(false)
             .timeout_global(Some(TIMEOUT))
             .build();
-        config.into()
+        Self { agent: config.into(), address }
     }
 
     /// Sends a request, using `body` only for PUT, POST and PATCH. Fails on connection errors but not on error
@@ -60,20 +55,13 @@ impl HttpClient {
             request = request.header(*name, *value);
         }
         let failed = |error: ureq::Error| format!("{method} {target}: {error}");
-        let agent = self.agent.lock().expect("not poisoned").clone();
-        let has_body = !body.is_empty();
         let result = if matches!(method, "PUT" | "POST" | "PATCH") {
-            agent.run(request.body(body).map_err(|error| error.to_string())?)
+            self.agent.run(request.body(body).map_err(|error| error.to_string())?)
         } else {
-            agent.run(request.body(()).map_err(|error| error.to_string())?)
+            self.agent.run(request.body(()).map_err(|error| error.to_string())?)
         };
         let (parts, mut body) = result.map_err(failed)?.into_parts();
         let body = body.with_config().limit(BODY_BYTES_MAX).read_to_vec().map_err(failed)?;
-        // A server that rejects a request before reading its body closes the connection, and the next request would
-        // race with that close. Discard the connection pool.
-        if has_body && parts.status.is_client_error() {
-            *self.agent.lock().expect("not poisoned") = Self::new_agent();
-        }
         Ok(HttpResponse { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
