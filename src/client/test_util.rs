@@ -19,9 +19,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::registers::test_util::evaluate;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{Authority, CertTime, Credentials, Identity, Role};
-use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
+use quorate_protocol::register::RegisterState;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster, Tables, partition_of};
 use quorate_protocol::types::*;
@@ -554,30 +555,6 @@ impl FakeCluster {
         let versions = u16::try_from(item.visible(wall_clock_now()).live.len()).unwrap();
         PutReply { dot, write_id: put.write_id, versions, token, stored }
     }
-}
-
-fn evaluate(
-    item: &mut Siblings,
-    request: &UpdateRequest,
-    is_repeat: bool,
-    now: WallTime,
-) -> Result<UpdateReply, FailureCode> {
-    let clock =
-        RegisterClock { now, cut: Hlc::ZERO, receipt_window: Duration::from_mins(5), default_expiry: Expiry::NEVER };
-    let mut register = RegisterState::of(item, Hlc::ZERO);
-    let evaluation = register.apply(request, is_repeat, &clock);
-    let CallerReceipt { outcome, revision, write_id, .. } = match evaluation {
-        Evaluation::Executed(receipt) | Evaluation::Replayed(receipt) => receipt,
-        Evaluation::OutOfRange(sequence) if !is_repeat => return Ok(UpdateReply::Renumber(sequence)),
-        Evaluation::OutOfRange(_) => return Err(FailureCode::OutcomeUnknown),
-        Evaluation::Conflict => return Err(FailureCode::Conflict),
-    };
-    let current = (!outcome.is_applied()).then(|| register.read());
-    let id = ProposalId { ballot: Ballot::from_bits(1), counter: item.proposal_id().counter + 1 };
-    *item = register.into_proposal(&request.address, id, &clock);
-    let (dot, replayed, voters) =
-        (id.dot(), matches!(evaluation, Evaluation::Replayed(_)), vec![NodeId::new(1), NodeId::new(2)]);
-    Ok(UpdateReply::Decided(Decision { outcome, revision, write_id, dot, replayed, contended: false, voters, current }))
 }
 
 fn view_of(nodes: &[Arc<FakeNode>], zone: &str) -> ViewReply {

@@ -7,16 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
-use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
+use quorate_model::registers::test_util::evaluate;
+use quorate_protocol::register::RegisterState;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
-use quorate_protocol::types::{
-    ActorId, Address, BootGeneration, ClusterId, Expiry, Hlc, NodeId, Quorum, Strictness, WallTime,
-};
+use quorate_protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Body, ClusterSpec, Decision, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus,
-    PeerStatus, PutReply, PutRequest, StoredCopies, StoredCopy, UpdateReply, UpdateRequest, WriteMode, encode_control,
+    Body, ClusterSpec, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus, PeerStatus,
+    PutReply, PutRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode, encode_control,
 };
 
 use crate::system::wall_clock;
@@ -179,36 +178,15 @@ impl FakeBackend {
                 let request = UpdateRequest::decode(body).map_err(|error| bad(error.to_string()))?;
                 let is_repeat = state.last_attempt == Some(Attempt::Repeat);
                 let item = state.items.entry(request.address.clone()).or_default();
-                update(item, &request, is_repeat).map_err(|code| Failure::new(code, "write ID"))?.encode(&mut out);
+                evaluate(item, &request, is_repeat, wall_clock())
+                    .map_err(|code| Failure::new(code, "write ID"))?
+                    .encode(&mut out);
                 Kind::UpdateReply
             }
             other => return Err(Failure::new(FailureCode::Unsupported, format!("{other:?}"))),
         };
         Ok(Frame::new(Header::new(reply, 0, 0, view.layout.id()), out.into()))
     }
-}
-
-fn update(item: &mut Siblings, request: &UpdateRequest, is_repeat: bool) -> Result<UpdateReply, FailureCode> {
-    let clock = RegisterClock {
-        now: wall_clock(),
-        cut: Hlc::ZERO,
-        receipt_window: Duration::from_mins(5),
-        default_expiry: Expiry::NEVER,
-    };
-    let mut register = RegisterState::of(item, Hlc::ZERO);
-    let evaluation = register.apply(request, is_repeat, &clock);
-    let CallerReceipt { outcome, revision, write_id, .. } = match evaluation {
-        Evaluation::Executed(receipt) | Evaluation::Replayed(receipt) => receipt,
-        Evaluation::OutOfRange(sequence) if !is_repeat => return Ok(UpdateReply::Renumber(sequence)),
-        Evaluation::OutOfRange(_) => return Err(FailureCode::OutcomeUnknown),
-        Evaluation::Conflict => return Err(FailureCode::Conflict),
-    };
-    let current = (!outcome.is_applied()).then(|| register.read());
-    let id = ProposalId { ballot: Ballot::from_bits(1), counter: item.proposal_id().counter + 1 };
-    *item = register.into_proposal(&request.address, id, &clock);
-    let (dot, replayed, voters) =
-        (id.dot(), matches!(evaluation, Evaluation::Replayed(_)), vec![NodeId::new(1), NodeId::new(2)]);
-    Ok(UpdateReply::Decided(Decision { outcome, revision, write_id, dot, replayed, contended: false, voters, current }))
 }
 
 fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) -> Result<PutReply, Failure> {

@@ -9,6 +9,8 @@ mod clock;
 mod contender;
 mod lock;
 mod outcome;
+#[cfg(feature = "test-util")]
+pub mod test_util;
 #[cfg(test)]
 mod tests;
 mod update;

@@ -1,0 +1,33 @@
+//! Writes to a linearizable item without Paxos, for the fake nodes in tests.
+
+use std::time::Duration;
+
+use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
+use quorate_protocol::types::{Expiry, Hlc, NodeId, WallTime};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{Decision, FailureCode, UpdateReply, UpdateRequest};
+
+/// Applies `request` to the only copy of an item, and returns the reply or the failure code that a node would send.
+pub fn evaluate(
+    item: &mut Siblings,
+    request: &UpdateRequest,
+    is_repeat: bool,
+    now: WallTime,
+) -> Result<UpdateReply, FailureCode> {
+    let clock =
+        RegisterClock { now, cut: Hlc::ZERO, receipt_window: Duration::from_mins(5), default_expiry: Expiry::NEVER };
+    let mut register = RegisterState::of(item, Hlc::ZERO);
+    let evaluation = register.apply(request, is_repeat, &clock);
+    let CallerReceipt { outcome, revision, write_id, .. } = match evaluation {
+        Evaluation::Executed(receipt) | Evaluation::Replayed(receipt) => receipt,
+        Evaluation::OutOfRange(sequence) if !is_repeat => return Ok(UpdateReply::Renumber(sequence)),
+        Evaluation::OutOfRange(_) => return Err(FailureCode::OutcomeUnknown),
+        Evaluation::Conflict => return Err(FailureCode::Conflict),
+    };
+    let current = (!outcome.is_applied()).then(|| register.read());
+    let id = ProposalId { ballot: Ballot::from_bits(1), counter: item.proposal_id().counter + 1 };
+    *item = register.into_proposal(&request.address, id, &clock);
+    let (dot, replayed, voters) =
+        (id.dot(), matches!(evaluation, Evaluation::Replayed(_)), vec![NodeId::new(1), NodeId::new(2)]);
+    Ok(UpdateReply::Decided(Decision { outcome, revision, write_id, dot, replayed, contended: false, voters, current }))
+}
