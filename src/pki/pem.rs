@@ -1,6 +1,6 @@
 //! Reading and writing of PEM files. Errors include the path, and existing files are replaced only on request.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -12,9 +12,6 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 pub const CERTIFICATE_MODE: u32 = 0o644;
 /// File mode of private keys: accessible only to the owner.
 pub const KEY_MODE: u32 = 0o600;
-
-/// The permission bits for group and others.
-const GROUP_OTHER_BITS: u32 = 0o077;
 
 /// Maximum size of a PEM file. Real ones have a few kilobytes, but a wrong path could name a file of any size.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -41,7 +38,10 @@ pub enum PemError {
     #[error("the PEM file {} is corrupt: {reason}; copy it again", path.display())]
     Corrupt { path: PathBuf, reason: String },
     /// The key file is accessible to other users, who could use it to impersonate its owner.
-    #[error("the key {0} has mode {mode:04o}, so others can read it; run `chmod 600 {0}`", path.display())]
+    #[error(
+        "the key {0} has mode {mode:04o}, so others can read it; run `chmod 600 {0}`, or mount its Kubernetes Secret \
+         with defaultMode 0440 and an fsGroup", path.display()
+    )]
     KeyMode { path: PathBuf, mode: u32 },
     /// The file already exists. It is not overwritten, because it may be the only copy of a key.
     #[error(
@@ -90,7 +90,7 @@ pub fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationLis
 /// # Errors
 /// Fails if the file is unreadable or corrupt, contains no key, or is accessible to other users.
 pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
-    let (text, mode) = read(path)?;
+    let (text, metadata) = read(path)?;
     // Check the content before the mode, because suggesting `chmod` for a wrong path would be misleading.
     let key = PrivateKeyDer::from_pem_slice(&text).map_err(|e| match e {
         rustls_pki_types::pem::Error::NoItemsFound => {
@@ -98,23 +98,31 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
         }
         e => PemError::Corrupt { path: path.to_owned(), reason: e.to_string() },
     })?;
-    if mode & GROUP_OTHER_BITS != 0 {
+    let mode = metadata.mode() & 0o7777;
+    if !is_private(metadata.uid(), mode) {
         return Err(PemError::KeyMode { path: path.to_owned(), mode });
     }
     Ok(key)
 }
 
-/// Reads a file's contents and permission bits through a single open handle.
-fn read(path: &Path) -> Result<(Vec<u8>, u32), PemError> {
+/// Returns whether a file is protected well enough for a key. As in `PostgreSQL`, root may let a group read the file.
+/// Kubernetes mounts a Secret in that way for a pod that does not run as root.
+const fn is_private(owner: u32, mode: u32) -> bool {
+    let forbidden = if owner == 0 { 0o037 } else { 0o077 };
+    mode & forbidden == 0
+}
+
+/// Reads a file's contents and metadata through a single open handle.
+fn read(path: &Path) -> Result<(Vec<u8>, Metadata), PemError> {
     let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
-    let mode = file.metadata().map_err(unreadable)?.mode() & 0o7777;
+    let metadata = file.metadata().map_err(unreadable)?;
     let mut bytes = Vec::new();
     let read = file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if u64::try_from(read).map_or(true, |read| read > FILE_BYTES_MAX) {
         return Err(PemError::TooLarge { path: path.to_owned() });
     }
-    Ok((bytes, mode))
+    Ok((bytes, metadata))
 }
 
 /// Creates both a certificate file and its key file, or neither. Creates the directory with mode 0700 if necessary.
@@ -216,4 +224,17 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PemError> {
 /// Removes a partial or temporary file. Ignores errors, so that the caller reports the original failure.
 fn remove_quietly(path: &Path) {
     drop(fs::remove_file(path));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_root_may_let_a_group_read_a_key() {
+        let modes = [0o400, 0o600, 0o440, 0o640, 0o660, 0o650, 0o604, 0o644];
+        let accepted = |owner| modes.into_iter().filter(|mode| is_private(owner, *mode)).collect::<Vec<_>>();
+        assert_eq!(accepted(0), [0o400, 0o600, 0o440, 0o640]);
+        assert_eq!(accepted(1000), [0o400, 0o600]);
+    }
 }

@@ -5,7 +5,9 @@
 //! `<path>/lock`. The kernel releases that lock however the process exits, so it cannot become stale.
 //!
 //! The directory has mode 0700, because it contains all stored values and the keys for context tokens, and RocksDB
-//! creates world-readable files.
+//! creates world-readable files. The exception is the root of a volume that Kubernetes shares with a pod through
+//! `fsGroup`: it belongs to root and has the setgid bit. A node cannot change its mode, and restricts the database's
+//! subdirectory instead.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Write};
@@ -24,7 +26,8 @@ pub enum DirectoryError {
     /// Other users can access the directory, and it either contains unrelated files or its mode cannot be changed.
     #[error(
         "the data directory {} is accessible to other users (mode {mode:04o}), which would expose stored values \
-         and secret keys; use a dedicated directory, or run: {chown}chmod 700 {}", path.display(), path.display()
+         and secret keys; use a dedicated directory, such as a new subdirectory, or run: {chown}chmod 700 {}",
+        path.display(), path.display()
     )]
     InsecurePermissions { path: PathBuf, mode: u32, chown: String },
     /// Another process holds the directory's lock. A retry is safe once that process has exited.
@@ -97,7 +100,7 @@ impl DataDirectory {
 
     /// Returns the path of the RocksDB subdirectory.
     pub(crate) fn database_path(&self) -> PathBuf {
-        self.path.join("rocksdb")
+        self.path.join(DATABASE_DIRECTORY)
     }
 }
 
@@ -121,6 +124,13 @@ fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
     let insecure = || DirectoryError::InsecurePermissions { path: path.to_owned(), mode, chown: chown.clone() };
     if !path.join(LOCK_FILE).exists() && !is_empty(path).map_err(failed)? {
         return Err(insecure());
+    }
+    if metadata.uid() == 0 && user != 0 && Mode::from_raw_mode(metadata.mode()).contains(Mode::SGID) {
+        // This fails if another user has created the subdirectory. A new one is protected by the umask.
+        return match fs::set_permissions(path.join(DATABASE_DIRECTORY), Permissions::from_mode(DIRECTORY_MODE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(insecure()),
+            Ok(()) | Err(_) => Ok(()),
+        };
     }
     fs::set_permissions(path, Permissions::from_mode(mode & DIRECTORY_MODE)).map_err(|_| insecure())?;
     let previous_mode = format!("{mode:04o}");
@@ -177,6 +187,7 @@ fn sync_dir_entry(path: &Path) -> io::Result<()> {
 
 /// Permissions of the data directory: full access for the owner only.
 const DIRECTORY_MODE: u32 = 0o700;
+const DATABASE_DIRECTORY: &str = "rocksdb";
 const LOCK_FILE: &str = "lock";
 const UNSYNCED_FILE: &str = "unsynced";
 /// Maximum number of bytes read from the lock file. A process ID has at most ten digits.

@@ -86,7 +86,7 @@ fn errors_for_missing_and_invalid_files_include_the_path() {
 fn key_accessible_to_other_users_is_rejected() {
     let fixture = CertDir::new(CLUSTER);
     let paths = fixture.paths();
-    for mode in [0o640, 0o604, 0o660, 0o644, 0o601] {
+    for mode in [0o650, 0o604, 0o660, 0o644, 0o601] {
         fs::set_permissions(&paths.key, fs::Permissions::from_mode(mode)).unwrap();
         assert_rejected(&paths, CertTime::now(), &paths.key, &format!("has mode {mode:04o}"));
         assert_rejected(&paths, CertTime::now(), &paths.key, &format!("chmod 600 {}", paths.key.display()));
