@@ -1,7 +1,7 @@
 //! `quorate config`: prints the configuration reference and validates configuration files.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
@@ -28,9 +28,9 @@ enum ConfigCommand {
     /// Environment variables apply as they do for the server: `QUORATE_SHARDS` overrides `shards`. An error shows the
     /// file, line, field, limit and closest valid name, and the exit code is 1.
     Check {
-        /// Configuration file, in TOML.
+        /// Configuration file, in TOML. If it is omitted, all settings come from the environment.
         #[arg(value_name = "FILE")]
-        file: PathBuf,
+        file: Option<PathBuf>,
         /// Also load the certificate, key and CA, as the server does at startup.
         #[arg(long)]
         tls: bool,
@@ -48,7 +48,7 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
     match args.command {
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigCommand::Check { file, tls, show } => {
-            let loaded = ServerConfig::load(&file, std::env::vars_os())?;
+            let loaded = ServerConfig::load(file.as_deref(), std::env::vars_os())?;
             let identity = if tls { Some(describe_identity(&loaded.config)?) } else { None };
             let mut report = summary(&loaded, identity.as_deref());
             if show {
@@ -56,13 +56,18 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
                     writeln!(report, "{field} = {value}")?;
                 }
             }
-            output::print(format!("{} is valid\n{report}", file.display()).as_bytes())
+            output::print(format!("{} is valid\n{report}", source_name(file.as_deref())).as_bytes())
         }
     }
 }
 
+/// Names the source of a node's configuration for use in a message.
+pub(super) fn source_name(file: Option<&Path>) -> String {
+    file.map_or_else(|| "the environment".to_owned(), |file| file.display().to_string())
+}
+
 fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
-    let LoadedConfig { config, overridden, ignored } = loaded;
+    let LoadedConfig { config, overridden } = loaded;
     let last = config.shard_address(config.shards - 1).map_or(0, |address| address.port());
     let mut lines = vec![format!(
         "  node {}, data in {}, ports {} to {last}/udp on {}, http on {}",
@@ -75,9 +80,6 @@ fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
     lines.extend(identity.map(|identity| format!("  {identity}")));
     if !overridden.is_empty() {
         lines.push(format!("  overridden by {}", overridden.join(", ")));
-    }
-    if !ignored.is_empty() {
-        lines.push(format!("  ignored unknown environment variables: {}", ignored.join(", ")));
     }
     lines.join("\n") + "\n"
 }

@@ -1,4 +1,4 @@
-//! `quorate server`: runs one node in the foreground, typically under systemd.
+//! `quorate server`: runs one node in the foreground, under systemd or in a container.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -11,14 +11,16 @@ use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::startup_phase::PhaseReporter;
 use quorate_server::node::{Node, NodeOptions};
 
+use super::config::source_name;
 use super::log::{self, LogHandle};
 
 /// Run a node until SIGTERM or Ctrl-C.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Configuration file of the node, in TOML.
+    /// Configuration file of the node, in TOML. Environment variables such as `QUORATE_LISTEN` override it, or
+    /// replace it if it is omitted.
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    config: Option<PathBuf>,
     /// Trust the data directory without verification, for this start only. The node counts toward read quorums even if
     /// it has lost acknowledged writes (after a power loss without `sync` durability, or on a new disk). It also joins
     /// replication regardless of the directory's age, which can undo deletes on all nodes.
@@ -28,13 +30,10 @@ pub(crate) struct ServerArgs {
 
 /// Runs `quorate server`.
 pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
-    let LoadedConfig { config, overridden, ignored } = ServerConfig::load(&args.config, std::env::vars_os())?;
+    let LoadedConfig { config, overridden } = ServerConfig::load(args.config.as_deref(), std::env::vars_os())?;
     let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
-    if !overridden.is_empty() {
+    if args.config.is_some() && !overridden.is_empty() {
         tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
-    }
-    if !ignored.is_empty() {
-        tracing::warn!(variables = ignored.join(", "), "ignoring unknown environment variables");
     }
     let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
     quorate_storage::set_private_umask();
@@ -48,7 +47,7 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         print_line(&format!("{name} ({}) listening on {listen}/udp, http on {http}: {state}", node.id()));
     };
     quorate_server::node::run::run(options, reloads, ready)
-        .with_context(|| format!("cannot run the node configured in {}", args.config.display()))?;
+        .with_context(|| format!("cannot run the node configured in {}", source_name(args.config.as_deref())))?;
     print_line("stopped");
     Ok(())
 }
@@ -62,9 +61,9 @@ fn print_line(line: &str) {
 }
 
 /// Returns a reloader that rereads the configuration on SIGHUP and applies a changed log level.
-fn config_reloader(path: PathBuf, config: ServerConfig, log: LogHandle) -> ConfigReloader {
+fn config_reloader(path: Option<PathBuf>, config: ServerConfig, log: LogHandle) -> ConfigReloader {
     let mut level = config.log.level;
-    let read = move || ServerConfig::load(&path, std::env::vars_os()).map(|loaded| loaded.config);
+    let read = move || ServerConfig::load(path.as_deref(), std::env::vars_os()).map(|loaded| loaded.config);
     let mut reloads = ConfigReloader::new(config, read);
     reloads.subscribe("log level", &["log.level"], move |config| {
         let new_level = config.log.level;

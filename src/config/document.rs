@@ -14,6 +14,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::environment::EnvOverrides;
+use crate::field::variable_name;
 use crate::suggest::nearest;
 
 pub use crate::error::ConfigError;
@@ -29,8 +30,9 @@ const FOUND_CHARACTERS_MAX: usize = 64;
 /// A span is a byte range. The overrides are parsed as a second TOML text that is padded with whitespace to the length
 /// of the file. Spans past the end of the file therefore belong to the environment, and each value's span identifies
 /// its source.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ConfigDocument {
+    /// The path of the file. Empty if all settings come from the environment.
     path: PathBuf,
     text: String,
     env_text: String,
@@ -119,7 +121,13 @@ impl ConfigDocument {
         field: &'static str,
         example: &'static str,
     ) -> Result<T, ConfigError> {
-        value.ok_or_else(|| ConfigError::MissingField { path: self.path.clone(), field, example })
+        value.ok_or_else(|| {
+            if self.path.as_os_str().is_empty() {
+                let example = example.split_once(" = ").map_or(example, |(_, value)| value);
+                return ConfigError::MissingVariable { variable: variable_name(field), example };
+            }
+            ConfigError::MissingField { path: self.path.clone(), field, example }
+        })
     }
 
     /// Returns the integer value of a field, or `default` if it is unset. Fails if the value is outside `limits`.
@@ -217,5 +225,8 @@ fn simplify_serde_message(message: &str) -> String {
     if let Some((found, _)) = message.split_once(", expected struct ") {
         return format!("{found}, expected a section");
     }
-    message.replace("expected i64", "expected an integer").replace("expected a sequence", "expected a list [..]")
+    message
+        .replace("expected a boolean", "expected true or false")
+        .replace("expected i64", "expected an integer")
+        .replace("expected a sequence", "expected a list [..]")
 }

@@ -40,9 +40,12 @@ pub enum ConfigError {
     /// An environment variable has the wrong type, is out of range or conflicts with another setting.
     #[error("environment: {variable} = {found}: {reason}")]
     Variable { variable: String, found: String, reason: String },
-    /// The name of an environment variable appears to be a misspelling of a known one.
-    #[error("environment: unknown variable {variable}; did you mean {near}?")]
-    UnknownVariable { variable: String, near: String },
+    /// A `QUORATE_*` environment variable matches no setting.
+    #[error("environment: unknown variable {variable}; {hint}")]
+    UnknownVariable { variable: String, hint: String },
+    /// A required field is not in the environment, and there is no configuration file.
+    #[error("environment: {variable} is not set; set it, such as {variable}={example}, or name a configuration file")]
+    MissingVariable { variable: String, example: &'static str },
 }
 
 fn in_section(section: &str) -> String {

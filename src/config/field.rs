@@ -7,6 +7,8 @@ use std::fmt::Write as _;
 pub(crate) enum FieldKind {
     /// A quoted string.
     Text,
+    /// `true` or `false`.
+    Flag,
     /// An integer.
     Number,
     /// A size: an integer number of bytes, or a string with a unit.
@@ -63,8 +65,13 @@ impl FieldSpec {
 
     /// Returns the environment variable that overrides the field, such as `QUORATE_HTTP_DATA_MODE`.
     pub(crate) fn variable(&self) -> String {
-        format!("{VARIABLE_PREFIX}{}", self.path().replace('.', "_").to_uppercase())
+        variable_name(&self.path())
     }
+}
+
+/// Returns the environment variable for the field with this full name.
+pub(crate) fn variable_name(field: &str) -> String {
+    format!("{VARIABLE_PREFIX}{}", field.replace('.', "_").to_uppercase())
 }
 
 /// The prefix of all environment variables that override configuration fields.

@@ -26,9 +26,8 @@ use crate::error::ConfigError;
 use crate::field;
 
 pub use checked::{
-    ALWAYS_ALLOWED_HOSTS, BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat,
-    LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig,
-    StorageConfig, WRITE_BUFFERS_MIN,
+    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat, LogLevel, MEMORY_MAX,
+    NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig, WRITE_BUFFERS_MIN,
 };
 
 mod check;
@@ -39,33 +38,31 @@ mod raw;
 pub use check::validate_purge_after;
 pub(super) use check::{replicas_max, request_timeout};
 
-/// A server configuration, with the environment variables that were applied or ignored while loading it.
+/// A server configuration, with the environment variables that were applied while loading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedConfig {
     /// The configuration after applying the environment overrides.
     pub config: ServerConfig,
     /// The environment variables that overrode a field of the file.
     pub overridden: Vec<String>,
-    /// Unknown `QUORATE_*` environment variables, which the caller should report to the user.
-    pub ignored: Vec<String>,
 }
 
 impl ServerConfig {
     /// Reads and validates a configuration file, applying overrides such as `QUORATE_LISTEN` from `variables`.
+    /// Without a file, the variables are the only source, and paths are relative to the working directory.
     ///
     /// # Errors
     ///
     /// Returns the first error, with the offending value and its line or environment variable.
     pub fn load(
-        path: &Path,
+        path: Option<&Path>,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<LoadedConfig, ConfigError> {
-        let document = ConfigDocument::read(path)?;
+        let document = path.map(ConfigDocument::read).transpose()?.unwrap_or_default();
         let environment = EnvOverrides::from_variables(&raw::SECTIONS, variables)?;
         let overridden = environment.spans.iter().map(|(_, variable)| variable.clone()).collect();
-        let ignored = environment.ignored.clone();
         let config = check::check(&document.with_environment(environment))?;
-        Ok(LoadedConfig { config, overridden, ignored })
+        Ok(LoadedConfig { config, overridden })
     }
 
     /// Returns an example configuration file that documents every field and its default.

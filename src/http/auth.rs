@@ -4,20 +4,19 @@
 //!
 //! | Attack | Defense |
 //! |---|---|
-//! | A web page rebinds its host name to 127.0.0.1 (DNS rebinding) | `Host` must be a configured name |
+//! | A web page rebinds its host name to 127.0.0.1 (DNS rebinding) | `Host` must be a configured name or an IP address |
 //! | A web page sends a form, image or script request | A cross-site `Origin` or `Sec-Fetch-Site` is rejected |
 //! | Another user of the machine connects | The bearer token, the Unix socket's mode, or a client certificate |
 //!
 //! Programs such as curl send neither `Origin` nor `Sec-Fetch-Site` and pass that check. CORS is never granted: OPTIONS
 //! is rejected like any other unsupported method.
 
-use std::net::IpAddr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Version};
-use quorate_config::server::ALWAYS_ALLOWED_HOSTS;
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::ApiError;
@@ -48,15 +47,9 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates the authorizer for a listener bound to `ip` (`None` for a Unix socket). A specific IP address is also
-    /// accepted as a `Host`, because no foreign web page can have that address as its host name.
-    pub(crate) fn new(hosts: &[String], ip: Option<IpAddr>, scheme: &'static str, access: AccessMode) -> Self {
-        let own = ip.filter(|ip| !ip.is_unspecified()).map(|ip| match ip {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
-        });
-        let always = ALWAYS_ALLOWED_HOSTS.iter().map(|host| (*host).to_owned());
-        Self { hosts: always.chain(own).chain(hosts.iter().cloned()).collect(), scheme, access }
+    /// Creates an authorizer that accepts `hosts`, `localhost` and IP addresses in the `Host` header.
+    pub(crate) fn new(hosts: &[String], scheme: &'static str, access: AccessMode) -> Self {
+        Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme, access }
     }
 
     /// Validates the `Host`, `Origin` and `Sec-Fetch-Site` headers of a request.
@@ -91,12 +84,12 @@ impl Authorizer {
             return Err(bad_input(format!("invalid Host header {:?}; send NAME or NAME:PORT", truncate(authority))));
         };
         let name = name.to_ascii_lowercase();
-        if self.hosts.contains(&name) {
+        if self.hosts.contains(&name) || is_ip_literal(&name) {
             return Ok(());
         }
         let text = format!(
-            "the Host {:?} is not a name of this node; use one of {}, or add it to http.hosts in the node's \
-             configuration",
+            "the Host {:?} is not a name of this node; use an IP address or one of {}, or add it to http.hosts in \
+             the node's configuration",
             truncate(&name),
             self.hosts.join(", ")
         );
@@ -116,6 +109,15 @@ impl Authorizer {
             AccessMode::Token(token) => token.check(headers),
             AccessMode::Closed(remedy) => Err(not_allowed(remedy.clone())),
         }
+    }
+}
+
+/// Returns whether a host is an IP address. DNS rebinding needs a name, so every address is safe. A node behind NAT or
+/// on a wildcard address could not list its own addresses anyway.
+fn is_ip_literal(host: &str) -> bool {
+    match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
+        None => host.parse::<Ipv4Addr>().is_ok(),
     }
 }
 
@@ -160,14 +162,5 @@ mod tests {
         ] {
             assert_eq!(host_name(authority), name, "{authority}");
         }
-    }
-
-    #[test]
-    fn listen_address_is_allowed_as_host_unless_unspecified() {
-        let auth = |ip: &str| Authorizer::new(&[], Some(ip.parse().unwrap()), "https", AccessMode::Open);
-        assert!(auth("10.0.0.1").check_host("10.0.0.1:7443").is_ok());
-        assert!(auth("fd00::1").check_host("[fd00::1]:7443").is_ok());
-        assert!(auth("10.0.0.1").check_host("10.0.0.2:7443").is_err());
-        assert!(auth("0.0.0.0").check_host("0.0.0.0").is_err());
     }
 }

@@ -44,7 +44,6 @@ fn environment_variables_override_the_configuration_file() {
     cluster.start_node(0);
     let log = cluster.nodes[0].wait_for_log("renamed (");
     assert!(log.contains("environment variables override the configuration") && log.contains("QUORATE_NAME"), "{log}");
-    assert!(log.contains("ignoring unknown environment variables"), "{log}");
     cluster.nodes[0].kill();
     cluster.nodes[0].set_env("QUORATE_SHARD", "3");
     cluster.nodes[0].start();

@@ -257,16 +257,17 @@ fn http(document: &ConfigDocument, http: &raw::Http) -> Result<HttpConfig, Confi
         None => SocketAddr::from((Ipv4Addr::LOCALHOST, HTTP_PORT_DEFAULT)),
     };
     let data = http_data(document, &http.data, listen)?;
+    let expose = http.expose.as_ref().is_some_and(|expose| *expose.get_ref());
     if let Some(text) = &http.listen
         && !listen.ip().is_loopback()
-        && !matches!(data, HttpData::Tls { .. })
+        && !expose
     {
-        let reason = "this listener is unauthenticated and must use a loopback address, such as \"127.0.0.1:7480\"; to \
-             allow other addresses, set mode = \"tls\" under [http.data]";
+        let reason = "other hosts could read metrics and status without authentication; use a loopback address, such \
+             as \"127.0.0.1:7480\", or set expose = true under [http] (QUORATE_HTTP_EXPOSE=true)";
         return Err(document.reject(text.span(), reason));
     }
     let hosts = http.hosts.iter().flatten().map(|host| host_name(document, host)).collect::<Result<_, _>>()?;
-    Ok(HttpConfig { listen, hosts, data })
+    Ok(HttpConfig { listen, expose, hosts, data })
 }
 
 fn host_name(document: &ConfigDocument, host: &Spanned<String>) -> Result<String, ConfigError> {

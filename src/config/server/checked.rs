@@ -88,18 +88,16 @@ pub struct ServerConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpConfig {
     /// `listen`: the TCP address for `/metrics`, `/healthz`, `/readyz` and the read-only status. Default
-    /// `127.0.0.1:7480`. These endpoints are unauthenticated, so the address must be loopback unless `http.data.mode`
-    /// is `"tls"`.
+    /// `127.0.0.1:7480`. These endpoints are unauthenticated, so the address must be loopback unless `expose` is set.
     pub listen: SocketAddr,
-    /// `hosts`: names accepted in the `Host` header in addition to [`ALWAYS_ALLOWED_HOSTS`], without a port. Empty by
+    /// `expose`: whether `listen` may be an address that other hosts can reach. Default `false`.
+    pub expose: bool,
+    /// `hosts`: names, without a port, accepted in the `Host` header like `localhost` and IP addresses. Empty by
     /// default. Keep the list short, because a web page could try to reach the API under any listed name.
     pub hosts: Vec<String>,
     /// `[http.data]`: whether items can be read and written over HTTP.
     pub data: HttpData,
 }
-
-/// Host names that the HTTP API always accepts in the `Host` header.
-pub const ALWAYS_ALLOWED_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 
 /// The access mode for reading and writing items over HTTP (`http.data.mode`). Default `"off"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +141,7 @@ pub enum S3Tls {
     Files {
         /// `certificate`: the path of the certificate chain.
         certificate: PathBuf,
-        /// `key`: the path of the private key, which must have mode 0600.
+        /// `key`: the path of the private key.
         key: PathBuf,
     },
 }

@@ -46,6 +46,7 @@ impl ServerConfig {
             ("tls.ca", Some(path(&self.tls.ca))),
             ("tls.crl", self.tls.crl.as_ref().map(|list| path(list))),
             ("http.listen", Some(text(&self.http.listen))),
+            ("http.expose", Some(self.http.expose.to_string())),
             ("http.hosts", Some(format!("[{}]", hosts.join(", ")))),
             ("http.data.mode", Some(text(&mode))),
             ("http.data.token_file", token_file),

@@ -12,6 +12,8 @@ use crate::units::{ByteSize, ConfigDuration};
 
 /// An optional string field of the configuration, with its source position.
 pub(super) type Text = Option<Spanned<String>>;
+/// An optional boolean field of the configuration, with its source position.
+pub(super) type Flag = Option<Spanned<bool>>;
 /// An optional integer field of the configuration, with its source position.
 pub(super) type Number = Option<Spanned<i64>>;
 /// An optional size field of the configuration, with its source position.
@@ -71,6 +73,8 @@ section! {
     /// Commented-out settings show the default, or an example if there is no fixed default. Unknown fields are an
     /// error. Relative paths are resolved against the directory of this file. Environment variables override the file:
     /// for example, QUORATE_SHARDS sets shards, and QUORATE_HTTP_DATA_MODE sets mode under [http.data].
+    ///
+    /// Without --config, a node reads only the environment. Unknown QUORATE_* variables are an error.
     ///
     /// Cluster-wide settings (partitions, replication factor, tables) are not in this file. See `quorate cluster` and
     /// `quorate table`.
@@ -136,7 +140,8 @@ section! {
         /// The node's certificate.
         certificate: Text = Required "\"/etc/quorate/node.crt\"",
 
-        /// The node's private key. It must have mode 0600 and belong to the user that runs the node (quorate).
+        /// The node's private key. It must have mode 0600 and belong to the user that runs the node (quorate), or have
+        /// mode 0640 or 0440 and belong to root and a group of that user.
         key: Text = Required "\"/etc/quorate/node.key\"",
 
         /// The certificate of the cluster CA. During a CA rotation, the file holds the old and the new certificate.
@@ -150,11 +155,14 @@ section! {
 section! {
     /// HTTP endpoints for metrics (/metrics), health (/healthz, /readyz) and read-only status (/v1/cluster/status).
     Http "http" {
-        /// TCP address of the HTTP listener. It is unauthenticated, so the address must be loopback unless mode under
-        /// [http.data] is "tls".
+        /// TCP address of the HTTP listener. An address other than loopback requires expose = true.
         listen: Text = Default "\"127.0.0.1:7480\"",
 
-        /// Host names, without a port, to accept in the Host header in addition to localhost, 127.0.0.1 and [::1].
+        /// Allows `listen` to be any address. Every host that can reach it can then read health, metrics and status,
+        /// including the names of nodes and tables, without authentication or encryption. It cannot access items.
+        expose: Flag = Default "false",
+
+        /// Host names, without a port, to accept in the Host header in addition to localhost and IP addresses.
         hosts: List = Default "[]",
 
         + data: Data,
@@ -192,7 +200,7 @@ section! {
         /// Required with tls = "files": a certificate chain that S3 clients trust. It is reloaded when it changes.
         certificate: Text = Example "\"/etc/quorate/s3.crt\"",
 
-        /// Required with tls = "files": the certificate's private key, with mode 0600.
+        /// Required with tls = "files": the certificate's private key, protected like key under [tls].
         key: Text = Example "\"/etc/quorate/s3.key\"",
     }
 }

@@ -44,6 +44,7 @@ crl = "ca.crl"
 
 [http]
 listen = "10.0.0.2:7480"
+expose = true
 hosts = ["KV2.example.org", "[fd00::2]"]
 
 [http.data]
@@ -118,7 +119,12 @@ fn minimal_file_uses_all_defaults() {
             ca: "/etc/quorate/ca.crt".into(),
             crl: None,
         },
-        http: HttpConfig { listen: "127.0.0.1:7480".parse().unwrap(), hosts: vec![], data: HttpData::Off },
+        http: HttpConfig {
+            listen: "127.0.0.1:7480".parse().unwrap(),
+            expose: false,
+            hosts: vec![],
+            data: HttpData::Off,
+        },
         s3: None,
         storage: StorageConfig {
             memory: crate::memory::detect().unwrap().min(MEMORY_MAX),
@@ -160,6 +166,7 @@ fn full_file_sets_every_field() {
         },
         http: HttpConfig {
             listen: "10.0.0.2:7480".parse().unwrap(),
+            expose: true,
             hosts: vec!["kv2.example.org".to_owned(), "[fd00::2]".to_owned()],
             data: HttpData::Tls { listen: "10.0.0.2:7443".parse().unwrap() },
         },
@@ -203,19 +210,19 @@ fn loopback_unix_and_off_data_modes_parse() {
 fn missing_unreadable_or_oversized_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("server.toml");
-    let error = ServerConfig::load(&path, []).unwrap_err().to_string();
+    let error = ServerConfig::load(Some(&path), []).unwrap_err().to_string();
     assert_eq!(
         error,
         format!("configuration file {} does not exist; check the path or create the file", path.display())
     );
-    let error = ServerConfig::load(dir.path(), []).unwrap_err();
+    let error = ServerConfig::load(Some(dir.path()), []).unwrap_err();
     assert!(matches!(error, ConfigError::Unreadable { .. }), "{error}");
     fs::write(&path, [0xff, 0xfe]).unwrap();
-    assert!(ServerConfig::load(&path, []).unwrap_err().to_string().contains("is not UTF-8 text"));
+    assert!(ServerConfig::load(Some(&path), []).unwrap_err().to_string().contains("is not UTF-8 text"));
     fs::write(&path, " ".repeat((1 << 20) + 1)).unwrap();
-    assert!(ServerConfig::load(&path, []).unwrap_err().to_string().contains("is larger than 1 MiB"));
+    assert!(ServerConfig::load(Some(&path), []).unwrap_err().to_string().contains("is larger than 1 MiB"));
     fs::write(&path, MINIMAL).unwrap();
-    assert_eq!(ServerConfig::load(&path, []).unwrap().config.data_dir, dir.path().join("data"));
+    assert_eq!(ServerConfig::load(Some(&path), []).unwrap().config.data_dir, dir.path().join("data"));
 }
 
 #[test]
@@ -406,12 +413,14 @@ fn interval_requires_interval_durability() {
 }
 
 #[test]
-fn non_loopback_http_address_requires_tls_mode() {
-    let reason = "this listener is unauthenticated and must use a loopback address, such as \"127.0.0.1:7480\"; to \
-         allow other addresses, set mode = \"tls\" under [http.data]";
+fn non_loopback_http_address_requires_expose() {
     for address in ["0.0.0.0:7480", "10.0.0.1:7480", "[::]:7480"] {
-        let section = format!("[http]\nlisten = \"{address}\"");
-        assert_rejected(&with_section(&section), &format!("11: http.listen = \"{address}\": {reason}"));
+        let with = |line: &str| parse(&with_section(&format!("[http]\nlisten = \"{address}\"\n{line}")));
+        for line in ["", "expose = false"] {
+            let error = with(line).unwrap_err().to_string();
+            assert!(error.contains("11: http.listen") && error.contains("set expose = true"), "{error}");
+        }
+        assert!(with("expose = true").is_ok());
     }
     assert!(parse(&with_section("[http]\nlisten = \"[::1]:7480\"")).is_ok());
 }

@@ -108,7 +108,7 @@ const S3_FIELD: &str = "[s3] listen";
 /// # Errors
 /// Returns a [`BindError`] if an address, the socket path or the token file cannot be used.
 pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
-    let needs_loopback = !matches!(config.data, DataAccess::Tls { .. });
+    let needs_loopback = matches!(config.data, DataAccess::Loopback { .. });
     if needs_loopback && !config.listen.ip().is_loopback() {
         return Err(BindError::NotLoopback(config.listen));
     }
@@ -124,7 +124,7 @@ pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
         }
     };
     let listener = listen_tcp(config.listen, LISTEN_FIELD)?;
-    let auth = Authorizer::new(&config.hosts, Some(config.listen.ip()), "http", access);
+    let auth = Authorizer::new(&config.hosts, "http", access);
     let first = BoundListener { socket: BoundSocket::Tcp(listener), auth };
     let http = [first].into_iter().chain(second).collect();
     let s3 = match &config.s3 {
@@ -141,14 +141,14 @@ fn bind_unix(config: &ListenerConfig, path: &Path) -> Result<BoundListener, Bind
     let (listener, file) = SocketFile::bind(path)?;
     let failed = |source| BindError::Socket { path: path.to_owned(), source };
     listener.set_nonblocking(true).map_err(failed)?;
-    let auth = Authorizer::new(&config.hosts, None, "http", AccessMode::Open);
+    let auth = Authorizer::new(&config.hosts, "http", AccessMode::Open);
     Ok(BoundListener { socket: BoundSocket::Unix(listener, file), auth })
 }
 
 fn bind_tls(config: &ListenerConfig, listen: SocketAddr, tls: &TlsSource) -> Result<BoundListener, BindError> {
     let listener = listen_tcp(listen, DATA_FIELD)?;
     // The handshake already requires a certificate of this cluster, and every role may access data.
-    let auth = Authorizer::new(&config.hosts, Some(listen.ip()), "https", AccessMode::Open);
+    let auth = Authorizer::new(&config.hosts, "https", AccessMode::Open);
     Ok(BoundListener { socket: BoundSocket::Tls(listener, tls.clone()), auth })
 }
 

@@ -26,14 +26,22 @@ fn token_file(directory: &Path, text: &str, mode: u32) -> PathBuf {
 }
 
 #[test]
-fn host_header_must_be_a_configured_name() {
+fn host_header_must_be_a_configured_name_or_an_address() {
     let server = TestServer::with(&ListenerConfig { hosts: vec!["kv1.example.org".to_owned()], ..open_config() });
     let port = server.address.port();
-    let own = ["localhost", "LocalHost:1", "127.0.0.1", "[::1]", "[::1]:80", "kv1.example.org", "KV1.example.org:9"];
+    let own = ["localhost", "LocalHost:1", "10.1.2.3", "[fd00::1]", "[::1]:80", "kv1.example.org", "KV1.example.org:9"];
     for host in own.iter().map(|host| (*host).to_owned()).chain([format!("127.0.0.1:{port}")]) {
         server.send(&get("/healthz").header("Host", host)).assert_status(200);
     }
-    for host in ["evil.example.org", "localhost.evil.org", "127.0.0.2", "localhost.", "example.org:80", "a@localhost"] {
+    for host in [
+        "evil.example.org",
+        "localhost.evil.org",
+        "10.0.0.1.evil.org",
+        "[evil]",
+        "localhost.",
+        "example.org:80",
+        "a@localhost",
+    ] {
         for target in ["/healthz", "/v1/kv/t/k", "/nowhere"] {
             let reply = server.send(&get(target).header("Host", host));
             reply.assert_error(403, "not_allowed", &["not a name of this node", "kv1.example.org", "http.hosts"]);
@@ -191,7 +199,8 @@ fn port_in_use_or_non_loopback_address_fails_bind() {
         assert!(text.contains(word), "{text}");
     }
     let elsewhere = "192.0.2.1:7480".parse().unwrap();
-    for data in [DataAccess::Off, DataAccess::OpenLoopback] {
+    {
+        let data = DataAccess::Loopback { token_file: "token".into() };
         let error = bind(&ListenerConfig { listen: elsewhere, ..with_data(data) }).unwrap_err();
         assert!(matches!(error, BindError::NotLoopback(_)), "{error}");
     }
@@ -201,7 +210,7 @@ fn port_in_use_or_non_loopback_address_fails_bind() {
 fn each_configured_data_mode_maps_to_its_access_mode() {
     let (_, tls) = tokio::sync::watch::channel(super::tls::server_tls());
     let of = |data: HttpData| {
-        let http = HttpConfig { listen: ANY_PORT, hosts: vec!["kv1".to_owned()], data };
+        let http = HttpConfig { listen: ANY_PORT, expose: false, hosts: vec!["kv1".to_owned()], data };
         ListenerConfig::from_config(&http, REQUEST_TIMEOUT, &tls)
     };
     assert!(matches!(of(HttpData::Off).data, DataAccess::Off));

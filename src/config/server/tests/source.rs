@@ -22,7 +22,7 @@ fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, ConfigEr
         .into_iter()
         .fold(text.to_owned(), |text, file| text.replace(&format!("\"{file}\""), &format!("\"/etc/quorate/{file}\"")));
     fs::write(&path, absolute).unwrap();
-    ServerConfig::load(&path, variables.iter().map(|(name, value)| (name.into(), value.into())))
+    ServerConfig::load(Some(&path), variables.iter().map(|(name, value)| (name.into(), value.into())))
 }
 
 #[test]
@@ -107,6 +107,8 @@ fn every_field_can_come_from_the_environment() {
         }
     }
     let given: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let without_file = ServerConfig::load(None, given.iter().map(|(name, value)| (name.into(), value.into())));
+    assert_eq!(without_file.unwrap().config, full);
     for base in ["", MINIMAL, FULL] {
         let loaded = load(base, &given).unwrap();
         assert_eq!(loaded.config, full, "with file {base:?}");
@@ -118,10 +120,7 @@ fn every_field_can_come_from_the_environment() {
 fn one_variable_changes_one_field_and_is_reported() {
     let loaded = load(FULL, &[("QUORATE_STORAGE_READ_THREADS", "3"), ("PATH", "/bin")]).unwrap();
     let expected = parse(&FULL.replace("read_threads = 8", "read_threads = 3")).unwrap();
-    assert_eq!(
-        loaded,
-        LoadedConfig { config: expected, overridden: vec!["QUORATE_STORAGE_READ_THREADS".to_owned()], ignored: vec![] }
-    );
+    assert_eq!(loaded, LoadedConfig { config: expected, overridden: vec!["QUORATE_STORAGE_READ_THREADS".to_owned()] });
 }
 
 #[test]
@@ -144,6 +143,11 @@ fn environment_errors_name_the_variable() {
             "1 MiB",
             "environment: QUORATE_STORAGE_BLOCK_CACHE = \"1 MiB\": must be between 8 MiB and 1024 GiB",
         ),
+        (
+            "QUORATE_HTTP_EXPOSE",
+            "yes",
+            "environment: QUORATE_HTTP_EXPOSE = \"yes\": invalid type: string \"yes\", expected true or false",
+        ),
         ("QUORATE_SHARD", "1", "environment: unknown variable QUORATE_SHARD; did you mean QUORATE_SHARDS?"),
         (
             "QUORATE_HTTP_DATA_MOD",
@@ -164,20 +168,29 @@ fn environment_errors_name_the_variable() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("quorate.toml");
     fs::write(&path, MINIMAL).unwrap();
-    let error = ServerConfig::load(&path, non_utf8).unwrap_err().to_string();
+    let error = ServerConfig::load(Some(&path), non_utf8).unwrap_err().to_string();
     assert_eq!(error, "environment: QUORATE_NAME = ..: the value is not valid UTF-8");
 }
 
 #[test]
-fn unrelated_variables_are_ignored() {
-    // Kubernetes sets the first two for a service named quorate. The others are ours but are not server settings.
-    let others = [
-        ("QUORATE_PORT_7400_UDP_ADDR", "10.96.0.1"),
-        ("QUORATE_SERVICE_HOST", "10.96.0.1"),
-        ("QUORATE_PROFILE", "client.toml"),
-        ("QUORATE_CACHE", "/tmp"),
-    ];
-    let loaded = load(MINIMAL, &others).unwrap();
-    assert_eq!(loaded.ignored, ["QUORATE_PORT_7400_UDP_ADDR", "QUORATE_SERVICE_HOST"]);
-    assert!(loaded.overridden.is_empty());
+fn service_links_are_skipped_but_other_unknown_variables_are_rejected() {
+    for service in ["QUORATE", "QUORATE_HTTP", "QUORATE_S3", "QUORATE_0"] {
+        let with = |suffix: &str, value: &str| load(MINIMAL, &[(&format!("{service}_{suffix}"), value)]);
+        for (suffix, value) in [
+            ("SERVICE_HOST", "10.96.0.1"),
+            ("SERVICE_PORT", "7443"),
+            ("SERVICE_PORT_HTTP_DATA", "7443"),
+            ("PORT", "tcp://10.96.0.1:7443"),
+            ("PORT_7400_UDP", "udp://10.96.0.1:7400"),
+            ("PORT_7400_UDP_PROTO", "udp"),
+            ("PORT_7400_UDP_PORT", "7400"),
+            ("PORT_7400_UDP_ADDR", "10.96.0.1"),
+        ] {
+            assert!(with(suffix, value).unwrap().overridden.is_empty());
+        }
+        for suffix in ["PORT", "SERVICE", "ZOOKEEPER"] {
+            assert!(matches!(with(suffix, "7400"), Err(ConfigError::UnknownVariable { .. })), "{service}_{suffix}");
+        }
+    }
+    assert!(load(MINIMAL, &[("QUORATE_PROFILE", "client.toml"), ("QUORATE_CACHE", "/tmp")]).is_ok());
 }
