@@ -1,6 +1,7 @@
 //! `quorate cert`: issues, renews, shows and revokes the TLS certificates of a cluster.
 
 mod files;
+mod init;
 mod lifetime;
 mod renew;
 mod show;
@@ -33,6 +34,7 @@ pub(crate) struct CertArgs {
 /// The subcommands of `quorate cert`.
 #[derive(Debug, Subcommand)]
 enum CertCommand {
+    Init(init::InitArgs),
     /// Create a certificate authority (CA): the public ca.crt and the secret ca.key.
     Ca {
         /// Cluster ID, 32 hexadecimal digits. Pass the existing ID when replacing a CA. Default: random.
@@ -121,6 +123,7 @@ pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
 fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
     let dir = args.dir;
     match args.command {
+        CertCommand::Init(args) => args.run(&dir, now),
         CertCommand::Ca { cluster, options } => create_ca(&dir, cluster, &options, now),
         CertCommand::Node { name, id, hosts, options } => {
             let existing = if options.force { renew::existing_node_id(&dir, &name)? } else { None };

@@ -44,6 +44,7 @@ mod members;
 mod name_value;
 mod plan;
 mod progress;
+mod retry;
 mod tokens;
 
 /// Create a cluster, change its members and follow rebalancing.
@@ -108,6 +109,10 @@ struct CreateArgs {
     /// Timeout for each node, such as 5s.
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
+    /// Retry for this long, such as 5m, while nodes are starting or cannot be reached. Arguments that do not match an
+    /// existing cluster fail immediately.
+    #[arg(long, default_value = "0s", value_name = "TIME", value_parser = humantime::parse_duration)]
+    wait: Duration,
 }
 
 /// A conflict policy as written on the command line: `lww` or `siblings`.
@@ -317,12 +322,12 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
     };
     let plan = args.validate()?;
     let credentials = args.admin.credentials()?;
-    block_on(create(&plan, &credentials, args.timeout))
+    block_on(retry::retry_for(args.wait, async || create(&plan, &credentials, args.timeout).await))
 }
 
 async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
     let (controls, states) = connect_all(plan, credentials, timeout).await?;
-    let spec = plan.cluster_spec(credentials.cluster(), &states)?;
+    let spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
     // A node that joins late receives the current metadata and copies its partitions from the existing members.
     let member = controls.iter().zip(&states).find(|(_, state)| state.spec.is_some());
     let metadata = match member {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,10 @@ pub(crate) struct DevArgs {
     /// Use a temporary directory that is removed on exit.
     #[arg(long, conflicts_with = "dir")]
     ephemeral: bool,
+    /// IP address to listen on, such as 0.0.0.0 in a container. Every host that can reach it can read and write all
+    /// data over HTTP, without authentication.
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    listen: IpAddr,
     /// Control port (UDP) of the first node. Each further node adds 10, and HTTP ports start 80 higher.
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     base_port: u16,
@@ -90,10 +95,21 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     quorate_storage::set_private_umask();
     let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
     let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
-    let DevArgs { nodes, base_port, shards, durability, purge_after, .. } = args;
-    let options =
-        DevOptions { dir: dir.clone(), nodes, base_port, shards, durability, purge_after, commit: crate::COMMIT };
+    let DevArgs { nodes, listen, base_port, shards, durability, purge_after, .. } = args;
+    let options = DevOptions {
+        dir: dir.clone(),
+        nodes,
+        listen,
+        base_port,
+        shards,
+        durability,
+        purge_after,
+        commit: crate::COMMIT,
+    };
     print(&format!("starting a cluster in {} ...\n", dir.display()));
+    if !listen.is_loopback() {
+        print(&format!("warning: listening on {listen}; other hosts can read and write without authentication\n"));
+    }
     let ephemeral = temporary.is_some();
     dev::run(&options, |cluster| print(&banner(cluster, &dir, ephemeral)))?;
     print("stopped; all acknowledged writes are on disk\n");

@@ -17,6 +17,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[
             ("quorate dev", "Run three local nodes, with data and certificates in .quorate"),
             ("quorate dev --ephemeral --log warn", "Run a temporary cluster and log warnings"),
+            ("quorate dev --listen 0.0.0.0", "Accept connections from outside a container"),
         ],
     ),
     ("dev add", &[("quorate dev add", "Add a node to the cluster that is running in another terminal")]),
@@ -25,10 +26,18 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         "server",
         &[
             ("quorate server --config /etc/quorate/quorate.toml", "Run a node as the systemd unit does"),
+            ("quorate server", "Run a node that is configured by QUORATE_* variables alone"),
             (
                 "quorate server --config n1.toml --accept-loss",
                 "Start once without waiting for other replicas; under systemd, use a drop-in (see deploy/README.md)",
             ),
+        ],
+    ),
+    (
+        "probe",
+        &[
+            ("quorate probe", "Check that the node on this host or in this container is ready"),
+            ("quorate probe n1:7480 --live", "Check that the process on another host responds"),
         ],
     ),
     (
@@ -346,6 +355,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "quorate cluster create n1=10.0.0.1:7400 n2=10.0.0.2:7400 n3=10.0.0.3:7400 --admin alice",
                 "Create a three-node cluster using certs/alice.crt and its key",
             ),
+            ("quorate cluster create n1=10.0.0.1:7400 --wait 5m", "Wait for the node to start, as a script would"),
             (
                 "quorate cluster create n1=10.0.0.1:7400 n2=10.0.1.1:7400 n3=10.0.2.1:7400 --admin alice \
                  --zone n1=a --zone n2=b --zone n3=c --table sessions=lww",
@@ -454,6 +464,13 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     ("cert ca", &[("quorate cert ca", "Create the public certs/ca.crt and the secret certs/ca.key")]),
+    (
+        "cert init",
+        &[(
+            "quorate cert init n1 n2 n3 --host '{name}.example.org'",
+            "Create the missing certificates of the CA, the administrator and three nodes",
+        )],
+    ),
     (
         "cert node",
         &[

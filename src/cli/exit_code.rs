@@ -30,7 +30,7 @@ pub(crate) enum CommandOutcome {
     Failed,
     /// `quorate lock` stopped its command because the lease could not be renewed.
     LeaseLost,
-    /// The command of `quorate lock` ended with this exit code.
+    /// The command of `quorate lock` or of the init process ended with this exit code.
     Exited(u8),
     /// A read returned several concurrent versions.
     Siblings,

@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
         "Cluster commands",
         &["dev", "server", "status", "top", "key", "cluster", "table", "compact", "s3", "cert", "config"],
     ),
-    ("Tools", &["bench", "sim", "completions", "man", "openapi"]),
+    ("Tools", &["probe", "bench", "sim", "completions", "man", "openapi"]),
 ];
 
 /// Replaces the flat command list in the help of `root` with one list per group.

@@ -3,7 +3,6 @@
 //! This process holds the lock. A second one, the supervisor, runs the command and enforces the end of the lease, so
 //! that the command also stops in time if this process is killed or suspended.
 
-mod signals;
 mod supervisor;
 
 use std::ffi::OsString;
@@ -20,12 +19,12 @@ use quorate_model::registers::{DEFAULT_LEASE, LEASE_RANGE};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::signals::SignalListener;
 use self::supervisor::Instruction;
 use super::address::AddressArgs;
 use super::connection::{Connector, block_on};
 use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
+use super::signals::{self, SignalListener};
 
 /// Run a command while holding a lock.
 ///

@@ -39,6 +39,7 @@ mod key;
 mod keys;
 mod lock;
 mod object;
+mod probe;
 mod put;
 mod range;
 mod record;
@@ -59,12 +60,14 @@ mod escape;
 mod examples;
 mod exit_code;
 mod help;
+mod init_process;
 mod jsonl;
 mod log;
 mod member_status;
 mod output;
 mod progress_bar;
 mod request;
+mod signals;
 mod text_table;
 mod units;
 
@@ -94,6 +97,7 @@ struct Cli {
 enum Command {
     Dev(dev::DevArgs),
     Server(server::ServerArgs),
+    Probe(probe::ProbeArgs),
     Sim(sim::SimArgs),
     Put(put::PutArgs),
     Get(get::GetArgs),
@@ -136,7 +140,8 @@ pub(crate) fn run() -> ExitCode {
             return if error.use_stderr() { exit_code::EXIT_USAGE.into() } else { ExitCode::SUCCESS };
         }
     };
-    match dispatch(cli) {
+    let result = if std::process::id() == 1 { connection::block_on(init_process::run()) } else { dispatch(cli) };
+    match result {
         Ok(outcome) => outcome.into(),
         Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
@@ -178,6 +183,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Export(args) => export::run(args, &connector),
         Command::Dev(args) => dev::run(args).map(|()| CommandOutcome::Success),
         Command::Server(args) => server::run(&args).map(|()| CommandOutcome::Success),
+        Command::Probe(args) => probe::run(&args).map(|()| CommandOutcome::Success),
         Command::Sim(args) => sim::run(args).map(|()| CommandOutcome::Success),
         Command::Cert(args) => cert::run(args).map(|()| CommandOutcome::Success),
         Command::Config(args) => config::run(args).map(|()| CommandOutcome::Success),

@@ -14,6 +14,7 @@ use crate::support::cluster::{
 };
 use crate::support::command::{CliCommand, CommandOutput};
 use crate::support::http::item_path;
+use crate::support::process::Process;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -55,7 +56,7 @@ fn configuration_errors_name_the_field_and_the_remedy() {
     expect_startup_failure(&cluster, "name = ").expect_stderr(&["bad.toml:1"]);
     let none = CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "none.toml"]).run();
     none.expect_code(1).expect_stderr(&["none.toml", "does not exist"]);
-    CliCommand::new().args(["server"]).run().expect_code(2).expect_stderr(&["--config"]);
+    CliCommand::new().args(["server"]).run().expect_code(1).expect_stderr(&["QUORATE_LISTEN", "configuration file"]);
     // None of the failed starts created the data directory.
     assert!(!cluster.path("n1").exists());
 }
@@ -232,4 +233,20 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     let after = runtime.block_on(administrator.state()).expect("an administrator may read the state");
     assert_eq!(after.spec, Some(spec), "a rejected request changed the spec");
     cluster.assert_running(&[0, 1, 2]);
+}
+
+#[test]
+fn create_waits_for_a_late_node_but_not_for_wrong_arguments() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+    let node = format!("n1={}", cluster.address(0));
+    let create = |wait| ["cluster", "create", &node, "--admin", "ops", "--timeout", "500ms", "--wait", wait];
+    let expired = CliCommand::new().current_dir(&cluster.path("")).args(create("1s")).run();
+    expired.expect_code(1).expect_stderr(&["error: cannot reach all nodes"]);
+    let mut waiting = Process::new(create("1h"), &cluster.path(""), &cluster.path("create.log"));
+    waiting.start();
+    waiting.wait_for_log("waiting: cannot reach all nodes");
+    cluster.start_node(0);
+    assert!(waiting.wait().success());
+    cluster.create_with(&["--wait", "1h"]).expect_code(0);
+    cluster.create_with(&["--wait", "1h", "--replicas", "5"]).expect_code(1).expect_stderr(&["replicas (currently 3)"]);
 }

@@ -12,11 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_config::server::{S3Config, S3Tls};
 use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
@@ -50,6 +51,8 @@ pub struct DevOptions {
     pub dir: PathBuf,
     /// The number of nodes in a new cluster, 1 to [`NODES_MAX`]. Ignored if the directory already has a cluster.
     pub nodes: u16,
+    /// The IP address on which all nodes listen.
+    pub listen: IpAddr,
     /// The control port of the first node, from which all other ports are derived.
     pub base_port: u16,
     /// The number of shards per node.
@@ -357,17 +360,23 @@ fn node_name(number: u16) -> String {
 }
 
 fn control_address(options: &DevOptions, number: u16) -> Result<SocketAddr, DevError> {
-    node_address(options.base_port, PORT_STEP, number)
+    node_address(options.listen, options.base_port, PORT_STEP, number)
 }
 
 fn http_address(options: &DevOptions, number: u16) -> Result<SocketAddr, DevError> {
-    node_address(options.base_port + HTTP_OFFSET, 1, number)
+    node_address(options.listen, options.base_port + HTTP_OFFSET, 1, number)
 }
 
 /// Returns the address of node `number`, where the ports of the nodes start at `first_port` and are `step` apart.
-fn node_address(first_port: u16, step: u16, number: u16) -> Result<SocketAddr, DevError> {
+/// A node that listens on a wildcard address is reached over loopback.
+fn node_address(listen: IpAddr, first_port: u16, step: u16, number: u16) -> Result<SocketAddr, DevError> {
     let port = (number - 1).checked_mul(step).and_then(|offset| first_port.checked_add(offset));
-    Ok((Ipv4Addr::LOCALHOST, port.ok_or(DevError::NodePorts(number))?).into())
+    let ip = match listen {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    Ok((ip, port.ok_or(DevError::NodePorts(number))?).into())
 }
 
 /// Returns the S3 address of a development node. S3 listens on TCP with the same port number as the node's UDP control
@@ -438,12 +447,11 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
     let name = node_name(number);
     let files = CredentialFiles::named(&certs, &name);
-    let s3 = s3_address(options, number).map(|address| format!("[s3]\nlisten = \"{address}\"\ntls = \"off\"\n"));
     // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
     // The caches are small and fixed, because the nodes share a workstation.
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
-         [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\n{}\
+         [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\n\
          [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
@@ -454,9 +462,14 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
         quoted(&files.key),
         quoted(&files.ca),
         http_address(options, number)?,
-        s3.unwrap_or_default(),
     );
-    Ok(ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?)
+    let mut config = ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?;
+    config.listen.set_ip(options.listen);
+    config.http.listen.set_ip(options.listen);
+    // The parser allows S3 without TLS only on loopback.
+    let s3_listen = s3_address(options, number).map(|address| SocketAddr::new(options.listen, address.port()));
+    config.s3 = s3_listen.map(|listen| S3Config { listen, tls: S3Tls::Off });
+    Ok(config)
 }
 
 /// Formats a path as a TOML string.

@@ -1,4 +1,4 @@
-//! The signals that `quorate lock` passes on to its command.
+//! The signals that `quorate lock` and the init process pass on to their command.
 
 use std::fs::File;
 use std::task::Poll;

@@ -1,0 +1,61 @@
+//! `quorate probe`: an HTTP client for the health checks of containers, whose image has no curl.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use ureq::http::StatusCode;
+use ureq::http::uri::Authority;
+
+use super::output;
+use super::request::parse_timeout;
+
+/// Maximum size of a response body. A node sends one sentence.
+const BODY_BYTES_MAX: u64 = 64 * 1024;
+
+/// Check whether a node is ready to serve requests.
+///
+/// Exits with code 0 if it is. Otherwise prints the reason and exits with code 1. Needs no certificate.
+#[derive(Debug, Args)]
+pub(crate) struct ProbeArgs {
+    /// Address of the node's HTTP listener.
+    #[arg(value_name = "HOST:PORT", env = "QUORATE_HTTP_LISTEN", default_value = "127.0.0.1:7480")]
+    #[arg(value_parser = parse_address)]
+    address: Authority,
+    /// Only check that the process responds (/healthz instead of /readyz).
+    #[arg(long)]
+    live: bool,
+    /// Time to wait for the response, such as 500ms.
+    #[arg(long, default_value = "2s", value_name = "TIME", value_parser = parse_timeout)]
+    timeout: Duration,
+}
+
+fn parse_address(text: &str) -> Result<Authority, &'static str> {
+    let address = text.parse::<Authority>().ok().filter(|address| address.port().is_some());
+    address.ok_or("expected HOST:PORT, such as 127.0.0.1:7480")
+}
+
+/// Runs `quorate probe`.
+pub(crate) fn run(args: &ProbeArgs) -> anyhow::Result<()> {
+    let (path, state) = if args.live { ("healthz", "live\n") } else { ("readyz", "ready\n") };
+    // Linux connects to loopback if the address is a wildcard.
+    let url = format!("http://{}/{path}", args.address);
+    let (status, body) = get(&url, args.timeout).with_context(|| {
+        format!("cannot get {url}; check that the node is running and that this is its http.listen")
+    })?;
+    if status == StatusCode::OK {
+        return output::print(state.as_bytes());
+    }
+    let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    bail!(
+        "{url} returned {status}: {}",
+        error["error"]["message"].as_str().unwrap_or("this is not a node's HTTP listener")
+    )
+}
+
+fn get(url: &str, timeout: Duration) -> Result<(StatusCode, Vec<u8>), ureq::Error> {
+    // A node always accepts this host name. Container engines often set `HTTP_PROXY`, which must not apply.
+    let config = ureq::get(url).header("Host", "localhost").config().proxy(None).max_redirects(0);
+    let mut response = config.http_status_as_error(false).timeout_global(Some(timeout)).build().call()?;
+    Ok((response.status(), response.body_mut().with_config().limit(BODY_BYTES_MAX).read_to_vec()?))
+}
