@@ -76,11 +76,18 @@ async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<Vi
         view = view.or(node_view);
     }
     if let Some(view) = &view {
-        let members = view.roster.members().iter().map(|member| member.address);
+        // A seed may have answered at another address than the one in the roster.
+        let unanswered =
+            view.roster.members().iter().filter(|member| rows.iter().all(|row| row.node != Some(member.id)));
+        let members = unanswered.map(|member| member.address);
         let rest = members.filter(|address| !options.nodes.contains(address)).collect();
         rows.extend(query_nodes(options, rest, timeout).await.into_iter().map(|(row, _)| row));
         for row in &mut rows {
-            let member = view.roster.members().iter().find(|member| member.address == row.address);
+            let member = view
+                .roster
+                .members()
+                .iter()
+                .find(|member| row.node.map_or(member.address == row.address, |node| node == member.id));
             row.node = row.node.or(member.map(|member| member.id));
             row.name = row.name.take().or(member.map(|member| member.name.clone()));
             row.zone = member.map(|member| member.zone.clone()).unwrap_or_default();

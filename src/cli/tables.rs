@@ -426,7 +426,9 @@ fn print_change(
 pub(super) fn unreached_note(changed: &TableChangeResult) -> String {
     match changed.lagging.as_slice() {
         [] => String::new(),
-        names => format!("{} did not respond and will receive the change when reachable\n", names.join(" and ")),
+        names => {
+            format!("{} did not respond and will receive the change from the other members\n", names.join(" and "))
+        }
     }
 }
 

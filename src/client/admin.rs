@@ -61,6 +61,10 @@ impl AdminClient {
         self.address
     }
 
+    pub(crate) fn remote_address(&self) -> std::net::SocketAddr {
+        self.rpc.peer().connection().remote_address()
+    }
+
     /// Returns the handshake message in which the node announced its identity, protocol versions and shard ports.
     #[must_use]
     pub fn hello(&self) -> &Hello {

@@ -178,8 +178,19 @@ impl Client {
     }
 
     /// Opens a connection for administrative requests to the node at `address`, sharing this client's UDP socket.
+    ///
+    /// A member that the client knows as a seed with another address is also tried there.
     pub async fn admin(&self, address: SocketAddr) -> Result<AdminClient, ClientError> {
-        AdminClient::connect_with(self.0.dialer.clone(), address, self.0.timeouts.connect).await
+        let connect = |address| AdminClient::connect_with(self.0.dialer.clone(), address, self.0.timeouts.connect);
+        let member = self.0.map().nodes().iter().find(|node| node.address == address && !node.is_up()).cloned();
+        if let Some(member) = member
+            && let Some(seed) = member.seed_address().filter(|seed| *seed != address)
+            && let Ok(admin) = connect(seed).await
+            && admin.node() == Some(member.id)
+        {
+            return Ok(admin);
+        }
+        connect(address).await
     }
 
     /// Fetches the cluster's member list and partition layout again. This happens automatically when a node reports

@@ -15,6 +15,7 @@ use quorate_protocol::types::{Address, NodeId, PartitionId};
 use quorate_protocol::wire::{Header, ViewReply};
 use tokio::sync::Notify;
 
+use crate::admin::AdminClient;
 use crate::connection::NodeConnection;
 use crate::dialer::Dialer;
 use crate::node::{Reachability, RemoteNode};
@@ -118,7 +119,7 @@ pub(crate) struct Candidate {
 }
 
 /// Maximum number of concurrent connection attempts that one request makes to nodes that are not replicas of its
-/// partition.
+/// partition. Seeds are exempt, because they may be the only nodes that the client can reach.
 const CONNECTING_MAX: usize = 2;
 
 impl ClusterMap {
@@ -180,6 +181,15 @@ impl ClusterMap {
 
     pub(crate) fn nodes(&self) -> &[Arc<RemoteNode>] {
         &self.nodes
+    }
+
+    /// Records the address and the shard ports of the node that served the view. Reusing the ports saves a handshake
+    /// for a command that sends only one request.
+    pub(crate) fn record_seed(&self, seed: &AdminClient) {
+        if let Some(node) = seed.node().and_then(|id| self.node(id)) {
+            node.set_shard_ports(&seed.hello().shard_ports);
+            node.set_seed_route(seed.remote_address());
+        }
     }
 
     pub(crate) fn partition_of(&self, address: &Address) -> PartitionId {
@@ -245,6 +255,9 @@ impl ClusterMap {
         }
         let mut connecting = 0;
         for node in self.fallbacks(partition).filter(|node| !tried.others.contains(&node.id)) {
+            if connecting >= CONNECTING_MAX && node.seed_address().is_none() {
+                continue;
+            }
             match node.reachability(partition) {
                 Reachability::Up(connection) => {
                     let suspicious = connection.is_suspect();
@@ -256,9 +269,6 @@ impl ClusterMap {
                 }
                 Reachability::Connecting => connecting += 1,
                 Reachability::Down => {}
-            }
-            if connecting == CONNECTING_MAX {
-                break;
             }
         }
         match suspect {
@@ -277,9 +287,11 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the nodes to try when no replica of `partition` is reachable, in preference list order.
+    /// Returns the nodes to try when no replica of `partition` is reachable: the rest of the preference list, and then
+    /// the members that own nothing.
     fn fallbacks(&self, partition: PartitionId) -> impl Iterator<Item = &Arc<RemoteNode>> {
-        PreferenceList::of(&self.layout, partition).fallbacks.into_iter().filter_map(|id| self.node(id))
+        let listed = PreferenceList::of(&self.layout, partition).fallbacks.into_iter().filter_map(|id| self.node(id));
+        listed.chain(self.nodes.iter().filter(|node| self.layout.nodes().binary_search(&node.id).is_err()))
     }
 
     /// Returns the number of nodes that a request has not tried yet. `scope` selects whether all nodes count or only

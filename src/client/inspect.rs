@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::cluster_map::ClusterMap;
 use crate::connection::NodeConnection;
 use crate::error::ClientError;
-use crate::node::RemoteNode;
+use crate::node::{CONNECT_GRACE, RemoteNode};
 
 /// Maximum number of fallback nodes that an inspection queries. The first fallbacks in the preference list are the ones
 /// that receive hints.
@@ -225,7 +225,9 @@ async fn wait_for_connection(
         if let Some(connection) = node.connection(partition).filter(|connection| connection.is_up()) {
             return Ok(connection);
         }
-        if tokio::time::timeout_at(deadline, change).await.is_err() {
+        // The seed route opens only on a call after the grace period.
+        tokio::time::timeout_at(deadline.min(Instant::now() + CONNECT_GRACE), change).await.unwrap_or_default();
+        if Instant::now() >= deadline {
             let reason = node.down_reason(partition);
             let prefix = format!("{}: ", node.name);
             return Err(reason.strip_prefix(&prefix).unwrap_or(&reason).to_owned());

@@ -2,6 +2,9 @@
 //!
 //! The control connection stays open only because its `Hello` lists the shard ports, which can change when the node
 //! restarts. Shard connections are opened on first use, so a short-lived command opens few of them.
+//!
+//! Behind NAT or a port mapping, the client may reach a node only at the address from which it fetched the view. While
+//! a shard of such a node is unreachable, requests take this *seed route* to the node's control port.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -51,6 +54,8 @@ struct NodeConnections {
     control: Option<NodeConnection>,
     /// Each shard's port, and its connection if one has been opened.
     shards: Vec<(u16, Option<Arc<NodeConnection>>)>,
+    /// The address at which the node last served the cluster view, and the data connection to it if one is needed.
+    seed_route: Option<(SocketAddr, Option<Arc<NodeConnection>>)>,
     /// The last local error that prevented a connection attempt.
     error: Option<String>,
 }
@@ -114,29 +119,48 @@ impl RemoteNode {
         self.changed.notify_waiters();
     }
 
-    /// Returns the connection to the shard for `partition`, opening it if necessary. Returns `None` if the shard's port
+    /// Records that this node has served the cluster view at `address`.
+    pub(crate) fn set_seed_route(&self, address: SocketAddr) {
+        match &mut self.lock().seed_route {
+            Some((known, connection)) if *known == address => connection.iter().for_each(|it| it.retry_now()),
+            route => *route = Some((address, None)),
+        }
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn seed_address(&self) -> Option<SocketAddr> {
+        self.lock().seed_route.as_ref().map(|(address, _)| *address)
+    }
+
+    /// Returns the connection for requests to `partition`, opening it if necessary. Returns `None` if the shard's port
     /// is not known yet or the connection cannot be created.
     pub(crate) fn connection(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<NodeConnection>> {
         if self.opened_at.get().is_none() {
             self.open();
         }
-        let mut connections = self.lock();
-        let count = connections.shards.len();
-        let shard = partition.as_index().checked_rem(count)?;
-        let (port, connection) = connections.shards.get_mut(shard)?;
-        if let Some(connection) = connection {
-            return Some(connection.clone());
+        let NodeConnections { shards, seed_route, error, .. } = &mut *self.lock();
+        let mut open = |address| {
+            let (changed, on_up) = (self.changed.clone(), Box::new(|_: &_| {}));
+            let options =
+                ConnectionOptions { node: self.id, address, purpose: ConnectionPurpose::Client, changed, on_up };
+            NodeConnection::open(&self.dialer, options).map(Arc::new).map_err(|it| *error = Some(it.to_string())).ok()
+        };
+        let shard = partition.as_index().checked_rem(shards.len())?;
+        let (port, direct) = shards.get_mut(shard)?;
+        if direct.is_none() {
+            *direct = open(SocketAddr::new(self.address.ip(), *port));
         }
-        let address = SocketAddr::new(self.address.ip(), *port);
-        let (changed, on_up) = (self.changed.clone(), Box::new(|_: &_| {}));
-        let options = ConnectionOptions { node: self.id, address, purpose: ConnectionPurpose::Client, changed, on_up };
-        match NodeConnection::open(&self.dialer, options) {
-            Ok(opened) => Some(connection.insert(Arc::new(opened)).clone()),
-            Err(error) => {
-                connections.error = Some(error.to_string());
-                None
-            }
+        let direct = direct.clone();
+        let Some((address, seed)) = seed_route else { return direct };
+        if direct.as_ref().is_some_and(|it| it.is_up() || seed.is_none() && it.opened_within(CONNECT_GRACE)) {
+            seed.take_if(|_| shards.iter().flat_map(|(_, connection)| connection).all(|it| it.is_up()));
+            return direct;
         }
+        if seed.is_none() {
+            *seed = open(*address);
+        }
+        // A new seed connection does not count as connecting, so that it does not delay the failover to another owner.
+        seed.clone().filter(|it| it.is_up()).or(direct)
     }
 
     /// Returns the state of the connection to the shard for `partition`, opening it if necessary.

@@ -165,9 +165,16 @@ impl<'a> RetryingRequest<'a> {
             }
             if !self.in_flight.any_responsive() {
                 let (map, partition) = (self.shared.map(), self.partition);
-                if let NodeChoice::Ready(candidate) = map.pick(partition, &self.tried, self.scope()) {
-                    self.start_attempt(&map, candidate, &spec).await?;
-                    continue;
+                match map.pick(partition, &self.tried, self.scope()) {
+                    NodeChoice::Ready(candidate) => {
+                        self.start_attempt(&map, candidate, &spec).await?;
+                        continue;
+                    }
+                    // No node has replied, so the members may have moved, or only another seed may be reachable.
+                    NodeChoice::Exhausted if self.best_error.is_none() || self.tried.is_empty() => {
+                        self.shared.spawn_refresh();
+                    }
+                    NodeChoice::Exhausted | NodeChoice::Connecting => {}
                 }
                 if self.in_flight.is_empty() {
                     self.wait_for_candidate(&map, partition).await?;

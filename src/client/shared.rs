@@ -52,10 +52,7 @@ impl ClientInner {
         let changed = Arc::new(Notify::new());
         let fetched = fetch_first_view(&dialer, &options.nodes, options.timeouts.connect).await?;
         let map = ClusterMap::new(fetched.view, fetched.layout, None, &dialer, &changed);
-        if let Some(node) = fetched.admin.node().and_then(|id| map.node(id)) {
-            // Reusing these ports saves a handshake for a command that sends only one request.
-            node.set_shard_ports(&fetched.admin.hello().shard_ports);
-        }
+        map.record_seed(&fetched.admin);
         Ok(Self {
             dialer,
             seeds: options.nodes,
@@ -93,17 +90,22 @@ impl ClientInner {
         if !Arc::ptr_eq(&before, &map) {
             return Ok(());
         }
-        // Try connected nodes first, and the seed nodes last.
-        let (mut known, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
-        known.extend(down);
-        let mut addresses: Vec<SocketAddr> = known.iter().map(|node| node.address).collect();
-        addresses.extend(self.seeds.iter().filter(|address| !known.iter().any(|n| n.address == **address)));
+        // Seeds precede the disconnected members, whose addresses this client may be unable to reach.
+        let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
+        let mut addresses: Vec<_> = up.iter().map(|node| node.address).collect();
+        for address in self.seeds.iter().chain(down.iter().map(|node| &node.address)) {
+            if !addresses.contains(address) {
+                addresses.push(*address);
+            }
+        }
         let fetched = fetch_first_view(&self.dialer, &addresses, self.timeouts.connect).await?;
         if fetched.view.layout.number() < map.layout_id().number() {
             // The node's view is older than ours.
+            map.record_seed(&fetched.admin);
             return Ok(());
         }
         let fresh = ClusterMap::new(fetched.view, fetched.layout, Some(&map), &self.dialer, &self.changed);
+        fresh.record_seed(&fetched.admin);
         tracing::debug!(old = %map.layout_id(), new = %fresh.layout_id(), "refreshed the cluster view");
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fresh);
         Ok(())

@@ -207,12 +207,13 @@ impl TableAdmin {
         result
     }
 
-    /// Opens an administrative connection to the first cluster member that responds, trying connected members first.
+    /// Opens an administrative connection to the first member that responds, trying connected ones and seeds first.
     async fn any_member(&self) -> Result<AdminClient, ClientError> {
         let map = self.0.0.map();
-        let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
+        let mut nodes = map.nodes().to_vec();
+        nodes.sort_by_cached_key(|node| (!node.is_up(), node.seed_address().is_none()));
         let mut last = None;
-        for node in up.into_iter().chain(down) {
+        for node in nodes {
             match self.0.admin(node.address).await {
                 Ok(admin) => return Ok(admin),
                 Err(error) => last = Some(error),

@@ -369,6 +369,7 @@ impl FakeCluster {
                         accept(incoming, &hello, &policy, SessionOptions::new(purpose), &TransportStats::default())
                             .await;
                     let Ok(session) = accepted else { return };
+                    let purpose = session.purpose();
                     let handler = move |peer: &Peer, sender: &FrameSender, frame: Frame| match purpose {
                         ConnectionPurpose::Control => cluster.handle_control(&node, sender, &frame),
                         ConnectionPurpose::Data | ConnectionPurpose::Client => {

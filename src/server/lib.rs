@@ -31,6 +31,7 @@ mod error;
 mod limits;
 pub mod metrics;
 pub mod node;
+mod readiness;
 mod s3;
 mod shard;
 mod state;

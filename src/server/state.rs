@@ -32,6 +32,7 @@ use crate::metrics::objects::ObjectCounters;
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::DiskSpaceMonitor;
+use crate::readiness::Readiness;
 use crate::shard::inbox::{Inbox, ReplyTo, ShardInput};
 use crate::shard::reachability::Reachability;
 use crate::shard::status::ShardReport;
@@ -56,6 +57,8 @@ pub(crate) struct NodeShared {
     pub(crate) inboxes: Vec<Arc<Inbox>>,
     /// The members to which each shard is connected.
     pub(crate) reachability: Arc<Reachability>,
+    /// The progress of startup and shutdown, for `/readyz`.
+    pub(crate) readiness: Readiness,
     /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
     /// The wall-clock readings that other members reported.
@@ -113,6 +116,7 @@ impl NodeShared {
             clock,
             inboxes,
             reachability: Arc::default(),
+            readiness: Readiness::default(),
             admission: Admission::default(),
             peer_clocks: PeerClocks::default(),
             register_session: RegisterSession::default(),
@@ -409,7 +413,7 @@ impl NodeShared {
     }
 
     /// Returns the latest report that each shard has published, without waiting for any shard.
-    fn cached_reports(&self) -> impl Iterator<Item = (u16, Arc<ShardReport>)> {
+    pub(crate) fn cached_reports(&self) -> impl Iterator<Item = (u16, Arc<ShardReport>)> {
         (0..).zip(&self.inboxes).filter_map(|(shard, inbox)| Some((shard, inbox.status_cache().latest()?)))
     }
 

@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::close_code::describe_close;
 use crate::session::{Peer, PeerCertificate, Session, SessionOptions};
 use crate::session_error::SessionError;
-use crate::settings::enlarge_windows;
+use crate::settings::{ConnectionPurpose, enlarge_windows};
 use crate::stats::{TransportEvent, TransportStats};
 
 /// Maximum size in bytes of the `Hello` handshake frame. Enough for 1,000 shard ports and 1,000 versions of the
@@ -78,7 +78,7 @@ async fn accept_until(
     incoming: quinn::Incoming,
     our_hello: &Hello,
     policy: &impl AuthPolicy,
-    options: SessionOptions,
+    mut options: SessionOptions,
     expires_at: Instant,
 ) -> Result<Session, SessionError> {
     let lost = |error| SessionError::ConnectionLost(describe_close(&error));
@@ -92,15 +92,18 @@ async fn accept_until(
         let identity = certificate.identity.clone();
         policy.authorize(&identity).map_err(SessionError::Unauthorized)?;
         let (mut send, mut receive) = connection.accept_bi().await.map_err(lost)?;
-        let hello = read_hello(&mut receive).await?;
+        let (header, hello) = read_hello(&mut receive).await?;
         let version = negotiate(our_hello, &hello, &identity)?;
         policy.authorize_hello(&identity, &hello, connection.remote_address()).map_err(SessionError::Unauthorized)?;
-        write_hello(&mut send, our_hello).await?;
-        Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
+        write_hello(&mut send, our_hello, options.purpose).await?;
+        Ok((Peer::new(connection.clone(), certificate, hello, version), header, send, receive))
     };
-    let (peer, send, receive) = await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
+    let (peer, header, send, receive) =
+        await_handshake(&connection, expires_at, options.handshake_timeout, handshake).await?;
     if peer.node().is_some() {
         enlarge_windows(&connection, options.purpose, SenderRole::Node);
+    } else if header.is_data_session() {
+        options.purpose = ConnectionPurpose::Data;
     }
     Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
 }
@@ -130,8 +133,8 @@ pub async fn connect(
         let certificate = PeerCertificate::from_connection(&connection)?;
         let identity = certificate.identity.clone();
         let (mut send, mut receive) = connection.open_bi().await.map_err(lost)?;
-        write_hello(&mut send, our_hello).await?;
-        let hello = read_hello(&mut receive).await?;
+        write_hello(&mut send, our_hello, options.purpose).await?;
+        let (_, hello) = read_hello(&mut receive).await?;
         let version = negotiate(our_hello, &hello, &identity)?;
         check_expected(expected, &identity)?;
         Ok((Peer::new(connection.clone(), certificate, hello, version), send, receive))
@@ -154,8 +157,9 @@ async fn await_handshake<T>(
     result
 }
 
-async fn write_hello(send: &mut SendStream, hello: &Hello) -> Result<(), SessionError> {
+async fn write_hello(send: &mut SendStream, hello: &Hello, purpose: ConnectionPurpose) -> Result<(), SessionError> {
     let header = Header::new(Kind::Hello, 0, 0, LayoutId::default());
+    let header = if purpose == ConnectionPurpose::Client { header.as_data_session() } else { header };
     let frame = Frame::new(header, encode_control(hello)).to_bytes();
     send.write_chunk(frame).await.map_err(|error| match error {
         quinn::WriteError::ConnectionLost(error) => SessionError::ConnectionLost(describe_close(&error)),
@@ -164,7 +168,7 @@ async fn write_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Session
 }
 
 /// Reads the `Hello` frame without consuming any bytes of the next frame.
-async fn read_hello(receive: &mut RecvStream) -> Result<Hello, SessionError> {
+async fn read_hello(receive: &mut RecvStream) -> Result<(Header, Hello), SessionError> {
     let mut length = [0; LENGTH_BYTES];
     receive.read_exact(&mut length).await.map_err(read_error)?;
     let mut decoder = FrameDecoder::new(HELLO_BYTES_MAX);
@@ -178,7 +182,7 @@ async fn read_hello(receive: &mut RecvStream) -> Result<Hello, SessionError> {
     decoder.extend(&rest);
     let frame = decoder.next_frame()?.ok_or(WireError::Truncated("hello"))?;
     match frame.kind() {
-        Some(Kind::Hello) => Ok(decode_control(&frame.body, "hello")?),
+        Some(Kind::Hello) => Ok((frame.header, decode_control(&frame.body, "hello")?)),
         _ => Err(SessionError::NotHello(frame.header.kind)),
     }
 }

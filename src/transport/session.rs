@@ -229,6 +229,12 @@ impl Session {
         &self.peer
     }
 
+    /// Returns the kind of traffic that the session carries.
+    #[must_use]
+    pub const fn purpose(&self) -> ConnectionPurpose {
+        self.options.purpose
+    }
+
     /// Arranges for the peer's certificate to be verified again whenever the local TLS credentials are reloaded. The
     /// connection is closed if verification fails.
     #[must_use]

@@ -23,7 +23,8 @@ pub enum ConnectionPurpose {
     Control,
     /// Data requests, on shard ports and on connections between shards.
     Data,
-    /// A client's outgoing connection for reads and writes. The accepting node uses [`ConnectionPurpose::Data`].
+    /// A client's outgoing connection for reads and writes. The accepting node uses [`ConnectionPurpose::Data`], even
+    /// on its control port.
     Client,
 }
 

@@ -26,6 +26,8 @@
 //! | `cas_chaos` | Registers, counters and locks under faults and cluster changes |
 //! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
+//! | `readiness` | `/readyz` and rolling restarts |
+//! | `port_mapping` | Clients that reach only one port of a seed |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
 //! | `merkle_restart` | Recovery of Merkle trees from checkpoints after a crash |
 //! | `slow_peer` | A node that is paused but keeps its sockets open |
@@ -84,10 +86,12 @@ mod merkle_restart;
 mod objects;
 mod openapi;
 mod overload;
+mod port_mapping;
 mod production;
 mod prometheus;
 mod quic_fairness;
 mod range;
+mod readiness;
 mod rebalance;
 mod rebalance_speed;
 mod records_rows;

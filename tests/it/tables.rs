@@ -89,7 +89,7 @@ fn restarted_node_does_not_resurrect_settings_or_items() {
     cluster.nodes[2].kill();
     let created = table(&cluster, 0, &["create", TABLE, "--ttl", "30d", "--versions", "3"]).expect_code(0).text();
     assert!(created.contains("conflicts siblings, ttl 30days, versions 3"), "{created}");
-    assert!(created.contains("n3 did not respond and will receive the change when reachable"), "{created}");
+    assert!(created.contains("n3 did not respond and will receive the change"), "{created}");
     table(&cluster, 1, &["create", TABLE, "--conflicts", "lww"])
         .expect_code(1)
         .expect_stderr(&["already exists", "table set"]);

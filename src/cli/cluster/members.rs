@@ -106,6 +106,9 @@ pub(super) fn propagation_summary(
     responses: &BTreeMap<NodeId, Option<ClusterMetadata>>,
 ) -> anyhow::Result<String> {
     let layout = desired.layout();
+    if responses.values().all(Option::is_none) {
+        return Ok("committed and spreads by gossip; no member is reachable at its advertised address".to_owned());
+    }
     let is_same_cluster = |metadata: &&ClusterMetadata| metadata.layout().parameters() == layout.parameters();
     let newest = responses
         .values()

@@ -73,6 +73,10 @@ async fn fetch_progress(
     let metadata = control.metadata().await?;
     control.close().await;
     let reports = query_all(metadata.roster().members().iter(), credentials, timeout).await;
+    anyhow::ensure!(
+        reports.values().any(|report| report.status.is_some()),
+        "cannot reach any member at its advertised address; run this command from inside the cluster's network"
+    );
     let progress = ChangeProgress::new(&metadata, &reports);
     Ok((metadata, progress))
 }

@@ -66,6 +66,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         write_quorum: quorum(document, file.write_quorum.as_ref())?,
         request_timeout: request_timeout(document, &file.request_timeout)?,
         purge_after: purge_after(document, &file.purge_after)?,
+        drain_time: drain_time(document, &file.drain_time)?,
         tls: tls(document, file.tls)?,
         http: http(document, &file.http)?,
         s3: s3(document, &file.s3)?,
@@ -187,6 +188,16 @@ pub(crate) fn duration_in_range(
 /// Validates the request timeout of a server configuration or client profile.
 pub(crate) fn request_timeout(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
     duration_in_range(document, value, REQUEST_TIMEOUT_DEFAULT, Duration::from_millis(u64::from(BUDGET_MS_MAX)))
+}
+
+fn drain_time(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
+    /// Service managers kill a process that takes much longer to stop.
+    const DRAIN_TIME_MAX: Duration = Duration::from_secs(60);
+    match value {
+        None => Ok(Duration::ZERO),
+        Some(value) if value.get_ref().0 <= DRAIN_TIME_MAX => Ok(value.get_ref().0),
+        Some(value) => Err(document.reject(value.span(), "must be at most \"1m\"")),
+    }
 }
 
 fn purge_after(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {

@@ -72,6 +72,8 @@ pub struct ServerConfig {
     pub request_timeout: Duration,
     /// `purge_after`: the minimum time for which tombstones are kept, `"1s"` to `"30days"`. Default `"1h"`.
     pub purge_after: Duration,
+    /// `drain_time`: the time for which the node keeps serving after SIGTERM, up to `"1m"`. Default `"0s"`.
+    pub drain_time: Duration,
     /// `[tls]`: the node's TLS credentials.
     pub tls: CredentialFiles,
     /// `[http]`: the HTTP API for metrics, health, status and, optionally, data.

@@ -41,6 +41,7 @@ impl ServerConfig {
             ("write_quorum", Some(self.write_quorum.to_string())),
             ("request_timeout", Some(time(self.request_timeout))),
             ("purge_after", Some(time(self.purge_after))),
+            ("drain_time", Some(time(self.drain_time))),
             ("tls.certificate", Some(path(&self.tls.certificate))),
             ("tls.key", Some(path(&self.tls.key))),
             ("tls.ca", Some(path(&self.tls.ca))),

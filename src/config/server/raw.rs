@@ -125,6 +125,10 @@ section! {
         /// only usable for a twelfth of the period.
         purge_after: Time = Default "\"1h\"",
 
+        /// Time for which the node keeps serving after SIGTERM while /readyz fails, up to "1m". Behind an HTTP load
+        /// balancer, set it to more than the balancer needs to notice. The Rust client and the CLI need no drain.
+        drain_time: Time = Default "\"0s\"",
+
         + tls: Tls,
         + http: Http,
         + s3: S3,

@@ -35,6 +35,7 @@ read_quorum = 1
 write_quorum = 3
 request_timeout = "1m"
 purge_after = "10m"
+drain_time = "5s"
 
 [tls]
 certificate = "n2.crt"
@@ -113,6 +114,7 @@ fn minimal_file_uses_all_defaults() {
         write_quorum: 2,
         request_timeout: Duration::from_secs(2),
         purge_after: Duration::from_secs(3_600),
+        drain_time: Duration::ZERO,
         tls: CredentialFiles {
             certificate: "/etc/quorate/n1.crt".into(),
             key: "/etc/quorate/n1.key".into(),
@@ -158,6 +160,7 @@ fn full_file_sets_every_field() {
         write_quorum: 3,
         request_timeout: Duration::from_secs(60),
         purge_after: Duration::from_secs(600),
+        drain_time: Duration::from_secs(5),
         tls: CredentialFiles {
             certificate: "/etc/quorate/n2.crt".into(),
             key: "/etc/quorate/n2.key".into(),
@@ -294,6 +297,7 @@ fn out_of_range_errors_give_the_valid_range() {
     assert_rejected(&with_line("shards = -1"), "1: shards = -1: must be between 1 and 64");
     assert_rejected(&with_line("read_quorum = 8"), "1: read_quorum = 8: must be between 1 and 7");
     assert_rejected(&with_line("write_quorum = 0"), "1: write_quorum = 0: must be between 1 and 7");
+    assert_rejected(&with_line("drain_time = \"61s\""), "1: drain_time = \"61s\": must be at most \"1m\"");
     for line in ["purge_after = \"999ms\"", "purge_after = \"31days\""] {
         assert_rejected(&with_line(line), &format!("1: {line}: must be between \"1s\" and \"30days\""));
     }

@@ -24,9 +24,11 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::http::header::{CONNECTION, HeaderValue};
 use axum::response::Response;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -111,6 +113,7 @@ impl Listeners {
                 timeouts,
                 header_memory,
                 logs: Arc::default(),
+                draining: self.draining.clone(),
                 stop,
             };
             loops.spawn(cx.accept_loop(acceptor));
@@ -125,6 +128,7 @@ impl Listeners {
                 timeouts,
                 header_memory,
                 logs: Arc::default(),
+                draining: self.draining.clone(),
                 stop,
             };
             loops.spawn(cx.accept_loop(acceptor));
@@ -227,6 +231,7 @@ struct ListenerContext<S> {
     timeouts: HttpTimeouts,
     header_memory: HttpMemoryBudget,
     logs: Arc<ListenerLogs>,
+    draining: Arc<AtomicBool>,
     stop: watch::Receiver<bool>,
 }
 
@@ -378,7 +383,15 @@ where
             let (router, activity) = (router.clone(), service_activity.clone());
             let mut request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone())));
             request.extensions_mut().insert(service_client.clone());
-            Box::pin(async move { router.oneshot(request).await.map(|response| activity.on_response(response)) })
+            let is_draining = self.draining.load(Ordering::Relaxed);
+            Box::pin(async move {
+                router.oneshot(request).await.map(|mut response| {
+                    if is_draining {
+                        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                    }
+                    activity.on_response(response)
+                })
+            })
         });
         let stream = WriteTimeoutStream::new(stream, activity.clone(), self.timeouts.write_stall);
         let stream = HeaderBudgetStream::new(stream, (client, activity.clone()), self.header_memory);

@@ -27,6 +27,8 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::Router;
@@ -61,6 +63,7 @@ pub(crate) struct BoundListener {
 /// A node's HTTP and S3 listeners, bound but not yet served. Until then, connections wait in the kernel's backlog.
 #[derive(Debug)]
 pub struct Listeners {
+    draining: Arc<AtomicBool>,
     pub(crate) http: Vec<BoundListener>,
     /// The socket of the S3 API, which `s3_router` serves.
     pub(crate) s3: Option<BoundSocket>,
@@ -72,6 +75,12 @@ pub struct Listeners {
 }
 
 impl Listeners {
+    /// Makes every response close its connection once `draining` is set, so that clients move to other nodes.
+    #[must_use]
+    pub fn with_drain_flag(self, draining: Arc<AtomicBool>) -> Self {
+        Self { draining, ..self }
+    }
+
     /// Sets the router that serves the S3 listener, and the encoder for errors that occur before routing.
     #[must_use]
     pub fn with_s3_router(mut self, router: Router, encode_error: S3ErrorEncoder) -> Self {
@@ -134,7 +143,16 @@ pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
     };
     let ListenerConfig { request_timeout, timeouts, connections_max, .. } = *config;
     let (s3_router, s3_error_format) = (Router::new(), ErrorFormat::Json);
-    Ok(Listeners { http, s3, s3_router, s3_error_format, connections_max, request_timeout, timeouts })
+    Ok(Listeners {
+        http,
+        s3,
+        s3_router,
+        s3_error_format,
+        connections_max,
+        request_timeout,
+        timeouts,
+        draining: Arc::default(),
+    })
 }
 
 fn bind_unix(config: &ListenerConfig, path: &Path) -> Result<BoundListener, BindError> {

@@ -199,6 +199,12 @@ impl EpochTracker {
         self.verification
     }
 
+    /// Returns whether this node has learned of any disk epoch of `member`, directly or from another member.
+    #[must_use]
+    pub fn remembers_disk_of(&self, member: NodeId) -> bool {
+        self.peer_epochs.get(&member).is_some_and(|epochs| !epochs.is_empty())
+    }
+
     /// Returns the number of times that this process has advanced the write progress marker used for disk rollback
     /// detection.
     #[must_use]

@@ -87,7 +87,7 @@ pub struct ClusterSpec {
     /// The ID of the cluster's first assignment of partitions to nodes. The assignment itself is not part of the
     /// cluster definition: it is appended to the request that creates the cluster, and stored separately on disk.
     pub layout: LayoutId,
-    /// The secret keys that authenticate causal context tokens. Nodes send the keys only to administrators.
+    /// The secret keys that authenticate causal context tokens. Clients never receive them.
     pub token_keys: TokenKeys,
     /// The tables that start with an explicit conflict policy.
     pub tables: Vec<TableRecord>,
@@ -121,6 +121,15 @@ pub struct NodeState {
     pub name: String,
     /// The definition of the node's cluster, or `None` if the node is waiting to join one.
     pub spec: Option<ClusterSpec>,
+}
+
+/// A member's reply to another member that has started with an empty data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RejoinReply {
+    /// The definition of the cluster.
+    pub spec: ClusterSpec,
+    /// Whether the sender remembers a disk epoch of the requester, which proves that the requester has joined before.
+    pub remembers_disk: bool,
 }
 
 /// A request to rotate the keys with which a member authenticates causal context tokens. It is a compare-and-set, so

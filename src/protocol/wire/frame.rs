@@ -32,6 +32,8 @@ const FLAG_MODEL: u16 = 16;
 const FLAG_UNROUTED: u16 = 32;
 /// The frame flag that allows a replica to acknowledge several replicated writes with one reply.
 const FLAG_BATCHED_ACKS: u16 = 64;
+/// On a client's `Hello`: the session carries data requests, even if it was opened to the control port.
+const FLAG_DATA_SESSION: u16 = 128;
 
 /// The fixed-size header of a wire frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,6 +153,19 @@ impl Header {
     #[must_use]
     pub const fn as_model_write(mut self) -> Self {
         self.flags |= FLAG_MODEL;
+        self
+    }
+
+    /// Returns whether this `Hello` opens a session for a client's data requests.
+    #[must_use]
+    pub const fn is_data_session(&self) -> bool {
+        self.flags & FLAG_DATA_SESSION != 0
+    }
+
+    /// Marks a `Hello` as opening a session for a client's data requests.
+    #[must_use]
+    pub const fn as_data_session(mut self) -> Self {
+        self.flags |= FLAG_DATA_SESSION;
         self
     }
 

@@ -184,6 +184,10 @@ kinds! {
     CompactReply = 81,
     /// Announces that the sender is sending a replica many missed writes. The reply is a [`Kind::Pong`].
     BulkRepair = 88,
+    /// Requests the state that a member with an empty data directory needs to rejoin the cluster.
+    Rejoin = 96,
+    /// A [`super::RejoinReply`], followed by the cluster metadata.
+    RejoinReply = 97,
 }
 
 impl Kind {
@@ -238,6 +242,7 @@ impl Kind {
             | Self::Page
             | Self::BulkRepair
             | Self::EpochCheck
+            | Self::Rejoin
             | Self::PurgeGossip
             | Self::Members => {
                 matches!(sender, SenderRole::Node)
@@ -245,6 +250,7 @@ impl Kind {
             Self::Error
             | Self::Pong
             | Self::EpochCheckReply
+            | Self::RejoinReply
             | Self::MembersReply
             | Self::Created
             | Self::CompactReply
@@ -296,6 +302,7 @@ impl Kind {
             Self::Error
                 | Self::Pong
                 | Self::EpochCheckReply
+                | Self::RejoinReply
                 | Self::MembersReply
                 | Self::Created
                 | Self::CompactReply

@@ -15,10 +15,8 @@ use quorate_model::item_store::Attempt;
 use quorate_pki::ReloadableCredentials;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
-use quorate_shard::DiskLevel;
 use quorate_transport::{QuicStats, TransportStats};
 
 use super::object_gc::run_object_gc;
@@ -182,35 +180,7 @@ impl Backend for NodeBackend {
     }
 
     fn readiness(&self) -> Result<(), String> {
-        let Some(view) = self.shared.view() else {
-            return Err("waiting to join a cluster; run `quorate cluster create` or `cluster change --add`".to_owned());
-        };
-        if !self.shared.is_admitted() {
-            return Err("this node has an empty or restored data directory and is waiting to learn the purge epoch \
-                 (tombstone GC round) from other members"
-                .to_owned());
-        }
-        if self.shared.verification() == Verification::Lost {
-            return Err("this node may have lost acknowledged writes; it does not count toward read quorums".to_owned());
-        }
-        if let Some(offset_ms) = self.shared.peer_clocks.excessive_offset_ms(self.shared.clock.now()) {
-            let (offset, limit) = (offset_ms.unsigned_abs() / 1_000, HLC_AHEAD_MAX.as_secs());
-            return Err(format!(
-                "this node's clock differs from most members' by {offset} s (limit {limit} s); correct the system clock"
-            ));
-        }
-        // A node that is merely below its reserve stays ready, since it still serves reads, deletes and replication.
-        if self.shared.disk_space.last().0 == DiskLevel::Emergency {
-            return Err(self.shared.disk_space.warning().unwrap_or_default());
-        }
-        let connected = self.status().peers.iter().filter(|peer| peer.connected).count();
-        let (reachable, quorum) = (connected + 1, usize::from(view.read_quorum.max(view.write_quorum)));
-        if reachable < quorum {
-            return Err(format!(
-                "too few reachable members: {reachable} including this node, but a quorum needs {quorum}"
-            ));
-        }
-        Ok(())
+        crate::readiness::check(&self.shared, &self.status().peers)
     }
 
     fn metrics(&self) -> Bytes {

@@ -1,6 +1,6 @@
 //! The control port: RPC handlers for administration and status, and the control links between members.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,8 +17,8 @@ use quorate_protocol::wire::{
     encode_with_layout,
 };
 use quorate_transport::{
-    ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate, RequestHandler,
-    SegmentationOffload, Session, SessionError, SessionOptions, client_config,
+    CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate,
+    RequestHandler, SegmentationOffload, Session, SessionError, SessionOptions, client_config,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -28,6 +28,7 @@ use crate::limits::control_rate::RateLimiter;
 use crate::node::bootstrap::Bootstrap;
 use crate::shard::driver::send_reply;
 use crate::shard::inbox::ShardInput;
+use crate::shard::thread::ShardSessionHandler;
 use crate::state::NodeShared;
 
 /// A command that a connection task sends to the node's control thread, which handles administration and cluster
@@ -76,6 +77,9 @@ pub(crate) struct ControlContext {
     pub(crate) accept_policy: AcceptPolicy,
     /// Rate limits for control requests from clients and administrators.
     pub(crate) rate_limiter: RateLimiter,
+    /// The first shard's handler, which serves the data sessions of clients that cannot reach the shard ports. That
+    /// shard passes each request on to the right one.
+    pub(crate) data_handler: Arc<OnceLock<ShardSessionHandler>>,
     pub(crate) commands: mpsc::Sender<ControlCommand>,
 }
 
@@ -85,6 +89,13 @@ impl SessionHandler for ControlContext {
     }
 
     async fn serve(self, session: Session) -> SessionError {
+        if session.purpose() == ConnectionPurpose::Data {
+            if let Some(handler) = self.data_handler.get() {
+                return handler.clone().serve(session).await;
+            }
+            session.peer().close(CloseCode::Done, "this node has not started its shards yet; retry later");
+            return SessionError::Done;
+        }
         self.accept_policy.authorizer.register_session(session.peer());
         self.shared.on_peer_connected(session.peer());
         let (stats, renewals) = (self.accept_policy.stats.clone(), self.credentials.subscribe());

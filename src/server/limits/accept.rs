@@ -19,6 +19,7 @@ use super::handshakes::{HandshakeDecision, HandshakePermit, PendingHandshakes};
 use super::rejection_log::RejectionLog;
 use super::sessions::{SessionLimit, SessionPermit};
 use crate::cluster::authorize::RosterAuthorizer;
+use crate::shard::reachability::Reachability;
 
 /// A handler that serves the authenticated connections accepted on a QUIC port.
 pub(crate) trait SessionHandler: Clone + Send + Sync + 'static {
@@ -38,6 +39,8 @@ pub(crate) struct AcceptPolicy {
     pub(crate) budgets: SessionBudgets,
     /// The rate-limited log of rejected connections.
     pub(crate) rejections: RejectionLog,
+    /// The table in which the sessions of members are counted.
+    pub(crate) reachability: Arc<Reachability>,
 }
 
 /// The listener that accepts incoming connections on one QUIC port, authenticates them and limits how many are open.
@@ -100,6 +103,7 @@ impl Acceptor {
         match accepted {
             Ok(session) => {
                 let peer = session.peer().clone();
+                let _counted = peer.node().map(|member| self.accept_policy.reachability.track_inbound(member));
                 let error = handler.serve(policy.apply_limits(session)).await;
                 tracing::debug!(?peer, %error, "session ended");
                 if error.is_malformed() {

@@ -163,7 +163,8 @@ impl ControlPlane {
         let (authorizer, budgets, rejections) =
             (RosterAuthorizer::new(node), shared.budgets.clone(), RejectionLog::default());
         tokio::spawn(rejections.clone().run());
-        let accept_policy = AcceptPolicy { authorizer, stats, budgets, rejections };
+        let accept_policy =
+            AcceptPolicy { authorizer, stats, budgets, rejections, reachability: shared.reachability.clone() };
         tokio::spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
         tokio::spawn(reloader.run(current.clone(), shared.cert_reload.clone()));
         let rate_limiter = RateLimiter::default();
@@ -173,6 +174,7 @@ impl ControlPlane {
             credentials: current,
             accept_policy,
             rate_limiter,
+            data_handler: Arc::default(),
             commands,
         };
         Ok(Self {
@@ -220,7 +222,7 @@ impl ControlPlane {
         let objects = s3::listener(self.shared.config.s3.as_ref(), &self.cx.credentials)?;
         let config = quorate_http::ListenerConfig { connections_max: self.connections_max, s3: objects, ..config };
         let listeners = quorate_http::bind(&config)?.with_s3_router(s3::router(&self.shared), s3::encode_error);
-        self.http = Some(HttpThread::start(listeners, backend)?);
+        self.http = Some(HttpThread::start(listeners.with_drain_flag(self.shared.readiness.drain_flag()), backend)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::Waiting),
             Some(spec) => {
@@ -319,6 +321,7 @@ impl ControlPlane {
         started?;
         let gossip = Gossip::new((view.me, &metadata), self.shared.generation, self.shared.clock);
         self.shared.set_gossip(gossip.clone());
+        self.shared.readiness.start_connecting(self.shared.clock.instant());
         sync_member_links(&self.cx, &view);
         tokio::spawn(gossip::run(gossip, self.shared.clone()));
         tokio::spawn(clock_skew::run(self.shared.clone()));
@@ -372,7 +375,7 @@ impl ControlPlane {
         for ready_rx in waiting {
             let unreadable = |text: String| Failure::new(FailureCode::Unreadable, text);
             match ready_rx.await {
-                Ok(Ok(())) => {}
+                Ok(Ok(handler)) => drop(self.cx.data_handler.set(handler)),
                 Ok(Err(error)) => return Err(unreadable(error.to_string())),
                 Err(_) => return Err(unreadable("a shard thread exited during startup".to_owned())),
             }

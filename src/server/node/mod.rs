@@ -147,6 +147,11 @@ impl Node {
         HealthCheck::new(self.shared.clone(), self.commands.clone(), data_dir)
     }
 
+    /// Makes the node fail `/readyz` and close each HTTP connection after its next response. It keeps serving.
+    pub(crate) fn start_drain(&self) {
+        self.shared.readiness.start_drain();
+    }
+
     /// Starts a graceful shutdown without waiting for it. Requests in flight are allowed to finish.
     pub fn stop(&self) {
         if self.stop.send(true).is_err() {

@@ -37,6 +37,7 @@ fn run_supervised(
     // SIGTERM still kills a starting node, which is safe: nothing is acknowledged yet, and startup tolerates crashes.
     let mut hangup = listen(&runtime, SignalKind::hangup())?;
     let (data_dir, slow_requests) = (options.config.data_dir.clone(), options.config.log.slow_requests);
+    let drain_time = options.config.drain_time;
     let node = Node::start(options)?;
     let mut stop = StopSignals::listen(&runtime)?;
     let cert_reload = node.cert_reload();
@@ -72,6 +73,9 @@ fn run_supervised(
         supervisor.reloaded(reloader.reload());
     }
     supervisor.stopping();
+    node.start_drain();
+    // A second signal ends the drain early.
+    runtime.block_on(async { tokio::time::timeout(drain_time, stop.wait(|| node.is_finished())).await.unwrap_or(()) });
     node.stop();
     node.join()
 }

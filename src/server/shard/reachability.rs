@@ -3,15 +3,19 @@
 //! The control link to a member comes up first and provides the member's shard ports. Requests that need the member
 //! fail until the shards have connected too, so readiness must wait for the shard links.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::types::NodeId;
 
 /// A node-wide table of which local shards are fully connected to which members, meaning that the connections to all of
-/// the member's shards are up.
+/// the member's shards are up. It also counts the sessions that each member has opened to this node.
 #[derive(Debug, Default)]
-pub(crate) struct Reachability(Mutex<BTreeSet<(NodeId, usize)>>);
+pub(crate) struct Reachability {
+    outbound: Mutex<BTreeSet<(NodeId, usize)>>,
+    /// One token per member, of which each incoming session holds a clone.
+    inbound: Mutex<BTreeMap<NodeId, Arc<()>>>,
+}
 
 impl Reachability {
     /// Records whether a local shard is connected to all shards of a member.
@@ -29,9 +33,20 @@ impl Reachability {
         (0..shards).all(|shard| pairs.contains(&(member, shard)))
     }
 
+    /// Counts an incoming session of `member` until the returned token is dropped.
+    pub(crate) fn track_inbound(&self, member: NodeId) -> Arc<()> {
+        self.inbound.lock().unwrap_or_else(PoisonError::into_inner).entry(member).or_default().clone()
+    }
+
+    /// Returns the number of open sessions from `member` to any port of this node.
+    pub(crate) fn inbound_sessions(&self, member: NodeId) -> usize {
+        let inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+        inbound.get(&member).map_or(0, |token| Arc::strong_count(token) - 1)
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeSet<(NodeId, usize)>> {
         // Each update is a single insertion or removal, so the set is consistent even after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outbound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct ShardStartup {
     pub(crate) hello: Hello,
     pub(crate) accept_policy: AcceptPolicy,
     /// The channel on which the shard reports that it is serving or failed to load its state.
-    pub(crate) ready: oneshot::Sender<Result<(), ReadError>>,
+    pub(crate) ready: oneshot::Sender<Result<ShardSessionHandler, ReadError>>,
 }
 
 /// A handle to the operating system thread that runs one shard.
@@ -166,10 +166,10 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
         clock: options.clock,
         credentials: options.credentials.clone(),
     };
-    let accepting = tokio::spawn(acceptor.run(handler));
+    let accepting = tokio::spawn(acceptor.run(handler.clone()));
     let links = ShardLinks::new(cx, &view);
     let driver = ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock);
-    drop(ready.send(Ok(())));
+    drop(ready.send(Ok(handler)));
     let exit = Box::pin(driver.run()).await;
     accepting.abort();
     exit
@@ -190,7 +190,7 @@ pub(crate) async fn reload_server_config(
 
 /// The handler that passes requests from incoming QUIC connections to a shard's input queue.
 #[derive(Debug, Clone)]
-struct ShardSessionHandler {
+pub(crate) struct ShardSessionHandler {
     inbox: Arc<Inbox>,
     hello: Hello,
     stats: Arc<TransportStats>,

@@ -3,20 +3,25 @@
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, UsageRequest};
 
 use crate::env::{Source, decode_failure};
-use crate::local::ShardContext;
+use crate::local::{ShardContext, ShardEvent};
 
 /// Replies with the usage of this node's copy of a partition, or fails if that copy or its tree is incomplete.
+/// A node that does not own the partition forwards the request.
 pub(crate) fn accept_usage(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
     let UsageRequest { partition } =
         UsageRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
-    let Some(header) = cx.env_mut().route_partition(source, partition, frame)? else { return Ok(()) };
+    let Some(frame) = cx.env_mut().route_to_shard(source, partition, frame)? else { return Ok(()) };
+    if !cx.env().owns(partition) {
+        cx.notify(ShardEvent::ForwardToOwner { source, frame, partition });
+        return Ok(());
+    }
     let is_complete = !cx.is_unverified(partition) && !cx.env().is_catching_up(partition);
     let Some(tree) = cx.local().trees().get(partition).filter(|tree| is_complete && tree.is_ready()) else {
         let message =
             format!("this node has not yet counted all items of partition {partition}; retry on another owner");
         return Err(Failure::new(FailureCode::Unreadable, message));
     };
-    let header = cx.env().response_header(Kind::UsageReply, header.correlation);
+    let header = cx.env().response_header(Kind::UsageReply, frame.header.correlation);
     let reply = Frame::new(header, tree.usage().to_record().into());
     cx.env_mut().reply(source, reply.to_bytes());
     Ok(())

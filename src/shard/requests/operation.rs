@@ -439,7 +439,7 @@ impl ForwardedRequest {
     /// Returns the verb under which the request is counted in the stats.
     pub(crate) const fn verb(&self) -> Verb {
         match self.kind {
-            Kind::Get | Kind::Range | Kind::Scan => Verb::Get,
+            Kind::Get | Kind::Range | Kind::Scan | Kind::Usage => Verb::Get,
             _ => Verb::Put,
         }
     }

@@ -1,0 +1,144 @@
+//! The conditions of `/readyz`.
+//!
+//! A load balancer takes a ready node to mean that it can serve a request. A rollout takes it to mean that the next
+//! node may be stopped. A node is therefore ready only if it also does its part for the other members' requests: it
+//! counts toward read quorums, and they have connected to it since it started.
+//!
+//! The quorum condition counts members, not the owners of each partition. Otherwise two failures in a large cluster
+//! would take every node out of service, although most partitions and all sloppy writes are unaffected.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::membership::MemberState;
+use quorate_protocol::types::Instant;
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::PeerStatus;
+use quorate_shard::DiskLevel;
+use quorate_transport::Link;
+
+use crate::cluster::membership::state_name;
+use crate::state::NodeShared;
+
+/// Maximum time for which a starting node waits for a running member to connect, so that one faulty member cannot keep
+/// it out of service. It covers the idle timeout of the previous process's connections and two reconnect attempts.
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The progress of a node's startup and shutdown, as far as it affects readiness.
+#[derive(Debug, Default)]
+pub(crate) struct Readiness {
+    /// The reason why the latest attempt to rejoin through the seeds failed.
+    rejoin_error: Mutex<Option<String>>,
+    /// The time at which the node began to connect to the other members.
+    connecting_since: OnceLock<Instant>,
+    /// Whether the node has been ready. From then on, the restart of another member does not affect it.
+    was_ready: AtomicBool,
+    draining: Arc<AtomicBool>,
+}
+
+impl Readiness {
+    pub(crate) fn start_connecting(&self, now: Instant) {
+        self.connecting_since.get_or_init(|| now);
+    }
+
+    pub(crate) fn start_drain(&self) {
+        self.draining.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the flag that [`Self::start_drain`] sets.
+    pub(crate) fn drain_flag(&self) -> Arc<AtomicBool> {
+        self.draining.clone()
+    }
+
+    fn waiting_reason(&self) -> String {
+        let rejoin = match &*self.rejoin_error.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(error) => format!("cannot rejoin through the seeds: {error}"),
+            None => "a member that lost its disk rejoins through the `seeds` in its configuration".to_owned(),
+        };
+        format!(
+            "waiting to join a cluster; a new node needs `quorate cluster create` or `cluster change --add`; {rejoin}"
+        )
+    }
+}
+
+/// Returns the reason why the node is not ready, if any. `peers` is the recent status of the other members.
+pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), String> {
+    let state = &shared.readiness;
+    if state.draining.load(Ordering::Relaxed) {
+        return Err("it is shutting down".to_owned());
+    }
+    let view = shared.view().ok_or_else(|| state.waiting_reason())?;
+    let since = state.connecting_since.get().ok_or("its shards are starting")?;
+    check_data(shared)?;
+    check_host(shared)?;
+    check_quorum(&view, peers)?;
+    if !state.was_ready.load(Ordering::Relaxed) && shared.clock.instant().since(*since) < CONNECT_WAIT_MAX {
+        let connecting = peers.iter().filter(|peer| is_connecting(shared, peer));
+        let names: Vec<&str> = connecting.map(|peer| peer.name.as_str()).collect();
+        if !names.is_empty() {
+            return Err(format!("waiting for the connections to and from {}", names.join(", ")));
+        }
+    }
+    state.was_ready.store(true, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Checks that all of the node's partitions count toward read quorums.
+fn check_data(shared: &NodeShared) -> Result<(), &'static str> {
+    if !shared.is_admitted() {
+        return Err("this node has an empty or restored data directory and is waiting to learn the purge epoch \
+             (tombstone GC round) from other members");
+    }
+    match shared.verification() {
+        Verification::Verified if shared.cached_reports().all(|(_, it)| it.unverified_partitions.is_empty()) => Ok(()),
+        Verification::Resumed | Verification::Fresh => {
+            Err("waiting for the other members to confirm that this node's disk was not replaced or rolled back")
+        }
+        Verification::Verified | Verification::Lost => {
+            Err("this node may have lost acknowledged writes; it does not count toward read quorums until it has been \
+                 compared with all other owners; start any member that is down")
+        }
+    }
+}
+
+fn check_host(shared: &NodeShared) -> Result<(), String> {
+    if let Some(offset_ms) = shared.peer_clocks.excessive_offset_ms(shared.clock.now()) {
+        let (offset, limit) = (offset_ms.unsigned_abs() / 1_000, HLC_AHEAD_MAX.as_secs());
+        return Err(format!(
+            "this node's clock differs from most members' by {offset} s (limit {limit} s); correct the system clock"
+        ));
+    }
+    // A node that is merely below its reserve stays ready, since it still serves reads, deletes and replication.
+    if shared.disk_space.last().0 == DiskLevel::Emergency {
+        return Err(shared.disk_space.warning().unwrap_or_default());
+    }
+    Ok(())
+}
+
+/// Checks that the shards would send requests to enough members for the default quorums.
+fn check_quorum(view: &View, peers: &[PeerStatus]) -> Result<(), String> {
+    let is_down = |peer: &&PeerStatus| !peer.connected || peer.liveness == state_name(MemberState::Unreachable);
+    let down: Vec<&str> = peers.iter().filter(is_down).map(|peer| peer.name.as_str()).collect();
+    let reachable = 1 + peers.len() - down.len();
+    let quorum = usize::from(view.read_quorum.max(view.write_quorum)).min(view.layout.replica_set_size());
+    if reachable >= quorum {
+        return Ok(());
+    }
+    Err(format!(
+        "too few reachable members: {reachable} including this node, but a quorum needs {quorum}; cannot reach {}",
+        down.join(", ")
+    ))
+}
+
+/// Returns whether a member appears to be running, but lacks a link to or from this node.
+fn is_connecting(shared: &NodeShared, member: &PeerStatus) -> bool {
+    let inbound = shared.reachability.inbound_sessions(member.node);
+    match shared.links().get(&member.node).and_then(Link::peer) {
+        // A member opens one control link, and one link from each of its shards to each of this node's.
+        Some(peer) => !member.connected || inbound <= peer.hello().shard_ports.len() * shared.inboxes.len(),
+        None => inbound > 0 || member.liveness.is_empty() || member.liveness == state_name(MemberState::Alive),
+    }
+}

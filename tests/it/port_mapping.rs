@@ -1,0 +1,54 @@
+//! Tests of a client that reaches only the control port of a seed, under another port number.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use quorate_client::{Client, ClientOptions};
+
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
+use crate::support::workload::address;
+
+/// With four nodes of two shards each, the seed has to pass requests both to another shard and to other owners.
+#[test]
+fn client_behind_a_port_mapping() {
+    let mut cluster =
+        TestCluster::prepare(ClusterOptions { nodes: 4, shards: 2, durability: "os", proxy_port_offset: 5 });
+    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 3 };
+    let network = FaultProxy::start(&[0, 1, 2, 3].map(ports));
+    let mappings = [0, 1].map(|node| {
+        let real = cluster.ports.control(node);
+        NodePorts { real, advertised: SocketAddr::new(real.ip(), real.port() + 4), ports: 1 }
+    });
+    let _mapper = FaultProxy::start(&mappings);
+    (0..4).for_each(|node| cluster.start_node(node));
+    cluster.create_with(&["--partitions", "8"]).expect_code(0);
+    cluster.wait_all_ready();
+    network.cut(&[ProxyPeer::Clients(0)], &[0, 1, 2, 3].map(ProxyPeer::Node));
+
+    let runtime = runtime();
+    let options = ClientOptions::new(mappings.iter().map(|it| it.advertised).collect(), cluster.credentials("app"));
+    let client = runtime.block_on(Client::connect(options)).unwrap();
+    let write_and_read = |round| {
+        for key in (0..40).map(|key| format!("k{key}")) {
+            runtime.block_on(client.put(address("t", &key), "v").strict().send()).unwrap();
+            assert_eq!(runtime.block_on(client.get(address("t", &key)).strict().send()).unwrap().values[0].bytes, "v");
+            assert_eq!(runtime.block_on(client.add(address("t.cas", &key), 1).send()).unwrap().sum, round);
+        }
+    };
+    write_and_read(1);
+    assert!(runtime.block_on(client.tables().usage()).missing.is_empty());
+
+    let tls = "certificate = \"certs/ops.crt\"\nkey = \"certs/ops.key\"\nca = \"certs/ca.crt\"\n";
+    fs::write(cluster.path("mapped.toml"), format!("nodes = [\"{}\"]\n{tls}", mappings[0].advertised)).unwrap();
+    let run = |line: &str| cluster.command("mapped.toml").args(line.split(' ')).run().expect_code(0);
+    assert_eq!(run("get k7 --table t").text(), "v");
+    assert_eq!(run("export --table t").item_lines().len(), 40);
+    assert!(run("table list").text().contains("t.cas"));
+    let status = run("status --timeout 1s").text();
+    assert_eq!(status.matches("no response (alive to peers)").count(), 3, "{status}");
+
+    // The client moves to its second seed.
+    cluster.nodes[0].kill();
+    write_and_read(2);
+}
