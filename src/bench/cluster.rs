@@ -264,7 +264,7 @@ impl LocalCluster {
             let id = control.node().ok_or_else(|| {
                 LocalClusterError::Options(format!("server {} did not report a node ID", server.name))
             })?;
-            let (name, address) = (server.name.clone(), control.address());
+            let (name, address) = (server.name.clone(), control.address().clone());
             members.push(Member { id, name, zone: String::new(), weight: DEFAULT_WEIGHT, address });
         }
         let roster = Roster::new(members)?;
@@ -385,7 +385,7 @@ pub(crate) fn issue_credentials(
 
 fn profile(dir: &ScratchDir, addresses: &[SocketAddr]) -> Profile {
     Profile {
-        nodes: addresses.to_vec(),
+        nodes: addresses.iter().copied().map(Into::into).collect(),
         tls: CredentialFiles::named(&dir.0, "client"),
         read_quorum: None,
         write_quorum: None,

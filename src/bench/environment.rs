@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::time::SystemTime;
 
 use procfs::process::{FDTarget, all_processes};
 use procfs::{CpuInfo, Current as _, Meminfo};
 use quorate_client::{Client, ClientError};
 use quorate_protocol::ring::Roster;
+use quorate_protocol::types::HostPort;
 
 use crate::observer::MonitoredProcess;
 use crate::report::{ClusterInfo, MachineInfo, REPORT_FORMAT, Report, RunReport};
@@ -31,11 +32,11 @@ impl LocalServers {
     /// Finds the local processes that listen on the addresses of the cluster's members.
     #[must_use]
     pub fn discover(roster: &Roster) -> Self {
-        let mut nodes: Vec<(String, SocketAddr)> =
-            roster.members().iter().map(|member| (member.name.clone(), member.address)).collect();
+        let mut nodes: Vec<(String, &HostPort)> =
+            roster.members().iter().map(|member| (member.name.clone(), &member.address)).collect();
         nodes.sort();
         let (local_nodes, remote_nodes): (Vec<_>, Vec<_>) =
-            nodes.into_iter().partition(|(_, address)| is_local(address.ip()));
+            nodes.into_iter().partition(|(_, address)| local_addresses(address).next().is_some());
         let mut warnings = Vec::new();
         if !remote_nodes.is_empty() {
             let names: Vec<String> = remote_nodes.iter().map(|(name, address)| format!("{name} ({address})")).collect();
@@ -46,8 +47,12 @@ impl LocalServers {
             ));
         }
         let sockets = UdpSockets::read();
-        let wanted: BTreeMap<u64, &str> =
-            local_nodes.iter().filter_map(|(name, address)| Some((sockets.inode(*address)?, name.as_str()))).collect();
+        let wanted: BTreeMap<u64, &str> = local_nodes
+            .iter()
+            .filter_map(|(name, address)| {
+                Some((local_addresses(address).find_map(|at| sockets.inode(at))?, name.as_str()))
+            })
+            .collect();
         let owners = socket_owners(&wanted);
         let hidden: Vec<String> = local_nodes
             .iter()
@@ -84,6 +89,11 @@ fn names_with_verb(names: &[String]) -> String {
 /// Returns whether `ip` belongs to this machine, by trying to bind a socket to it.
 fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// Returns the addresses of this machine to which `address` resolves.
+fn local_addresses(address: &HostPort) -> impl Iterator<Item = SocketAddr> {
+    (address.host(), address.port()).to_socket_addrs().into_iter().flatten().filter(|at| is_local(at.ip()))
 }
 
 /// A table of this machine's UDP sockets by address and inode, used to find the process that listens on a node's
@@ -149,7 +159,7 @@ impl ClusterInfo {
         let view = client.view();
         let (mut durability, mut versions) = (Vec::new(), Vec::new());
         for member in view.roster.members() {
-            let request = async { client.admin(member.address).await?.status().await };
+            let request = async { client.admin(member.id).await?.status().await };
             let unknown = |error: ClientError| {
                 tracing::warn!(node = member.name, %error, "failed to query the status of a node");
                 ("unknown".to_owned(), "unknown".to_owned())
@@ -221,7 +231,7 @@ mod tests {
             name: format!("n{n}"),
             zone: String::new(),
             weight: 100,
-            address: *address,
+            address: (*address).into(),
         };
         let roster = Roster::new(members.iter().map(member).collect()).unwrap();
         let servers = LocalServers::discover(&roster);

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Member, RingParameters, Roster, partitions_for};
 use quorate_protocol::types::limits::PARTITIONS_MAX;
-use quorate_protocol::types::{ClusterId, TableName};
+use quorate_protocol::types::{ClusterId, HostPort, TableName};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
 use tokens::RotateTokensArgs;
@@ -44,6 +43,7 @@ mod members;
 mod name_value;
 mod plan;
 mod progress;
+mod reachability;
 mod retry;
 mod tokens;
 
@@ -73,6 +73,8 @@ const DEFAULT_PARTITIONS_MIN: u32 = 64;
 
 /// Create a cluster from running, uninitialized nodes.
 ///
+/// Nothing is changed unless every node can reach the control and shard ports of all the others.
+///
 /// The command is safe to repeat: existing members are unchanged, and the remaining nodes join.
 ///
 /// Repeat it after a disk replacement to make the empty node rejoin. All listed nodes must respond, and --replicas must
@@ -80,9 +82,10 @@ const DEFAULT_PARTITIONS_MIN: u32 = 64;
 /// one intact member are enough. Never list only empty nodes, because that creates a new cluster.
 #[derive(Debug, Args)]
 struct CreateArgs {
-    /// Name and control address of each member, such as n1=10.0.0.1:7400.
+    /// Name and control address of each member, such as n1=kv1.example.org:7400 or n1=10.0.0.1:7400. It must be the
+    /// address that the node advertises.
     #[arg(required = true, value_name = "NAME=ADDR")]
-    nodes: Vec<NameValue<SocketAddr>>,
+    nodes: Vec<NameValue<HostPort>>,
     /// Replication factor (N), 1 to 7. With fewer than N nodes, every node stores one replica.
     #[arg(long, default_value = "3", value_name = "N", value_parser = replica_count_parser())]
     replicas: u8,
@@ -154,7 +157,7 @@ struct CreatePlan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PlannedMember {
     name: String,
-    address: SocketAddr,
+    address: HostPort,
     zone: String,
     weight: u32,
 }
@@ -178,9 +181,9 @@ impl CreateArgs {
                 return Err(UsageError(format!("--table {name}=... is given twice with different policies")));
             }
         }
-        let planned = |node: &NameValue<SocketAddr>| PlannedMember {
+        let planned = |node: &NameValue<HostPort>| PlannedMember {
             name: node.name.clone(),
-            address: node.value,
+            address: node.value.clone(),
             zone: last_value(&self.zones, &node.name).cloned().unwrap_or_default(),
             weight: last_value(&self.weights, &node.name).copied().unwrap_or(DEFAULT_WEIGHT),
         };
@@ -204,7 +207,7 @@ impl CreatePlan {
             name: planned.name.clone(),
             zone: planned.zone.clone(),
             weight: planned.weight,
-            address: planned.address,
+            address: planned.address.clone(),
         };
         Ok(Roster::new(self.members.iter().zip(states).map(member).collect())?)
     }
@@ -328,6 +331,13 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
 async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
     let (controls, states) = connect_all(plan, credentials, timeout).await?;
     let spec = plan.cluster_spec(credentials.cluster(), &states).map_err(retry::PermanentError)?;
+    if states.iter().any(|state| state.spec.is_none()) {
+        let members = states
+            .iter()
+            .zip(&controls)
+            .filter_map(|(state, control)| Some((spec.roster.member(state.node)?, control)));
+        reachability::check(&members.collect::<Vec<_>>()).await?;
+    }
     // A node that joins late receives the current metadata and copies its partitions from the existing members.
     let member = controls.iter().zip(&states).find(|(_, state)| state.spec.is_some());
     let metadata = match member {
@@ -383,7 +393,7 @@ async fn connect_all(
 ) -> anyhow::Result<(Vec<AdminClient>, Vec<NodeState>)> {
     let mut tasks = JoinSet::new();
     for (at, planned) in plan.members.iter().enumerate() {
-        let (address, credentials) = (planned.address, credentials.clone());
+        let (address, credentials) = (planned.address.clone(), credentials.clone());
         tasks.spawn(async move {
             let request = async {
                 let control = AdminClient::connect(&credentials, address, timeout).await?;

@@ -69,7 +69,7 @@ impl NodeCompaction<'_> {
             {
                 return anyhow::Ok(progress);
             }
-            let control = AdminClient::connect(credentials, self.member.address, timeout).await?;
+            let control = AdminClient::connect_member(credentials, self.member, timeout).await?;
             Ok(self.control.insert(control).compact(request).await?)
         };
         match reply.await.and_then(|progress| progress.context("the node restarted; run the command again")) {

@@ -1,9 +1,8 @@
 //! The status of a member for `status` and `top`, combining its own report with its peers' failure detectors.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::NodeStatus;
 
 use super::output::TextStyle;
@@ -21,7 +20,7 @@ const REPAIR_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 pub(super) struct MemberStatus {
     pub(super) name: Option<String>,
     pub(super) node: Option<NodeId>,
-    pub(super) address: SocketAddr,
+    pub(super) address: HostPort,
     pub(super) zone: String,
     /// The node's status report, or the error from requesting it.
     pub(super) status: Result<NodeStatus, String>,
@@ -185,6 +184,7 @@ pub(super) mod tests {
             unrepaired_partitions: 0,
             clock_skew_ms: 0,
             uptime_s: 7_200,
+            resolve_errors: Vec::new(),
             purge: None,
             generation: BootGeneration::new(1),
             peers: Vec::new(),

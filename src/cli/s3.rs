@@ -159,7 +159,7 @@ async fn revoke(client: &Client, args: &S3KeyRevokeArgs) -> anyhow::Result<Comma
 async fn sync_keys(client: &Client, updates: &AccessKeys) -> anyhow::Result<AccessKeys> {
     let (mut keys, mut last_error, mut responses) = (AccessKeys::default(), None, 0);
     for member in client.view().roster.members() {
-        let request = async { client.admin(member.address).await?.access_keys(updates.clone()).await };
+        let request = async { client.admin(member.id).await?.access_keys(updates.clone()).await };
         match request.await {
             Ok(theirs) => {
                 keys = keys.join(theirs);

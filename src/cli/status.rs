@@ -1,13 +1,13 @@
 //! `quorate status`: shows each node's report on itself and its peers.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions};
 use quorate_http::{NodeCondition, PurgeCondition};
+use quorate_protocol::ring::Roster;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::plural;
+use quorate_protocol::types::{HostPort, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -79,27 +79,34 @@ async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<Vi
         // A seed may have answered at another address than the one in the roster.
         let unanswered =
             view.roster.members().iter().filter(|member| rows.iter().all(|row| row.node != Some(member.id)));
-        let members = unanswered.map(|member| member.address);
+        let members = unanswered.map(|member| member.address.clone());
         let rest = members.filter(|address| !options.nodes.contains(address)).collect();
         rows.extend(query_nodes(options, rest, timeout).await.into_iter().map(|(row, _)| row));
-        for row in &mut rows {
-            let member = view
-                .roster
-                .members()
-                .iter()
-                .find(|member| row.node.map_or(member.address == row.address, |node| node == member.id));
-            row.node = row.node.or(member.map(|member| member.id));
-            row.name = row.name.take().or(member.map(|member| member.name.clone()));
-            row.zone = member.map(|member| member.zone.clone()).unwrap_or_default();
-        }
+        rows = one_row_per_member(&view.roster, rows);
     }
-    rows.sort_by(|a, b| (&a.name, a.address).cmp(&(&b.name, b.address)));
+    rows.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
     (view, rows)
+}
+
+/// Matches the rows of the queried addresses to the members, and keeps those of other nodes. A member can answer at
+/// several addresses, including the last known address of another member.
+fn one_row_per_member(roster: &Roster, mut queried: Vec<MemberStatus>) -> Vec<MemberStatus> {
+    let mut rows = Vec::new();
+    for member in roster.members() {
+        let is_own = |row: &mut MemberStatus| row.node.map_or(row.address == member.address, |node| node == member.id);
+        let best = queried.extract_if(.., is_own).max_by_key(|row| (row.status.is_ok(), row.address == member.address));
+        let taken = || (None, member.address.clone(), Err("another node has this address".to_owned()));
+        let (name, address, status) = best.map_or_else(taken, |row| (row.name, row.address, row.status));
+        let name = name.or_else(|| Some(member.name.clone()));
+        rows.push(MemberStatus { name, node: Some(member.id), address, zone: member.zone.clone(), status });
+    }
+    rows.extend(queried);
+    rows
 }
 
 async fn query_nodes(
     options: &ClientOptions,
-    addresses: Vec<SocketAddr>,
+    addresses: Vec<HostPort>,
     timeout: Duration,
 ) -> Vec<(MemberStatus, Option<ViewReply>)> {
     let mut tasks = JoinSet::new();
@@ -107,7 +114,7 @@ async fn query_nodes(
         let credentials = options.credentials.clone();
         tasks.spawn(async move {
             let request = async {
-                let control = AdminClient::connect(&credentials, address, timeout).await?;
+                let control = AdminClient::connect(&credentials, &address, timeout).await?;
                 let status = control.status().await?;
                 // A node that has not joined a cluster has no view.
                 let view = control.view().await.ok();
@@ -251,13 +258,14 @@ fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyl
     let mut messages = Vec::new();
     for member in members {
         match &member.status {
-            Err(_) if !is_member(member, view) => {
-                let text = format!("the profile lists {}, which is no longer a member", member.address);
+            Err(reason) if !is_member(member, view) => {
+                let text =
+                    format!("the profile lists {}, which is no longer a member's address: {reason}", member.address);
                 messages.push((TextStyle::Dim, text));
             }
-            Ok(status) => add_node_problems(status, member.address, &mut messages),
+            Ok(status) => add_node_problems(status, &member.address, &mut messages),
             Err(reason) => {
-                let (name, address) = (member.label(), member.address);
+                let (name, address) = (member.label(), &member.address);
                 messages.push((TextStyle::Bad, format!("{name} ({address}) is not responding: {reason}")));
             }
         }
@@ -265,12 +273,13 @@ fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyl
     messages
 }
 
-fn add_node_problems(status: &NodeStatus, address: SocketAddr, messages: &mut Vec<(TextStyle, String)>) {
+fn add_node_problems(status: &NodeStatus, address: &HostPort, messages: &mut Vec<(TextStyle, String)>) {
     let name = &status.name;
     for peer in status.peers.iter().filter(|peer| !peer.connected) {
         let reason = peer.error.as_deref().unwrap_or("not connected yet");
         messages.push((TextStyle::Bad, format!("{name} cannot reach {} ({}): {reason}", peer.name, peer.address)));
     }
+    messages.extend(status.resolve_errors.iter().map(|error| (TextStyle::Warn, format!("{name} {error}"))));
     // The failure detector can consider a peer suspect or unreachable while its connection is still open.
     for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.liveness, "" | "alive")) {
         let text = format!("{name} reports {} ({}) as {}", peer.name, peer.address, peer.liveness);
@@ -380,6 +389,7 @@ fn status_json(status: &NodeStatus) -> Json {
     let mut json = json!(NodeCondition::from(status.clone()));
     json["layout"] = json!(status.layout.map(|layout| layout.to_string()));
     json["partitions_total"] = json!(status.partitions_total);
+    json["resolve_errors"] = json!(status.resolve_errors);
     json["peers"] = status.peers.iter().map(peer).collect();
     json
 }
@@ -387,7 +397,7 @@ fn status_json(status: &NodeStatus) -> Json {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
-    use quorate_protocol::ring::{Layout, Member, RingParameters, Roster};
+    use quorate_protocol::ring::{Layout, Member, RingParameters};
     use quorate_protocol::types::{ClusterId, NodeId};
     use quorate_protocol::wire::PurgeSummary;
 
@@ -500,6 +510,14 @@ mod tests {
         assert!(line(5, 7, Vec::new()).contains("; delayed for 7 more epochs"));
         let stalled = line(5, 1, vec![(NodeId::new(3), PurgeBlocker::Unreachable)]);
         assert!(stalled.starts_with("purge horizon: 5h old") && stalled.ends_with("n3 is unreachable"), "{stalled}");
+    }
+
+    #[test]
+    fn member_whose_address_another_member_took_is_not_responding() {
+        let n1_at = |port| MemberStatus { address: ([127, 0, 0, 1], port).into(), ..member(1, Ok(status())) };
+        let rows = one_row_per_member(&view().roster, vec![n1_at(7401), n1_at(7402), member(3, Ok(status()))]);
+        let rows: Vec<_> = rows.iter().map(|row| (row.address.port(), row.status.is_ok())).collect();
+        assert_eq!(rows, [(7401, true), (7402, false), (1, true)]);
     }
 
     #[test]

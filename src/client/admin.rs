@@ -3,18 +3,17 @@
 //! Unlike [`Client`](crate::Client), it also works with a node that is not yet part of a cluster. Any client may
 //! request the view, status and stats. Requests that change the cluster or return secrets require an admin certificate.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Tables};
-use quorate_protocol::types::NodeId;
+use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{
     AccessKeys, AccessKeysRequest, ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState,
-    NodeStatsReply, NodeStatus, RekeyRequest, TableChange, ViewReply, WireError, decode_control, decode_with_layout,
-    encode_control, encode_with_layout,
+    NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RekeyRequest, TableChange, ViewReply, WireError,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -25,7 +24,7 @@ use crate::error::ClientError;
 /// A client that sends administrative requests to one node. Dropping it closes the connection.
 pub struct AdminClient {
     rpc: RpcClient,
-    address: SocketAddr,
+    address: HostPort,
     timeout: Duration,
     /// Keeps the UDP socket open.
     dialer: Arc<Dialer>,
@@ -37,32 +36,43 @@ impl AdminClient {
     /// `timeout` applies to the connection attempt and then to each request.
     pub async fn connect(
         credentials: &Credentials,
-        address: SocketAddr,
+        address: impl Into<HostPort>,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        Self::connect_with(Arc::new(Dialer::new(credentials.clone())), address, timeout).await
+        Self::connect_with(Arc::new(Dialer::new(credentials.clone())), address.into(), None, timeout).await
+    }
+
+    /// Connects to `member`, and fails if another node has taken its address.
+    pub async fn connect_member(
+        credentials: &Credentials,
+        member: &Member,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let dialer = Arc::new(Dialer::new(credentials.clone()));
+        Self::connect_with(dialer, member.address.clone(), Some(member.id), timeout).await
     }
 
     pub(crate) async fn connect_with(
         dialer: Arc<Dialer>,
-        address: SocketAddr,
+        address: HostPort,
+        expected: Option<NodeId>,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let session = dialer.dial(address, timeout).await?;
+        let session = dialer.dial(&address, expected, timeout).await?;
         let opened = RpcClient::open(session, dialer.stats.clone()).await;
-        let (rpc, driver) = opened.map_err(|source| ClientError::Session { address, source })?;
+        let (rpc, driver) = opened.map_err(|source| ClientError::Session { address: address.clone(), source })?;
         dialer.runtime().spawn(driver);
         Ok(Self { rpc, address, timeout, dialer })
     }
 
     /// Returns the address at which the node accepts administrative requests.
     #[must_use]
-    pub const fn address(&self) -> SocketAddr {
-        self.address
+    pub const fn address(&self) -> &HostPort {
+        &self.address
     }
 
     pub(crate) fn remote_address(&self) -> std::net::SocketAddr {
-        self.rpc.peer().connection().remote_address()
+        self.rpc.peer().address()
     }
 
     /// Returns the handshake message in which the node announced its identity, protocol versions and shard ports.
@@ -92,7 +102,7 @@ impl AdminClient {
     pub async fn ring(&self) -> Result<(ViewReply, Layout), ClientError> {
         let (view, record) = self.view_and_record().await?;
         let layout = Layout::resolve(view.layout, &record, &view.roster, view.parameters);
-        let layout = layout.map_err(|source| ClientError::Layout { address: self.address, source })?;
+        let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
         Ok((view, layout))
     }
 
@@ -127,7 +137,7 @@ impl AdminClient {
     /// parameters, and other errors if the request fails.
     pub async fn create(&self, spec: &ClusterSpec) -> Result<NodeState, ClientError> {
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
-        let layout = layout.map_err(|source| ClientError::Layout { address: self.address, source })?;
+        let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
         let body = encode_with_layout(spec, &layout);
         self.call_decoded(Kind::Create, body, Kind::Created, "created").await
     }
@@ -161,7 +171,8 @@ impl AdminClient {
 
     async fn call_metadata(&self, kind: Kind, body: Bytes) -> Result<ClusterMetadata, ClientError> {
         let body = self.call(kind, body, Kind::MetadataReply).await?;
-        ClusterMetadata::from_record(&body).map_err(|source| ClientError::Metadata { address: self.address, source })
+        ClusterMetadata::from_record(&body)
+            .map_err(|source| ClientError::Metadata { address: self.address.clone(), source })
     }
 
     /// Returns the state of the node's partitions and the progress of its partition moves.
@@ -204,6 +215,13 @@ impl AdminClient {
     /// since the node started. Requires an admin certificate.
     pub async fn compact(&self, request: CompactRequest) -> Result<Option<CompactionProgress>, ClientError> {
         self.call_decoded(Kind::Compact, encode_control(&request), Kind::CompactReply, "compaction progress").await
+    }
+
+    /// Asks the node to test its connectivity to `targets`. Returns the nodes that it cannot reach, with the reasons.
+    /// Requires an admin certificate.
+    pub async fn reach(&self, targets: Vec<ReachTarget>) -> Result<Vec<(NodeId, String)>, ClientError> {
+        let body = encode_control(&ReachRequest { targets, timeout: self.timeout / 2 });
+        self.call_decoded(Kind::Reach, body, Kind::ReachReply, "unreachable nodes").await
     }
 
     /// Closes the UDP socket and briefly waits for the node to be notified.
@@ -269,6 +287,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Moves => "the rebalance progress request",
         Kind::Tables => "the table settings request",
         Kind::ChangeTable => "the table settings change",
+        Kind::Reach => "the reachability check",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
         Kind::AccessKeys => "the access key request",

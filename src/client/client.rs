@@ -1,13 +1,12 @@
 //! [`Client`], the entry point for all requests.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_model::objects::ObjectStore;
 use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, AddressError, TableName, WriteId};
+use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, TableName, WriteId};
 use quorate_protocol::wire::{Decision, NodeStatus, UpdateRequest, ViewReply, WriteMode};
 
 use crate::admin::AdminClient;
@@ -22,7 +21,7 @@ use crate::register::Add;
 use crate::request::{Get, Put};
 use crate::scan::Scan;
 use crate::set::ValueSet;
-use crate::shared::ClientInner;
+use crate::shared::{ClientInner, refresh_while_disconnected};
 
 /// A client for one cluster. Clones are cheap and share connections, which close when the last clone is dropped.
 #[derive(Clone)]
@@ -34,7 +33,9 @@ impl Client {
     /// Must be called on a tokio runtime with the time and I/O drivers enabled. That runtime drives the connections and
     /// must keep running while the client is in use. Requests can be sent from other runtimes.
     pub async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
-        Ok(Self(Arc::new(ClientInner::connect(options).await?)))
+        let inner = Arc::new(ClientInner::connect(options).await?);
+        tokio::spawn(refresh_while_disconnected(Arc::downgrade(&inner)));
+        Ok(Self(inner))
     }
 
     /// Returns a builder for a read of one item.
@@ -174,27 +175,29 @@ impl Client {
         let view = self.view();
         let member = view.roster.members().iter().find(|member| member.name == node || member.id.to_string() == node);
         let member = member.ok_or_else(|| ClientError::NoSuchNode(node.to_owned()))?;
-        self.admin(member.address).await?.status().await
+        self.admin(member.id).await?.status().await
     }
 
-    /// Opens a connection for administrative requests to the node at `address`, sharing this client's UDP socket.
+    /// Opens a connection for administrative requests to a member, sharing this client's UDP socket.
     ///
     /// A member that the client knows as a seed with another address is also tried there.
-    pub async fn admin(&self, address: SocketAddr) -> Result<AdminClient, ClientError> {
-        let connect = |address| AdminClient::connect_with(self.0.dialer.clone(), address, self.0.timeouts.connect);
-        let member = self.0.map().nodes().iter().find(|node| node.address == address && !node.is_up()).cloned();
-        if let Some(member) = member
-            && let Some(seed) = member.seed_address().filter(|seed| *seed != address)
+    pub async fn admin(&self, node: NodeId) -> Result<AdminClient, ClientError> {
+        let member = self.0.map().node(node).cloned().ok_or_else(|| ClientError::NoSuchNode(node.to_string()))?;
+        let connect =
+            |address| AdminClient::connect_with(self.0.dialer.clone(), address, Some(node), self.0.timeouts.connect);
+        if !member.is_up()
+            && let Some(seed) = member.seed_address().map(HostPort::from).filter(|seed| *seed != member.address)
             && let Ok(admin) = connect(seed).await
-            && admin.node() == Some(member.id)
         {
             return Ok(admin);
         }
-        connect(address).await
+        // The failure of the control connection makes the client ask for the member's new address.
+        member.open();
+        connect(member.address.clone()).await
     }
 
     /// Fetches the cluster's member list and partition layout again. This happens automatically when a node reports
-    /// that the client's copy is stale.
+    /// that the client's copy is stale, and while a node is unreachable.
     pub async fn refresh(&self) -> Result<(), ClientError> {
         self.0.refresh().await
     }

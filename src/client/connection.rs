@@ -4,7 +4,6 @@
 //! it is down, calls fail immediately without being sent. A call in flight when it goes down has an unknown outcome,
 //! which is why every write carries an ID.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,11 +13,11 @@ use quorate_model::item_store::Attempt;
 use quorate_pki::ExpectedNode;
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::NodeId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{Body, Frame, Header, Hello, Kind};
 use quorate_transport::{
-    CallError, ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, PendingCall, PendingCalls,
+    CallError, ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, PendingCall, PendingCalls,
     SessionOptions, StreamClass,
 };
 use tokio::sync::Notify;
@@ -26,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::dialer::Dialer;
 use crate::error::ClientError;
-use crate::latency::SharedLatency;
+use crate::latency::{NodePort, SharedLatency};
 use crate::liveness::Liveness;
 
 /// Time for which a node is tried last after a call to it timed out.
@@ -46,7 +45,7 @@ pub(crate) type OnUp = Box<dyn Fn(&Hello) + Send + Sync>;
 /// The target node and the callbacks of a client's reconnecting connection.
 pub(crate) struct ConnectionOptions {
     pub(crate) node: NodeId,
-    pub(crate) address: SocketAddr,
+    pub(crate) address: HostPort,
     pub(crate) purpose: ConnectionPurpose,
     /// Notified whenever the connection is established.
     pub(crate) changed: Arc<Notify>,
@@ -87,7 +86,7 @@ pub(crate) struct NodeConnection {
     /// milliseconds after `opened_at`, or 0 if there is none.
     suspect_until: AtomicU64,
     liveness: Liveness,
-    address: SocketAddr,
+    port: NodePort,
     latency: Arc<SharedLatency>,
 }
 
@@ -112,8 +111,9 @@ impl NodeConnection {
     /// Creates a connection and spawns the task that connects and reconnects it.
     pub(crate) fn open(dialer: &Dialer, options: ConnectionOptions) -> Result<Self, ClientError> {
         let calls = Arc::new(PendingCalls::default());
+        let port = (options.node, options.address.port());
         let connect_options = ConnectOptions {
-            endpoint: dialer.endpoint(options.address)?,
+            endpoint: dialer.endpoint(&options.address)?,
             config: dialer.config(ExpectedNode::Node(options.node), options.purpose)?,
             hello: dialer.hello(),
         };
@@ -130,7 +130,7 @@ impl NodeConnection {
             calls: calls.clone(),
             changed: options.changed,
             on_up: options.on_up,
-            address: options.address,
+            port,
             latency: dialer.latency.clone(),
         };
         let (link, driver) = Link::new(link_options, handler);
@@ -141,13 +141,19 @@ impl NodeConnection {
             opened_at: Instant::now(),
             suspect_until: AtomicU64::new(0),
             liveness: Liveness::default(),
-            address: options.address,
+            port,
             latency: dialer.latency.clone(),
         })
     }
 
     pub(crate) fn is_up(&self) -> bool {
         self.link.is_up()
+    }
+
+    /// Returns whether the connection is down for another reason than that its first attempt is still running.
+    pub(crate) fn has_failed(&self) -> bool {
+        let status = self.link.status();
+        !status.up && status.last_error.is_some()
     }
 
     /// Returns whether the connection was created less than `window` ago.
@@ -180,17 +186,17 @@ impl NodeConnection {
     }
 
     pub(crate) fn rank(&self) -> PeerRank {
-        self.latency.with(|tracker, now| tracker.rank(self.address, now))
+        self.latency.with(|tracker, now| tracker.rank(self.port, now))
     }
 
     /// Takes one hedge from the client's budget if `other` ranks better than this connection.
     pub(crate) fn try_hedge_to(&self, other: &Self) -> bool {
-        self.latency.with(|tracker, now| tracker.try_hedge_to(other.address, self.address, now))
+        self.latency.with(|tracker, now| tracker.try_hedge_to(other.port, self.port, now))
     }
 
     /// Measures the node's latency, unless it was pinged recently.
     pub(crate) fn ping_if_due(&self) {
-        if self.latency.with(|tracker, now| tracker.try_ping(self.address, now)) {
+        if self.latency.with(|tracker, now| tracker.try_ping(self.port, now)) {
             self.send_ping();
         }
     }
@@ -247,11 +253,11 @@ impl NodeConnection {
         // Record the request first, because another thread may receive the reply at once.
         let needs_ping = self.latency.with(|tracker, now| {
             if request_kind.kind == Kind::Get {
-                tracker.record_read(self.address, call.correlation(), now);
+                tracker.record_read(self.port, call.correlation(), now);
                 return false;
             }
-            tracker.record_transfer(self.address, frame.len(), now);
-            tracker.try_ping(self.address, now)
+            tracker.record_transfer(self.port, frame.len(), now);
+            tracker.try_ping(self.port, now)
         });
         if needs_ping {
             self.send_ping();
@@ -296,7 +302,7 @@ struct LinkHandler {
     calls: Arc<PendingCalls>,
     changed: Arc<Notify>,
     on_up: OnUp,
-    address: SocketAddr,
+    port: NodePort,
     latency: Arc<SharedLatency>,
 }
 
@@ -305,19 +311,19 @@ impl LinkOwner for LinkHandler {
         self.connect_options.clone()
     }
 
-    fn on_up(&self, hello: &Hello) {
-        (self.on_up)(hello);
+    fn on_up(&self, peer: &Peer) {
+        (self.on_up)(peer.hello());
         self.changed.notify_waiters();
     }
 
     fn on_frame(&self, frame: Frame) {
         self.latency
-            .with(|tracker, now| tracker.record_reply(self.address, frame.header.correlation, frame.body.len(), now));
+            .with(|tracker, now| tracker.record_reply(self.port, frame.header.correlation, frame.body.len(), now));
         self.calls.complete(frame);
     }
 
     fn on_down(&self, reason: &str) {
-        self.latency.lock().forget(self.address);
+        self.latency.lock().forget(self.port);
         self.calls.fail_all(reason);
     }
 }
@@ -326,7 +332,7 @@ impl Drop for LinkHandler {
     /// Fails all pending requests, so that callers do not hang if the runtime drops the task that drives the
     /// connection.
     fn drop(&mut self) {
-        self.latency.lock().forget(self.address);
+        self.latency.lock().forget(self.port);
         self.calls.fail_all("the client's runtime has stopped");
     }
 }

@@ -1,15 +1,16 @@
 //! The credentials, UDP sockets and `Hello` frame shared by all connections of a client.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::{Credentials, ExpectedNode, TlsError};
-use quorate_protocol::types::{BootGeneration, DiskId};
+use quorate_protocol::types::{BootGeneration, DiskId, HostPort, NodeId};
 use quorate_protocol::wire::{Hello, PROTOCOL_VERSION};
 use quorate_transport::{
-    BindError, CloseCode, ConnectionPurpose, SegmentationOffload, Session, SessionOptions, TransportStats,
+    BindError, CloseCode, ConnectionPurpose, SegmentationOffload, Session, SessionOptions, TransportStats, connect,
+    resolve, try_each,
 };
 use tokio::runtime::Handle;
 
@@ -35,6 +36,7 @@ pub(crate) struct Dialer {
 struct Endpoints {
     v4: Option<quinn::Endpoint>,
     v6: Option<quinn::Endpoint>,
+    closed: bool,
 }
 
 impl Dialer {
@@ -48,12 +50,23 @@ impl Dialer {
         &self.runtime
     }
 
-    /// Returns the local endpoint for the address family of `address`, binding it if necessary.
-    pub(crate) fn endpoint(&self, address: SocketAddr) -> Result<quinn::Endpoint, BindError> {
+    /// Returns the local endpoint from which to connect to `address`.
+    pub(crate) fn endpoint(&self, address: &HostPort) -> Result<quinn::Endpoint, BindError> {
+        match address.ip() {
+            Some(ip) => self.endpoint_of_family(ip),
+            // A name can resolve to either family. The IPv6 socket serves both, unless the kernel lacks IPv6.
+            None => self
+                .endpoint_of_family(Ipv6Addr::UNSPECIFIED.into())
+                .or_else(|_| self.endpoint_of_family(Ipv4Addr::UNSPECIFIED.into())),
+        }
+    }
+
+    /// Returns the local endpoint for the address family of `ip`, binding it if necessary.
+    fn endpoint_of_family(&self, ip: IpAddr) -> Result<quinn::Endpoint, BindError> {
         let mut endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
-        let (slot, any): (_, IpAddr) = match address {
-            SocketAddr::V4(_) => (&mut endpoints.v4, Ipv4Addr::UNSPECIFIED.into()),
-            SocketAddr::V6(_) => (&mut endpoints.v6, Ipv6Addr::UNSPECIFIED.into()),
+        let (slot, any): (_, IpAddr) = match ip {
+            IpAddr::V4(_) => (&mut endpoints.v4, Ipv4Addr::UNSPECIFIED.into()),
+            IpAddr::V6(_) => (&mut endpoints.v6, Ipv6Addr::UNSPECIFIED.into()),
         };
         if let Some(endpoint) = slot {
             return Ok(endpoint.clone());
@@ -87,18 +100,29 @@ impl Dialer {
     }
 
     /// Opens an authenticated QUIC connection to the administrative port at `address`, accepting any node of the
-    /// cluster.
-    pub(crate) async fn dial(&self, address: SocketAddr, deadline: Duration) -> Result<Session, ClientError> {
+    /// cluster unless one is `expected`.
+    pub(crate) async fn dial(
+        &self,
+        address: &HostPort,
+        expected: Option<NodeId>,
+        deadline: Duration,
+    ) -> Result<Session, ClientError> {
         let endpoint = self.endpoint(address)?;
         let config = self.config(ExpectedNode::AnyNode, ConnectionPurpose::Control)?;
         let options = SessionOptions { purpose: ConnectionPurpose::Control, handshake_timeout: deadline };
-        let connected = quorate_transport::connect(&endpoint, config, address, None, &self.hello(), options).await;
-        connected.map_err(|source| ClientError::Session { address, source })
+        let (hello, failed) = (self.hello(), |source| ClientError::Session { address: address.clone(), source });
+        let resolved = resolve(address, deadline).await.map_err(failed)?;
+        try_each(resolved, |at| connect(&endpoint, config.clone(), at, expected, &hello, options)).await.map_err(failed)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner).closed
     }
 
     /// Closes all connections and briefly waits for the nodes to be notified.
     pub(crate) async fn close(&self) {
-        let endpoints = std::mem::take(&mut *self.endpoints.lock().unwrap_or_else(PoisonError::into_inner));
+        let closed = Endpoints { closed: true, ..Endpoints::default() };
+        let endpoints = std::mem::replace(&mut *self.endpoints.lock().unwrap_or_else(PoisonError::into_inner), closed);
         let open = [endpoints.v4, endpoints.v6].into_iter().flatten();
         for endpoint in open {
             endpoint.close(CloseCode::Done.as_var_int(), b"");

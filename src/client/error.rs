@@ -1,6 +1,5 @@
 //! The error type of the client.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_model::records::RecordError;
@@ -9,7 +8,7 @@ use quorate_model::row::CellError;
 use quorate_pki::TlsError;
 use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
-use quorate_protocol::types::{ExpiryError, TableKindError, WriteId, plural};
+use quorate_protocol::types::{ExpiryError, HostPort, TableKindError, WriteId, plural};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{CursorError, Failure, FailureCode, WireError};
 use quorate_transport::{BindError, SessionError};
@@ -32,17 +31,17 @@ pub enum ClientError {
     /// None of the seed nodes returned the cluster's member list. Nothing changed; retry when one of the nodes is
     /// running.
     #[error("cannot connect to any node: {}", format_attempts(.tried))]
-    Unreachable { tried: Vec<(SocketAddr, String)> },
+    Unreachable { tried: Vec<(HostPort, String)> },
     /// A node could not be reached or authenticated. Nothing was sent.
     #[error("cannot reach {address}: {source}")]
-    Session { address: SocketAddr, source: SessionError },
+    Session { address: HostPort, source: SessionError },
     /// A node's partition layout does not match the cluster description that it sent. The node may be running a newer
     /// version.
     #[error("the node at {address} has an invalid or unsupported partition layout: {source}")]
-    Layout { address: SocketAddr, source: LayoutError },
+    Layout { address: HostPort, source: LayoutError },
     /// A node's cluster metadata cannot be decoded. The node may be running a newer version.
     #[error("the node at {address} has invalid or unsupported cluster metadata: {source}")]
-    Metadata { address: SocketAddr, source: MetadataError },
+    Metadata { address: HostPort, source: MetadataError },
     /// A node rejected the request or could not complete it.
     ///
     /// For a write, `failure.stored` lists the copies that were stored anyway. A retry with the same write ID continues
@@ -135,7 +134,7 @@ impl From<WriteError<Self>> for ClientError {
     }
 }
 
-fn format_attempts(tried: &[(SocketAddr, String)]) -> String {
+fn format_attempts(tried: &[(HostPort, String)]) -> String {
     let lines: Vec<String> = tried.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
     lines.join("; ")
 }

@@ -1,14 +1,16 @@
 //! The latency measurements that all connections of a client share.
 
-use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::latency::LatencyTracker;
-use quorate_protocol::types::Instant;
+use quorate_protocol::types::{Instant, NodeId};
 
-/// A thread-safe `LatencyTracker` with its clock. Each shard of a node is a separate peer, identified by its address.
+/// A node and one of its ports.
+pub(crate) type NodePort = (NodeId, u16);
+
+/// A thread-safe `LatencyTracker` with its clock. Each shard of a node is a separate peer, identified by its port.
 pub(crate) struct SharedLatency {
-    tracker: Mutex<LatencyTracker<SocketAddr>>,
+    tracker: Mutex<LatencyTracker<NodePort>>,
     created_at: tokio::time::Instant,
 }
 
@@ -19,13 +21,13 @@ impl Default for SharedLatency {
 }
 
 impl SharedLatency {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, LatencyTracker<SocketAddr>> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, LatencyTracker<NodePort>> {
         // The measurements only influence the choice of a node, so a poisoned lock is harmless.
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `f` with the tracker and the current time on its clock.
-    pub(crate) fn with<T>(&self, f: impl FnOnce(&mut LatencyTracker<SocketAddr>, Instant) -> T) -> T {
+    pub(crate) fn with<T>(&self, f: impl FnOnce(&mut LatencyTracker<NodePort>, Instant) -> T) -> T {
         let now = Instant::default().after(self.created_at.elapsed());
         f(&mut self.lock(), now)
     }

@@ -6,7 +6,8 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! // `quorate dev` lists these files and addresses in ./.quorate/client.toml.
 //! let credentials = Credentials::load("client.crt".as_ref(), "client.key".as_ref(), "ca.crt".as_ref())?;
-//! let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7400".parse()?], credentials)).await?;
+//! let seed: quorate_client::HostPort = "localhost:7400".parse()?;
+//! let client = Client::connect(ClientOptions::new([seed], credentials)).await?;
 //!
 //! let cart = Address::new("carts".into(), "alice".into(), "".into())?;
 //! client.put(cart.clone(), "bread").send().await?;
@@ -164,7 +165,7 @@ pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;
 pub use quorate_protocol::register::{Condition, Outcome, Revision};
 pub use quorate_protocol::replica::KeysCursor;
-pub use quorate_protocol::types::Address;
+pub use quorate_protocol::types::{Address, HostPort};
 pub use quorate_protocol::wire::{Cursor, CursorError, Decision};
 pub use range::{Page, Range, RangeItem};
 pub use record::Record;

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::ring::Member;
-use quorate_protocol::types::{NodeId, PartitionId};
+use quorate_protocol::types::{HostPort, NodeId, PartitionId};
 use quorate_transport::ConnectionPurpose;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ pub(crate) const CONNECT_GRACE: Duration = Duration::from_millis(50);
 pub(crate) struct RemoteNode {
     pub(crate) id: NodeId,
     pub(crate) name: String,
-    pub(crate) address: SocketAddr,
+    pub(crate) address: HostPort,
     dialer: Arc<Dialer>,
     changed: Arc<Notify>,
     /// The time at which the control connection was first opened. Can be checked without a lock.
@@ -65,7 +65,7 @@ impl RemoteNode {
         Arc::new(Self {
             id: member.id,
             name: member.name.clone(),
-            address: member.address,
+            address: member.address.clone(),
             dialer,
             changed,
             opened_at: OnceLock::new(),
@@ -89,7 +89,7 @@ impl RemoteNode {
                 node.set_shard_ports(&hello.shard_ports);
             }
         });
-        let (id, address, changed) = (self.id, self.address, self.changed.clone());
+        let (id, address, changed) = (self.id, self.address.clone(), self.changed.clone());
         let options = ConnectionOptions { node: id, address, purpose: ConnectionPurpose::Control, changed, on_up };
         let opened = NodeConnection::open(&self.dialer, options);
         let mut connections = self.lock();
@@ -148,7 +148,7 @@ impl RemoteNode {
         let shard = partition.as_index().checked_rem(shards.len())?;
         let (port, direct) = shards.get_mut(shard)?;
         if direct.is_none() {
-            *direct = open(SocketAddr::new(self.address.ip(), *port));
+            *direct = open(self.address.with_port(*port));
         }
         let direct = direct.clone();
         let Some((address, seed)) = seed_route else { return direct };
@@ -157,7 +157,7 @@ impl RemoteNode {
             return direct;
         }
         if seed.is_none() {
-            *seed = open(*address);
+            *seed = open((*address).into());
         }
         // A new seed connection does not count as connecting, so that it does not delay the failover to another owner.
         seed.clone().filter(|it| it.is_up()).or(direct)
@@ -176,6 +176,11 @@ impl RemoteNode {
     /// Returns whether the control connection to the node is up.
     pub(crate) fn is_up(&self) -> bool {
         self.lock().control.as_ref().is_some_and(NodeConnection::is_up)
+    }
+
+    /// Returns whether the control connection has been lost or has failed to connect.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.lock().control.as_ref().is_some_and(NodeConnection::has_failed)
     }
 
     /// Makes all connections to the node skip their reconnect backoff.

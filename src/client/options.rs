@@ -1,10 +1,9 @@
 //! Connection options and request defaults.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_pki::Credentials;
-use quorate_protocol::types::Strictness;
+use quorate_protocol::types::{HostPort, Strictness};
 
 /// Default timeout for one request, including retries.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -15,7 +14,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     /// Control addresses of seed nodes. One reachable node is enough to discover the others.
-    pub nodes: Vec<SocketAddr>,
+    pub nodes: Vec<HostPort>,
     /// The client's certificate, private key and trusted CAs.
     pub credentials: Credentials,
     /// Connection and request timeouts.
@@ -27,7 +26,8 @@ pub struct ClientOptions {
 impl ClientOptions {
     /// Creates options with the default timeouts and the cluster's default quorums.
     #[must_use]
-    pub fn new(nodes: Vec<SocketAddr>, credentials: Credentials) -> Self {
+    pub fn new(nodes: impl IntoIterator<Item: Into<HostPort>>, credentials: Credentials) -> Self {
+        let nodes = nodes.into_iter().map(Into::into).collect();
         Self { nodes, credentials, timeouts: Timeouts::default(), quorums: Quorums::default() }
     }
 }

@@ -1,17 +1,17 @@
 //! The state shared by a client's clones and requests, and the refresh of its cluster map.
 
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::ring::Layout;
-use quorate_protocol::types::WriteId;
+use quorate_protocol::types::{HostPort, WriteId, backoff};
 use quorate_protocol::wire::ViewReply;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::admin::AdminClient;
 use crate::clock::wall_clock_now;
@@ -27,10 +27,13 @@ const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 /// Minimum interval between the background refreshes of the client's routing table that node replies trigger.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// Maximum interval between the refreshes while a node stays unreachable. Each one costs another node a handshake.
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(16);
+
 /// The routing table, sockets and request defaults that all clones of a `Client` share.
 pub(crate) struct ClientInner {
     pub(crate) dialer: Arc<Dialer>,
-    seeds: Vec<SocketAddr>,
+    seeds: Vec<HostPort>,
     pub(crate) timeouts: Timeouts,
     pub(crate) quorums: Quorums,
     map: RwLock<Arc<ClusterMap>>,
@@ -92,10 +95,10 @@ impl ClientInner {
         }
         // Seeds precede the disconnected members, whose addresses this client may be unable to reach.
         let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
-        let mut addresses: Vec<_> = up.iter().map(|node| node.address).collect();
+        let mut addresses: Vec<_> = up.iter().map(|node| node.address.clone()).collect();
         for address in self.seeds.iter().chain(down.iter().map(|node| &node.address)) {
             if !addresses.contains(address) {
-                addresses.push(*address);
+                addresses.push(address.clone());
             }
         }
         let fetched = fetch_first_view(&self.dialer, &addresses, self.timeouts.connect).await?;
@@ -131,6 +134,27 @@ impl ClientInner {
     }
 }
 
+/// Refreshes the routing table while a node is unreachable, until the client is closed or dropped.
+///
+/// The node may have a new address. Replies do not reveal that, because an address is not part of the layout.
+pub(crate) async fn refresh_while_disconnected(client: Weak<ClientInner>) {
+    let (mut failed_before, mut refreshes, mut due) = (Vec::new(), 0, Instant::now());
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
+        let Some(client) = client.upgrade().filter(|client| !client.dialer.is_closed()) else { return };
+        let failed: Vec<_> = client.map().nodes().iter().filter(|node| node.has_failed()).map(|node| node.id).collect();
+        if failed != failed_before {
+            (refreshes, due) = (0, Instant::now());
+        }
+        if !failed.is_empty() && due <= Instant::now() {
+            client.spawn_refresh();
+            due = Instant::now() + backoff(REFRESH_INTERVAL_MIN, refreshes, REFRESH_INTERVAL_MAX);
+            refreshes = refreshes.saturating_add(1);
+        }
+        failed_before = failed;
+    }
+}
+
 /// The cluster's members and partition layout, with the connection over which the client fetched them.
 struct FetchedView {
     admin: AdminClient,
@@ -142,19 +166,19 @@ struct FetchedView {
 /// after `CONNECT_STAGGER`, or immediately when one fails.
 async fn fetch_first_view(
     dialer: &Arc<Dialer>,
-    addresses: &[SocketAddr],
+    addresses: &[HostPort],
     timeout: Duration,
 ) -> Result<FetchedView, ClientError> {
     if addresses.is_empty() {
         return Err(ClientError::NoNodes);
     }
-    let mut remaining = addresses.iter().copied();
+    let mut remaining = addresses.iter().cloned();
     let mut tasks = JoinSet::new();
     let mut tried = Vec::new();
     let mut spawn_next = |tasks: &mut JoinSet<_>| match remaining.next() {
         Some(address) => {
             let dialer = dialer.clone();
-            tasks.spawn(async move { (address, fetch_view(dialer, address, timeout).await) });
+            tasks.spawn(async move { (address.clone(), fetch_view(dialer, address, timeout).await) });
             true
         }
         None => false,
@@ -185,8 +209,8 @@ async fn fetch_first_view(
     }
 }
 
-async fn fetch_view(dialer: Arc<Dialer>, address: SocketAddr, timeout: Duration) -> Result<FetchedView, ClientError> {
-    let admin = AdminClient::connect_with(dialer, address, timeout).await?;
+async fn fetch_view(dialer: Arc<Dialer>, address: HostPort, timeout: Duration) -> Result<FetchedView, ClientError> {
+    let admin = AdminClient::connect_with(dialer, address, None, timeout).await?;
     let (view, layout) = admin.ring().await?;
     Ok(FetchedView { admin, view, layout })
 }

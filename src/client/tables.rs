@@ -214,7 +214,7 @@ impl TableAdmin {
         nodes.sort_by_cached_key(|node| (!node.is_up(), node.seed_address().is_none()));
         let mut last = None;
         for node in nodes {
-            match self.0.admin(node.address).await {
+            match self.0.admin(node.id).await {
                 Ok(admin) => return Ok(admin),
                 Err(error) => last = Some(error),
             }
@@ -228,12 +228,12 @@ impl TableAdmin {
         let until = Instant::now() + PROPAGATION_TIMEOUT;
         let view = self.0.view();
         let tasks = view.roster.members().iter().map(|member| {
-            let (client, address, label) = (self.0.clone(), member.address, member.name.clone());
+            let (client, node, label) = (self.0.clone(), member.id, member.name.clone());
             let (name, stamp) = (name.as_str().to_owned(), entry.stamp);
             tokio::spawn(async move {
                 let propagated = async {
                     loop {
-                        if let Ok(admin) = client.admin(address).await
+                        if let Ok(admin) = client.admin(node).await
                             && let Ok(theirs) = admin.tables().await
                             && theirs.entry(&name).is_some_and(|theirs| theirs.stamp >= stamp)
                         {

@@ -394,6 +394,7 @@ impl FakeCluster {
             Kind::Status => (Kind::StatusReply, encode_control(&status_of(node))),
             Kind::Stats => (Kind::StatsReply, encode_control(&NodeStatsReply::default())),
             Kind::State => (Kind::StateReply, encode_control(&state(node.spec.lock().unwrap().clone()))),
+            Kind::Reach => (Kind::ReachReply, encode_control(&Vec::<(NodeId, String)>::new())),
             Kind::Tables => (Kind::TablesReply, Tables::default().to_record()),
             Kind::Metadata => {
                 let roster = self.view.lock().unwrap().roster.clone();
@@ -564,7 +565,7 @@ fn view_of(nodes: &[Arc<FakeNode>], zone: &str) -> ViewReply {
         name: node.name.clone(),
         zone: if node.name == "n1" { zone.to_owned() } else { String::new() },
         weight: 1,
-        address: *node.address.lock().unwrap(),
+        address: (*node.address.lock().unwrap()).into(),
     };
     let roster = Roster::new(nodes.iter().map(member).collect()).unwrap();
     let parameters = RingParameters { partitions: PARTITIONS, replicas: 3, hash_seed: SEED };
@@ -598,6 +599,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         unrepaired_partitions: 0,
         clock_skew_ms: 0,
         uptime_s: 1,
+        resolve_errors: Vec::new(),
         purge: None,
         generation: BootGeneration::new(1),
         peers: Vec::new(),

@@ -14,18 +14,18 @@
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write as _};
-use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
+use quorate_protocol::types::HostPort;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use crate::document::ConfigDocument;
 use crate::error::ConfigError;
-use crate::server::{replicas_max, request_timeout};
+use crate::server::{host_port, replicas_max, request_timeout};
 use crate::units::ConfigDuration;
 
 pub use crate::environment::PROFILE_VARIABLE;
@@ -40,7 +40,7 @@ pub const NODES_MAX: usize = 64;
 pub struct Profile {
     /// `nodes`: the control addresses of 1 to 64 seed nodes. Required. At least one must be reachable when the client
     /// connects.
-    pub nodes: Vec<SocketAddr>,
+    pub nodes: Vec<HostPort>,
     /// `certificate`, `key`, `ca`: the client's TLS credentials. Required.
     pub tls: CredentialFiles,
     /// `read_quorum`: the number of replicas that must reply to a read, 1 to 7. Defaults to the node's setting.
@@ -245,21 +245,13 @@ struct SerializedProfile<'a> {
 fn parse_addresses(
     document: &ConfigDocument,
     nodes: &Spanned<Vec<Spanned<String>>>,
-) -> Result<Vec<SocketAddr>, ConfigError> {
+) -> Result<Vec<HostPort>, ConfigError> {
     let count = nodes.get_ref().len();
     if !(1..=NODES_MAX).contains(&count) {
         let reason = format!("expected 1 to {NODES_MAX} addresses, such as [\"127.0.0.1:7400\"], but found {count}");
         return Err(document.reject(nodes.span(), reason));
     }
-    let parse = |text: &Spanned<String>| match text.get_ref().parse::<SocketAddr>() {
-        Ok(address) if address.port() != 0 && !address.ip().is_unspecified() => Ok(address),
-        _ => {
-            let reason =
-                format!("invalid node address {:?}; expected IP:PORT, such as \"127.0.0.1:7400\"", text.get_ref());
-            Err(document.reject(text.span(), reason))
-        }
-    };
-    nodes.get_ref().iter().map(parse).collect()
+    nodes.get_ref().iter().map(|text| host_port(document, text)).collect()
 }
 
 fn parse_url(document: &ConfigDocument, text: &Spanned<String>) -> Result<String, ConfigError> {

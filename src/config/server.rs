@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use checked::shard_port;
+use quorate_protocol::types::HostPort;
 
 use crate::document::ConfigDocument;
 use crate::environment::EnvOverrides;
@@ -36,7 +37,7 @@ pub mod effective;
 mod raw;
 
 pub use check::validate_purge_after;
-pub(super) use check::{replicas_max, request_timeout};
+pub(super) use check::{host_port, replicas_max, request_timeout};
 
 /// A server configuration, with the environment variables that were applied while loading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,13 +84,13 @@ impl ServerConfig {
     /// Returns the listen address of a shard, or `None` if this node has no such shard.
     #[must_use]
     pub fn shard_address(&self, shard: u16) -> Option<SocketAddr> {
-        (shard < self.shards).then(|| shard_port(self.listen, shard)).flatten()
+        (shard < self.shards).then_some(SocketAddr::new(self.listen.ip(), shard_port(self.listen.port(), shard)?))
     }
 
     /// Returns the advertised address of a shard, or `None` if this node has no such shard.
     #[must_use]
-    pub fn shard_advertise(&self, shard: u16) -> Option<SocketAddr> {
-        (shard < self.shards).then(|| shard_port(self.advertise, shard)).flatten()
+    pub fn shard_advertise(&self, shard: u16) -> Option<HostPort> {
+        (shard < self.shards).then_some(self.advertise.with_port(shard_port(self.advertise.port(), shard)?))
     }
 }
 

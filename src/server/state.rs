@@ -85,6 +85,8 @@ pub(crate) struct NodeShared {
     /// The full cluster metadata from which `view` is derived.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
     verification: Mutex<Verification>,
+    /// The errors of the latest lookups of the names in `advertise` and `seeds`.
+    resolve_errors: Mutex<Vec<String>>,
     purge: Mutex<Option<PurgeSummary>>,
     /// The access keys of the S3 API.
     access_keys: RwLock<Arc<AccessKeys>>,
@@ -134,6 +136,7 @@ impl NodeShared {
             view: RwLock::new(None),
             metadata: RwLock::new(None),
             verification: Mutex::new(Verification::Verified),
+            resolve_errors: Mutex::default(),
             purge: Mutex::default(),
             access_keys: RwLock::default(),
             links: Mutex::default(),
@@ -192,6 +195,15 @@ impl NodeShared {
         for inbox in &self.inboxes {
             inbox.push(ShardInput::Unverified(verification != Verification::Verified));
         }
+    }
+
+    /// Publishes the errors of the latest lookups for status reports, and logs the new ones.
+    pub(crate) fn set_resolve_errors(&self, errors: Vec<String>) {
+        let mut known = self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        for error in errors.iter().filter(|error| !known.contains(error)) {
+            tracing::warn!(%error, "a configured host name does not resolve; retrying");
+        }
+        *known = errors;
     }
 
     pub(crate) fn set_purge_summary(&self, summary: PurgeSummary) {
@@ -257,6 +269,7 @@ impl NodeShared {
     pub(crate) fn on_peer_connected(&self, peer: &Peer) {
         let link = peer.node().and_then(|node| self.links().get(&node).cloned());
         if let Some(link) = link {
+            link.on_inbound_ip(peer.address().ip());
             link.on_inbound_session(peer.hello().process_id());
             link.on_inbound_certificate(peer);
             for inbox in &self.inboxes {
@@ -285,7 +298,7 @@ impl NodeShared {
     /// Returns the `Hello` that this node sends at the start of every connection.
     pub(crate) fn hello(&self) -> Hello {
         let layouts: Vec<LayoutId> = self.view().iter().map(|view| view.layout.id()).collect();
-        let port = |shard| self.config.shard_advertise(shard).unwrap_or(self.shard_address(shard)).port();
+        let port = |shard| self.config.shard_advertise(shard).map_or(self.shard_address(shard).port(), |it| it.port());
         Hello {
             version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
@@ -408,6 +421,7 @@ impl NodeShared {
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
+            resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }
@@ -484,7 +498,7 @@ impl NodeShared {
             PeerStatus {
                 node: member.id,
                 name: member.name.clone(),
-                address: member.address,
+                address: member.address.clone(),
                 connected,
                 error: match connected {
                     true => self.gossip().and_then(|gossip| gossip.describe_mismatch(member.id)),

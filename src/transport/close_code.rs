@@ -63,7 +63,7 @@ pub fn describe_close(error: &ConnectionError) -> String {
                 "the peer closed the connection during the handshake; it may be stopping or not yet a member".to_owned()
             }
             _ if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED => {
-                "connection refused: the peer is stopping or has too many connections".to_owned()
+                "connection refused: the peer is starting, is stopping or has too many connections".to_owned()
             }
             _ => tls::describe_close(error),
         },

@@ -32,6 +32,7 @@
 //! |---|---|
 //! | [`settings`] | QUIC parameters, with the reason for each value |
 //! | [`endpoint`], `udp_socket` | Binding of UDP ports, and socket I/O |
+//! | [`dial`] | Host name lookups, and attempts on each IP address of a host |
 //! | [`handshake`] | TLS, authorization and the hello exchange, which turn a connection into a session |
 //! | [`session`], `session_error` | A connection with an authenticated peer, and its errors |
 //! | [`server_session`], [`client_session`] | The responding and the requesting side of a session |
@@ -51,6 +52,7 @@ pub mod backpressure;
 pub mod client_quota;
 pub mod client_session;
 pub mod close_code;
+pub mod dial;
 pub mod endpoint;
 pub mod frame_stream;
 pub mod handshake;
@@ -71,6 +73,7 @@ pub use backpressure::ReadGate;
 pub use client_quota::ClientUsage;
 pub use client_session::{ClientSession, SessionSenders};
 pub use close_code::{CloseCode, describe_close};
+pub use dial::{LOOKUP_TIMEOUT, resolve, try_each};
 pub use endpoint::{BindError, NodeSecret, bind};
 pub use frame_stream::{FrameSender, SendError, StreamClass};
 pub use handshake::{AuthPolicy, accept, connect};

@@ -20,16 +20,20 @@
 //! certificate, the link opens a replacement. New frames use the replacement while the old session drains,
 //! transparently to the owner.
 //!
+//! Every attempt resolves the address again. An established session is kept when the address changes, so that a second
+//! process with the peer's node ID cannot divert the link from a process that is still running.
+//!
 //! A link keeps retrying until [`Link::stop`] is called.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{FusedFuture as _, FutureExt as _};
 use quorate_pki::CredentialsWatch;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{Frame, Hello, ProcessId};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Notify, watch};
@@ -38,6 +42,7 @@ use tokio::time::Instant;
 use crate::backoff::{BACKOFF_MAX, Backoff};
 use crate::backpressure::ReadGate;
 use crate::client_session::{ClientSession, ReplyHandler, SessionSenders};
+use crate::dial::{ATTEMPT_STAGGER, LOOKUP_TIMEOUT, resolve, try_each};
 use crate::frame_stream::{SendError, StreamClass};
 use crate::handshake::connect;
 use crate::session::{Peer, SessionOptions};
@@ -62,7 +67,7 @@ pub trait LinkOwner {
     /// Returns the parameters for the next connection attempt.
     fn connect_options(&self) -> ConnectOptions;
     /// Called each time the connection to the node is established and ready to send frames.
-    fn on_up(&self, hello: &Hello);
+    fn on_up(&self, peer: &Peer);
     /// Called for each reply frame.
     fn on_frame(&self, frame: Frame);
     /// Called when the connection to the node goes down. Requests in flight will never receive a reply.
@@ -81,7 +86,7 @@ pub trait LinkOwner {
 #[derive(Debug, Clone)]
 pub struct LinkOptions {
     /// The peer's network address.
-    pub address: SocketAddr,
+    pub address: HostPort,
     /// The node ID that the peer must have.
     pub node: NodeId,
     /// The frame size limits and the handshake timeout.
@@ -98,7 +103,7 @@ pub struct LinkOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The network address at which the remote node is contacted.
-    pub address: SocketAddr,
+    pub address: HostPort,
     /// The node ID that the peer must have.
     pub node: NodeId,
     /// Whether the connection to the node is currently established.
@@ -126,7 +131,9 @@ struct LinkShared {
 /// last error.
 #[derive(Debug)]
 struct LinkState {
-    address: SocketAddr,
+    address: HostPort,
+    /// The IP address from which the peer has connected to this node since the last attempt began.
+    inbound_ip: Option<IpAddr>,
     /// The frame senders and the authenticated peer of the current QUIC connection, or `None` while disconnected.
     up: Option<(SessionSenders, Peer)>,
     last_error: Option<String>,
@@ -149,8 +156,14 @@ impl Link {
     ///
     /// Dropping the future disconnects without calling the `on_down` callback.
     pub fn new<O: LinkOwner>(options: LinkOptions, owner: O) -> (Self, impl Future<Output = ()> + use<O>) {
-        let state =
-            LinkState { address: options.address, up: None, last_error: None, inbound_process: None, stopped: false };
+        let state = LinkState {
+            address: options.address.clone(),
+            inbound_ip: None,
+            up: None,
+            last_error: None,
+            inbound_process: None,
+            stopped: false,
+        };
         let link = Self(Arc::new(LinkShared {
             node: options.node,
             state: Mutex::new(state),
@@ -192,16 +205,15 @@ impl Link {
     pub fn status(&self) -> LinkStatus {
         let state = self.0.lock();
         LinkStatus {
-            address: state.address,
+            address: state.address.clone(),
             node: self.0.node,
             up: state.up.is_some(),
             last_error: state.last_error.clone(),
         }
     }
 
-    /// Changes the peer's address. Closes any QUIC connection to the old address and connects to the new address
-    /// immediately.
-    pub fn set_address(&self, address: SocketAddr) {
+    /// Changes the peer's address. Unless the link is up, it connects to the new address immediately.
+    pub fn set_address(&self, address: HostPort) {
         self.0.lock().address = address;
         self.0.notify.notify_one();
     }
@@ -218,6 +230,14 @@ impl Link {
     pub fn on_inbound_session(&self, process: ProcessId) {
         self.0.lock().inbound_process = Some(process);
         self.0.notify.notify_one();
+    }
+
+    /// Reports the IP address from which the peer has connected to this node.
+    ///
+    /// If the link's address is a host name, the next attempt also tries `ip`. DNS caches can return the previous IP
+    /// address of a restarted peer long after that peer has reported itself ready.
+    pub fn on_inbound_ip(&self, ip: IpAddr) {
+        self.0.lock().inbound_ip = Some(ip);
     }
 
     /// Reports the certificate with which the peer has connected to this node.
@@ -242,20 +262,20 @@ impl Link {
     }
 
     /// Waits for a reason to abandon the connection or connection attempt to `address`, and returns that reason. The
-    /// reason is a stop request, a change of the peer's address or a restart of the peer.
+    /// reason is a stop request, a restart of the peer or, during an attempt, a change of the peer's address.
     ///
     /// When the peer connects to this node, `is_outdated_by` is called with the ID of the peer's process. A result of
     /// `true` is treated as a restart.
     ///
     /// Only one call may wait at a time, because each notification wakes a single waiter.
-    async fn wait_interrupted(&self, address: SocketAddr, is_outdated_by: impl Fn(ProcessId) -> bool) -> Interruption {
+    async fn wait_interrupted(&self, address: &HostPort, is_outdated_by: impl Fn(ProcessId) -> bool) -> Interruption {
         loop {
             {
                 let mut state = self.0.lock();
                 if state.stopped {
                     return Interruption::Stopped;
                 }
-                if state.address != address {
+                if state.up.is_none() && state.address != *address {
                     return Interruption::AddressChanged;
                 }
                 if state.inbound_process.take().is_some_and(&is_outdated_by) {
@@ -298,9 +318,9 @@ impl<O: LinkOwner> LinkDriver<O> {
     async fn run(mut self) {
         let _down = DownOnDrop(self.link.clone());
         loop {
-            let address = self.link.0.lock().address;
-            let interruption = match self.try_connect(address).await {
-                Ok((senders, client_session)) => self.run_connected(address, senders, client_session).await,
+            let address = self.link.0.lock().address.clone();
+            let interruption = match self.try_connect(&address).await {
+                Ok((senders, client_session)) => self.run_connected(&address, senders, client_session).await,
                 Err(AttemptError::Error(error)) => {
                     self.options.stats.record(TransportEvent::Rejected);
                     self.link.set_down(&error.to_string());
@@ -312,23 +332,49 @@ impl<O: LinkOwner> LinkDriver<O> {
             match interruption {
                 Some(Interruption::Stopped) => return,
                 Some(Interruption::AddressChanged | Interruption::PeerRestarted) => {}
-                None => self.wait_backoff(address).await,
+                None => self.wait_backoff(&address).await,
             }
         }
     }
 
     /// Makes one attempt to connect to the node. A stop request, an address change or a peer restart can end the
     /// attempt early.
-    async fn try_connect(&self, address: SocketAddr) -> Result<(SessionSenders, ClientSession), AttemptError> {
+    async fn try_connect(&self, address: &HostPort) -> Result<(SessionSenders, ClientSession), AttemptError> {
         let started = Instant::now();
         // Earlier inbound sessions came from the process that this attempt will reach.
         self.link.0.lock().inbound_process = None;
+        let is_name = address.ip().is_none();
+        let inbound_ip = self.link.0.lock().inbound_ip.take().filter(|_| is_name);
+        // An attempt that relies on DNS alone may be using the IP address of the previous process.
+        let is_outdated_by = |_| (is_name && inbound_ip.is_none()) || started.elapsed() >= SLOW_ATTEMPT_THRESHOLD;
         tokio::select! {
             biased;
-            interruption = self.link.wait_interrupted(address, |_| started.elapsed() >= SLOW_ATTEMPT_THRESHOLD) => {
+            interruption = self.link.wait_interrupted(address, is_outdated_by) => {
                 Err(AttemptError::Interrupted(interruption))
             }
-            opened = self.open_session(address) => opened.map_err(AttemptError::Error),
+            opened = self.dial(address, inbound_ip) => opened.map_err(AttemptError::Error),
+        }
+    }
+
+    /// Opens a session at one of the IP addresses of `address`, or at the one reported by [`Link::on_inbound_ip`].
+    async fn dial(
+        &self,
+        address: &HostPort,
+        inbound_ip: Option<IpAddr>,
+    ) -> Result<(SessionSenders, ClientSession), SessionError> {
+        let by_name = async { try_each(resolve(address, LOOKUP_TIMEOUT).await?, |at| self.open_session(at)).await };
+        let Some(ip) = inbound_ip else { return by_name.await };
+        let mut by_ip = Box::pin(self.open_session(SocketAddr::new(ip, address.port())).fuse());
+        match tokio::time::timeout(ATTEMPT_STAGGER, &mut by_ip).await {
+            Ok(Ok(opened)) => Ok(opened),
+            Ok(Err(_)) => by_name.await,
+            Err(_) => tokio::select! {
+                Ok(opened) = &mut by_ip => Ok(opened),
+                opened = by_name => match opened {
+                    Err(error) if !by_ip.is_terminated() => by_ip.await.or(Err(error)),
+                    opened => opened,
+                },
+            },
         }
     }
 
@@ -347,7 +393,7 @@ impl<O: LinkOwner> LinkDriver<O> {
     /// Drives an established connection to the node until it goes down, calling `on_up` before and `on_down` afterward.
     async fn run_connected(
         &mut self,
-        address: SocketAddr,
+        address: &HostPort,
         senders: SessionSenders,
         client_session: ClientSession,
     ) -> Option<Interruption> {
@@ -357,7 +403,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         self.options.stats.record(TransportEvent::Session);
         self.link.0.lock().up = Some((senders, peer.clone()));
         tracing::info!(peer = %self.options.node, %address, "link up");
-        self.owner.on_up(peer.hello());
+        self.owner.on_up(&peer);
         let (reason, interruption) = self.run_sessions(address, client_session, jitter).await;
         self.link.set_down(&reason);
         tracing::info!(peer = %self.options.node, %address, reason, "link down");
@@ -374,7 +420,7 @@ impl<O: LinkOwner> LinkDriver<O> {
     /// when a connection ends without a replacement.
     async fn run_sessions(
         &self,
-        address: SocketAddr,
+        address: &HostPort,
         client_session: ClientSession,
         jitter: u64,
     ) -> (String, Option<Interruption>) {
@@ -384,7 +430,7 @@ impl<O: LinkOwner> LinkDriver<O> {
         let (mut reloads, mut inbound_chain) = (self.owner.reloads(), self.link.0.inbound_chain.subscribe());
         let (mut peer, mut renew_at) = (client_session.peer().clone(), client_session.renew_at(jitter));
         let mut current = Box::pin(run(client_session));
-        let mut successor = no_attempt(|| self.open_session(address));
+        let mut successor = no_attempt(|| self.open_session(peer.address()));
         let mut draining = None;
         loop {
             let process = peer.hello().process_id();
@@ -420,7 +466,8 @@ impl<O: LinkOwner> LinkDriver<O> {
                     }
                 },
                 () = tokio::time::sleep_until(renew_at), if successor.is_none() && draining.is_none() => {
-                    successor = Some(Box::pin(self.open_session(address)));
+                    // The replacement must reach the same process, so it needs no lookup.
+                    successor = Some(Box::pin(self.open_session(peer.address())));
                 }
                 // An attempt in progress may use the previous certificates, so changes are handled after it.
                 Ok(()) = inbound_chain.changed(), if successor.is_none() => {
@@ -447,7 +494,7 @@ impl<O: LinkOwner> LinkDriver<O> {
     }
 
     /// Waits for the backoff delay, or until an immediate retry is requested.
-    async fn wait_backoff(&mut self, address: SocketAddr) {
+    async fn wait_backoff(&mut self, address: &HostPort) {
         let wait: Duration = self.backoff.next();
         tracing::trace!(peer = %self.options.node, %address, ?wait, "waiting before reconnecting");
         // In either case, the next attempt reads the current state.

@@ -1,6 +1,7 @@
 //! Sessions: QUIC connections whose peer has been identified by its certificate and its `Hello`.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,6 +101,13 @@ impl Peer {
     #[must_use]
     pub fn connection(&self) -> &quinn::Connection {
         &self.0.connection
+    }
+
+    /// Returns the peer's socket address. An IPv4 peer has an IPv4 address, even on a dual-stack socket.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        let address = self.0.connection.remote_address();
+        SocketAddr::new(address.ip().to_canonical(), address.port())
     }
 
     /// Returns the identity in the peer's certificate.

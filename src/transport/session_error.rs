@@ -18,6 +18,9 @@ pub enum SessionError {
     /// The connection was lost or rejected by the peer, for the given reason.
     #[error("{0}")]
     ConnectionLost(String),
+    /// The peer's host name did not resolve.
+    #[error("cannot resolve {host}: {reason}; check the name and the DNS configuration")]
+    Resolve { host: String, reason: String },
     /// The local endpoint could not start a connection.
     #[error("cannot start a QUIC connection: {0}")]
     Connect(String),
@@ -90,7 +93,7 @@ impl SessionError {
     /// Returns the code with which to close the connection, or `None` if it is already closed.
     pub(crate) const fn close_code(&self) -> Option<CloseCode> {
         match self {
-            Self::ConnectionLost(_) | Self::Connect(_) | Self::HandshakeEvicted => None,
+            Self::ConnectionLost(_) | Self::Resolve { .. } | Self::Connect(_) | Self::HandshakeEvicted => None,
             Self::Unreachable(_) | Self::HelloTimeout(_) | Self::WriteStalled(_) | Self::FrameTimeout { .. } => {
                 Some(CloseCode::TimedOut)
             }

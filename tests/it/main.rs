@@ -28,6 +28,7 @@
 //! | `crash_recovery` | Crashes and restarts |
 //! | `readiness` | `/readyz` and rolling restarts |
 //! | `port_mapping` | Clients that reach only one port of a seed |
+//! | `addresses` | Host names, members that change their addresses, and the reachability check |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
 //! | `merkle_restart` | Recovery of Merkle trees from checkpoints after a crash |
 //! | `slow_peer` | A node that is paused but keeps its sockets open |
@@ -58,6 +59,7 @@
 mod http_fairness;
 mod support;
 
+mod addresses;
 mod bad_peers;
 mod bad_requests;
 mod batch;

@@ -165,7 +165,7 @@ async fn run(
     };
     let client = Arc::new(EchoClient { round_trips: round_trips.to_vec(), ..EchoClient::default() });
     let link_options = LinkOptions {
-        address,
+        address: address.into(),
         node,
         session: SessionOptions::new(ConnectionPurpose::Data),
         seed: 1,
@@ -273,7 +273,7 @@ impl LinkOwner for EchoLink {
         self.connect_options.clone()
     }
 
-    fn on_up(&self, _: &Hello) {
+    fn on_up(&self, _: &Peer) {
         (0..self.frames).for_each(|_| self.client.send_next());
     }
 

@@ -1,6 +1,5 @@
 //! Arguments for administrative commands: the administrator's credentials and the member to contact.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
+use quorate_protocol::types::HostPort;
 
 use crate::cli::connection::Connector;
 use crate::cli::request::parse_timeout;
@@ -62,7 +62,7 @@ impl AdminArgs {
 pub(in crate::cli) struct MemberArgs {
     /// Control address of any member. Default: the nodes in the profile.
     #[arg(long, value_name = "ADDR")]
-    member: Option<SocketAddr>,
+    member: Option<HostPort>,
     #[command(flatten)]
     admin: AdminArgs,
     /// Timeout for each request, such as 5s.
@@ -75,7 +75,7 @@ impl MemberArgs {
     /// credential flags of the current command.
     pub(super) fn progress_command(&self, connector: &Connector) -> String {
         let mut words = vec![progress_command(connector)];
-        words.extend(self.member.map(|member| format!("--member {member}")));
+        words.extend(self.member.as_ref().map(|member| format!("--member {member}")));
         words.join(" ") + &self.admin.flags()
     }
 
@@ -84,7 +84,7 @@ impl MemberArgs {
     pub(in crate::cli) fn resolve(
         self,
         connector: &Connector,
-    ) -> anyhow::Result<(Vec<SocketAddr>, Credentials, Duration)> {
+    ) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
         let profile = connector.options(None);
         if let Ok(options) = &profile
             && self.admin.flags().is_empty()
@@ -103,13 +103,13 @@ impl MemberArgs {
 
 /// Tries the nodes in order and returns an administrative connection to the first one that responds.
 pub(in crate::cli) async fn dial_any(
-    nodes: &[SocketAddr],
+    nodes: &[HostPort],
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<AdminClient> {
     let mut errors = Vec::new();
     for address in nodes {
-        match AdminClient::connect(credentials, *address, timeout).await {
+        match AdminClient::connect(credentials, address, timeout).await {
             Ok(control) => return Ok(control),
             Err(error) => errors.push(error.to_string()),
         }

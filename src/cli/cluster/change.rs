@@ -8,7 +8,6 @@
 //! uncommitted plan. Repeating the command completes an interrupted change, and succeeds if nothing is left to do.
 
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use clap::Args;
 use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
 use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::HostPort;
 use quorate_protocol::wire::NodeState;
 
 use super::super::connection::{Connector, block_on};
@@ -29,13 +29,16 @@ use super::members::{broadcast_metadata, propagation_summary, query_all};
 use super::name_value::NameValue;
 use super::plan::{newly_dead, render_plan};
 use super::progress::settled_partitions;
-use super::{data_loss, desired};
+use super::{data_loss, desired, reachability};
 
 /// Add, remove or reweight nodes while the cluster is running.
 ///
 /// Without --commit, prints the plan and changes nothing. After a commit, partitions move incrementally, and an old
 /// replica is deleted only when the new owners have its data. Follow the rebalance with `quorate cluster progress`. The
 /// command is safe to repeat.
+///
+/// Nothing is changed unless the nodes can reach each other. Members that are down or being removed are not checked,
+/// and --dead is checked only together with --add.
 #[derive(Debug, Args)]
 pub(super) struct ChangeArgs {
     #[command(flatten)]
@@ -203,7 +206,7 @@ async fn change(
     desired: &DesiredChange,
     confirmation: &Confirmation,
     progress: &str,
-    (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
+    (nodes, credentials, timeout): (Vec<HostPort>, Credentials, Duration),
 ) -> anyhow::Result<CommandOutcome> {
     let control = dial_any(&nodes, &credentials, timeout).await?;
     let current = control.metadata().await?;
@@ -214,7 +217,13 @@ async fn change(
         check_commit_id(name, &current, next)?;
     }
     let mut text = match &next {
-        Some(next) => preview(desired, &current, next, &credentials, timeout).await?,
+        Some(next) => {
+            let (text, reachable) = tokio::join!(
+                preview(desired, &current, next, &credentials, timeout),
+                reachability::check_change(desired, next, &credentials, timeout)
+            );
+            text.and_then(|text| reachable.map(|()| text))?
+        }
         None => format!("layout {} is already in the requested state\n", current.layout().id()),
     };
     let joining: Vec<&JoiningNode> = new_nodes.iter().filter(|new_node| new_node.state.spec.is_none()).collect();
@@ -305,13 +314,13 @@ struct JoiningNode {
 
 /// Connects to each node that is being added and reads its state.
 async fn connect_new_nodes(
-    nodes: &[NameValue<SocketAddr>],
+    nodes: &[NameValue<HostPort>],
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<Vec<JoiningNode>> {
     let mut new_nodes = Vec::new();
     for NameValue { name, value } in nodes {
-        let control = AdminClient::connect(credentials, *value, timeout).await;
+        let control = AdminClient::connect(credentials, value, timeout).await;
         let control = control.with_context(|| format!("cannot reach the new node {name}; nothing was changed"))?;
         let state = control.state().await?;
         new_nodes.push(JoiningNode { name: name.clone(), state, control });

@@ -1,7 +1,6 @@
 //! Computes new cluster metadata from the arguments of `cluster change`, without contacting any node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
@@ -9,7 +8,7 @@ use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, Layout, LayoutError, LayoutNode, Member, MemberRegistry, Removal, RemovedBy,
     Roster,
 };
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::NodeState;
 
 use super::super::exit_code::UsageError;
@@ -23,7 +22,7 @@ pub(in crate::cli) struct DesiredChange {
     /// Add an uninitialized node, by name and control address. Its default weight is the median weight of the members.
     /// May be repeated.
     #[arg(long = "add", value_name = "NAME=ADDR")]
-    pub(super) add: Vec<NameValue<SocketAddr>>,
+    pub(super) add: Vec<NameValue<HostPort>>,
     /// Drain and remove a member. May be repeated.
     #[arg(long = "remove", value_name = "NAME")]
     pub(super) remove: Vec<String>,
@@ -33,9 +32,10 @@ pub(in crate::cli) struct DesiredChange {
     /// Set a member's failure zone, such as a rack or site. May be repeated.
     #[arg(long = "zone", value_name = "NAME=ZONE")]
     pub(super) zones: Vec<NameValue<String>>,
-    /// Set a member's control address. No data moves. May be repeated.
+    /// Set a member's control address to the one that it advertises. Needed only if it has moved and reaches neither
+    /// a member nor a seed. No data moves. May be repeated.
     #[arg(long = "address", value_name = "NAME=ADDR")]
-    pub(super) addresses: Vec<NameValue<SocketAddr>>,
+    pub(super) addresses: Vec<NameValue<HostPort>>,
     /// Treat the removed members as permanently lost, and do not wait for them to drain.
     #[arg(long, requires = "remove")]
     pub(super) dead: bool,
@@ -56,7 +56,7 @@ struct MetadataDraft {
 
 impl DesiredChange {
     /// Creates a membership change that adds one node to the cluster.
-    pub(in crate::cli) fn add_node(name: String, value: SocketAddr) -> Self {
+    pub(in crate::cli) fn add_node(name: String, value: HostPort) -> Self {
         Self { add: vec![NameValue { name, value }], ..Self::default() }
     }
 
@@ -79,7 +79,10 @@ impl DesiredChange {
         }
         for NameValue { name, value } in &self.addresses {
             let node = draft.find(name)?;
-            draft.members.entry(node).and_modify(|member| member.address = *value);
+            draft.members.entry(node).and_modify(|member| member.address.clone_from(value));
+            if draft.registry.member(node).is_some_and(|member| member.address != *value) {
+                draft.registry = draft.registry.with_address(node, value.clone());
+            }
         }
         for NameValue { name, value } in &self.weights {
             let node = draft.find(name)?;
@@ -113,6 +116,10 @@ impl DesiredChange {
             } else {
                 draft.leaving.insert(node);
             }
+        }
+        for NameValue { value, .. } in self.add.iter().chain(&self.addresses) {
+            let users = draft.members.values().filter(|member| member.address == *value).count();
+            ensure!(users <= 1, "duplicate node address {value}; give each node its own address");
         }
         ensure!(!draft.nodes.is_empty(), UsageError("cannot remove all nodes of the cluster".to_owned()));
         if self.accept_loss {
@@ -151,7 +158,7 @@ impl MetadataDraft {
     fn add(
         &mut self,
         current: &ClusterMetadata,
-        requested: &NameValue<SocketAddr>,
+        requested: &NameValue<HostPort>,
         state: &NodeState,
     ) -> anyhow::Result<()> {
         let NameValue { name, value: address } = requested;
@@ -191,7 +198,7 @@ impl MetadataDraft {
             name: name.clone(),
             zone: String::new(),
             weight,
-            address: *address,
+            address: address.clone(),
         });
         // A member that is added back keeps its previous zone and weight.
         self.nodes.entry(node).or_insert_with(|| LayoutNode { node, zone: member.zone.clone(), weight: member.weight });

@@ -48,7 +48,7 @@ pub(super) async fn query_all(
         let (member, credentials) = (member.clone(), credentials.clone());
         tasks.spawn(async move {
             let request = async {
-                let control = dial(&member, &credentials, timeout).await?;
+                let control = AdminClient::connect_member(&credentials, &member, timeout).await.ok()?;
                 let status = control.status().await.ok()?;
                 let parameters = control.state().await.ok()?.spec.map(|spec| spec.parameters);
                 let report = MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters };
@@ -75,7 +75,7 @@ pub(super) async fn broadcast_metadata(
         let (member, credentials, desired) = (member.clone(), credentials.clone(), desired.clone());
         tasks.spawn(async move {
             let request = async {
-                let control = dial(&member, &credentials, timeout).await?;
+                let control = AdminClient::connect_member(&credentials, &member, timeout).await.ok()?;
                 let metadata = match control.change_metadata(expected, &desired).await {
                     Ok(metadata) => Some(metadata),
                     Err(_) => control.metadata().await.ok(),
@@ -87,16 +87,6 @@ pub(super) async fn broadcast_metadata(
         });
     }
     tasks.join_all().await.into_iter().collect()
-}
-
-/// Connects to a member. Returns `None` if it is unreachable or a different node now has its address.
-async fn dial(member: &Member, credentials: &Credentials, timeout: Duration) -> Option<AdminClient> {
-    let control = AdminClient::connect(credentials, member.address, timeout).await.ok()?;
-    if control.node() == Some(member.id) {
-        return Some(control);
-    }
-    control.close().await;
-    None
 }
 
 /// Describes how far a new partition assignment has propagated, as in `committed on 3 of 4 members, pending on n2`.

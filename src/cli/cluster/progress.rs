@@ -8,13 +8,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use state::ChangeProgress;
 pub(super) use state::settled_partitions;
 use text::ProgressTrend;
@@ -65,7 +64,7 @@ pub(super) fn run(args: ProgressArgs, connector: &Connector) -> anyhow::Result<C
 }
 
 async fn fetch_progress(
-    nodes: &[SocketAddr],
+    nodes: &[HostPort],
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
@@ -83,7 +82,7 @@ async fn fetch_progress(
 
 /// Polls and redraws the progress until the rebalance is complete.
 async fn watch(
-    (nodes, credentials, timeout): (Vec<SocketAddr>, Credentials, Duration),
+    (nodes, credentials, timeout): (Vec<HostPort>, Credentials, Duration),
     first: ChangeProgress,
 ) -> anyhow::Result<CommandOutcome> {
     let (started, initial_bytes) = (Instant::now(), first.bytes_transferred);

@@ -4,13 +4,13 @@
 //! second starts. An unreachable member therefore stops the rotation, and no member ever rejects a valid token.
 
 use std::fmt::Write as _;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use quorate_client::AdminClient;
 use quorate_pki::Credentials;
+use quorate_protocol::types::HostPort;
 use quorate_protocol::version::{KeyRotation, TokenKeys};
 use quorate_protocol::wire::{NodeState, RekeyRequest};
 
@@ -29,7 +29,7 @@ use super::admin::AdminArgs;
 pub(super) struct RotateTokensArgs {
     /// Control address of any member, such as 10.0.0.1:7400.
     #[arg(value_name = "ADDR")]
-    member: SocketAddr,
+    member: HostPort,
     #[command(flatten)]
     admin: AdminArgs,
     /// Timeout for each request, such as 5s.
@@ -50,7 +50,7 @@ pub(super) fn run(args: RotateTokensArgs) -> anyhow::Result<CommandOutcome> {
     block_on(rotate(args.member, &credentials, args.timeout))
 }
 
-async fn rotate(member: SocketAddr, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
+async fn rotate(member: HostPort, credentials: &Credentials, timeout: Duration) -> anyhow::Result<CommandOutcome> {
     let mut members = connect_all(member, credentials, timeout).await?;
     let mut report = String::new();
     if rotate_once(&mut members).await?.resumed {
@@ -92,18 +92,18 @@ async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> 
 
 /// Connects to every member of the cluster and reads its keys for authenticating causal context tokens.
 async fn connect_all(
-    member: SocketAddr,
+    member: HostPort,
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<Vec<MemberKeys>> {
-    let first = AdminClient::connect(credentials, member, timeout).await?;
+    let first = AdminClient::connect(credentials, &member, timeout).await?;
     let spec = first.state().await?.spec;
     first.close().await;
     let roster = spec.with_context(|| format!("the node at {member} has not joined a cluster"))?.roster;
     let (mut members, mut failures) = (Vec::new(), Vec::new());
     for member in roster.members() {
         let request = async {
-            let control = AdminClient::connect(credentials, member.address, timeout).await?;
+            let control = AdminClient::connect_member(credentials, member, timeout).await?;
             let state: NodeState = control.state().await?;
             let keys =
                 state.spec.context("the node has not joined the cluster; repeat `quorate cluster create`")?.token_keys;

@@ -46,7 +46,7 @@ impl ClusterMonitor {
     pub(super) fn new(client: &Client) -> Self {
         let view = client.view();
         let mut members: Vec<_> = view.roster.members().to_vec();
-        members.sort_by(|a, b| (&a.name, a.address).cmp(&(&b.name, b.address)));
+        members.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
         let new_node = |member: quorate_protocol::ring::Member| NodeSamples {
             member: MemberStatus {
                 name: Some(member.name),
@@ -66,14 +66,18 @@ impl ClusterMonitor {
 
     /// Polls all nodes concurrently. A node that exceeds `timeout` is recorded as unresponsive.
     pub(super) async fn poll(&mut self, timeout: Duration) {
-        let mut tasks = JoinSet::new();
+        let (roster, mut tasks) = (self.client.view().roster, JoinSet::new());
         for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
-            let (client, address, session) = (self.client.clone(), node.member.address, node.session.take());
+            let Some(id) = node.member.node else { continue };
+            if let Some(member) = roster.member(id) {
+                node.member.address.clone_from(&member.address);
+            }
+            let (client, session) = (self.client.clone(), node.session.take());
             tasks.spawn(async move {
                 let request = tokio::time::timeout(timeout, async move {
                     let session = match session {
                         Some(session) => session,
-                        None => client.admin(address).await?,
+                        None => client.admin(id).await?,
                     };
                     let (status, counts) = (session.status().await?, session.stats().await?);
                     Ok::<_, ClientError>((session, status, counts))

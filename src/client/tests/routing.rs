@@ -47,7 +47,7 @@ async fn new_client_finds_a_running_node_when_all_owners_are_down() {
     let item = address("item");
     cluster.owners(&item).iter().for_each(|owner| owner.stop());
     let mut options = cluster.options();
-    options.nodes = cluster.non_owners(&item).iter().map(|node| cluster.addresses()[node.index()]).collect();
+    options.nodes = cluster.non_owners(&item).iter().map(|node| cluster.addresses()[node.index()].into()).collect();
     let client = within("a view", Client::connect(options)).await.unwrap();
     client.put(item.clone(), "x").send().await.unwrap();
     assert_eq!(client.get(item).send().await.unwrap().single().unwrap().bytes, "x");

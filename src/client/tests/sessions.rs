@@ -17,7 +17,7 @@ async fn connect_succeeds_if_any_seed_node_responds() {
     let unresponsive = UdpSocket::bind("127.0.0.1:0").unwrap();
     cluster.nodes[0].stop();
     let mut options = cluster.options();
-    options.nodes.insert(0, unresponsive.local_addr().unwrap());
+    options.nodes.insert(0, unresponsive.local_addr().unwrap().into());
     let client = within("a view", Client::connect(options)).await.unwrap();
     for n in 0..20 {
         client.put(address(&format!("key {n}")), "x").send().await.unwrap();
@@ -46,7 +46,7 @@ async fn every_node_that_was_tried_is_in_the_error() {
 async fn certificate_of_another_cluster_is_rejected() {
     let (cluster, other) = (FakeCluster::start().await, FakeCluster::start().await);
     let mut options = cluster.options();
-    options.nodes = other.addresses();
+    options.nodes = other.options().nodes;
     assert!(matches!(Client::connect(options).await, Err(ClientError::Unreachable { .. })));
 }
 

@@ -131,8 +131,8 @@ fn profile_errors_name_line_field_and_value() {
         ":1: http = \"127.0.0.1:7480\": expected a base URL, such as \"http://127.0.0.1:7480\"",
     );
     assert_rejected(
-        &VALID.replace("[::1]:7410", "kv:7410"),
-        ":2: nodes = \"kv:7410\": invalid node address \"kv:7410\"; expected IP:PORT, such as \"127.0.0.1:7400\"",
+        &VALID.replace("[::1]:7410", "kv"),
+        &format!(":2: nodes = \"kv\": {}", quorate_protocol::types::HostPortError::Syntax),
     );
     assert_rejected(
         &VALID.replace("\"127.0.0.1:7400\", \"[::1]:7410\"", ""),

@@ -1,12 +1,12 @@
 //! Converts the raw configuration fields to a [`ServerConfig`]: applies defaults, and checks ranges and combinations.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
-use quorate_protocol::types::Durability;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
+use quorate_protocol::types::{Durability, HostPort, HostPortError};
 use toml::Spanned;
 
 use super::checked::{
@@ -17,6 +17,7 @@ use super::checked::{
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
 use crate::error::ConfigError;
+use crate::profile::NODES_MAX;
 use crate::units::ByteSize;
 use crate::{memory, suggest};
 
@@ -58,6 +59,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         data_dir,
         listen,
         advertise,
+        seeds: seeds(document, file.seeds.as_deref().unwrap_or_default())?,
         shards,
         durability,
         interval,
@@ -93,11 +95,31 @@ fn path(document: &ConfigDocument, path: &Spanned<String>) -> Result<PathBuf, Co
     Ok(document.resolve(path.get_ref()))
 }
 
+/// Parses an address to connect to, without resolving it.
+pub(crate) fn host_port(document: &ConfigDocument, text: &Spanned<String>) -> Result<HostPort, ConfigError> {
+    text.get_ref().parse().map_err(|error: HostPortError| document.reject(text.span(), error.to_string()))
+}
+
+/// Parses an address to listen on. A host name is resolved now, preferring addresses of this machine and then IPv4.
 fn address(document: &ConfigDocument, text: &Spanned<String>) -> Result<SocketAddr, ConfigError> {
-    text.get_ref().parse().map_err(|_| {
-        let reason = "expected IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host names are not supported";
+    if let Ok(address) = text.get_ref().parse() {
+        return Ok(address);
+    }
+    let name = host_port(document, text)?;
+    let unresolved = |cause: String| {
+        let reason = format!("cannot resolve {}: {cause}; correct the name, or listen on an IP address", name.host());
         document.reject(text.span(), reason)
-    })
+    };
+    let found = (name.host(), name.port()).to_socket_addrs().map_err(|error| unresolved(error.to_string()))?;
+    let best = found.min_by_key(|address| (UdpSocket::bind((address.ip(), 0)).is_err(), address.is_ipv6()));
+    best.ok_or_else(|| unresolved("it has no IP address".to_owned()))
+}
+
+fn seeds(document: &ConfigDocument, seeds: &[Spanned<String>]) -> Result<Vec<HostPort>, ConfigError> {
+    if let Some(excess) = seeds.get(NODES_MAX) {
+        return Err(document.reject(excess.span(), format!("too many seeds; list at most {NODES_MAX}")));
+    }
+    seeds.iter().map(|seed| host_port(document, seed)).collect()
 }
 
 /// Returns the listen and advertised addresses of the control port. Both must leave enough port numbers for the shards,
@@ -107,37 +129,27 @@ fn addresses(
     listen_text: &Spanned<String>,
     advertise_text: Option<&Spanned<String>>,
     shards: u16,
-) -> Result<(SocketAddr, SocketAddr), ConfigError> {
+) -> Result<(SocketAddr, HostPort), ConfigError> {
     let listen = address(document, listen_text)?;
-    check_ports(document, listen_text, listen, shards)?;
+    check_ports(document, listen_text, listen.port(), shards)?;
     let Some(advertise_text) = advertise_text else {
         if listen.ip().is_unspecified() {
-            let reason = "peers cannot connect to a wildcard address; add advertise = \"IP:PORT\" with an address that \
-                 they can reach";
+            let reason = "peers cannot connect to a wildcard address; add advertise = \"HOST:PORT\" with an address \
+                 that they can reach";
             return Err(document.reject(listen_text.span(), reason));
         }
-        return Ok((listen, listen));
+        return Ok((listen, host_port(document, listen_text)?));
     };
-    let advertise = address(document, advertise_text)?;
-    check_ports(document, advertise_text, advertise, shards)?;
-    if advertise.ip().is_unspecified() || advertise.ip().is_multicast() {
-        let reason = "peers cannot connect to a wildcard or multicast address; use an address that they can reach";
-        return Err(document.reject(advertise_text.span(), reason));
-    }
+    let advertise = host_port(document, advertise_text)?;
+    check_ports(document, advertise_text, advertise.port(), shards)?;
     Ok((listen, advertise))
 }
 
-fn check_ports(
-    document: &ConfigDocument,
-    text: &Spanned<String>,
-    address: SocketAddr,
-    shards: u16,
-) -> Result<(), ConfigError> {
-    if address.port() == 0 {
-        let reason = "port 0 selects a different port on every start; use a fixed port, such as 7400";
-        return Err(document.reject(text.span(), reason));
+fn check_ports(document: &ConfigDocument, text: &Spanned<String>, port: u16, shards: u16) -> Result<(), ConfigError> {
+    if port == 0 {
+        return Err(document.reject(text.span(), HostPortError::PortZero.to_string()));
     }
-    if shard_port(address, shards - 1).is_none() {
+    if shard_port(port, shards - 1).is_none() {
         let highest = u16::MAX - shards;
         let reason = format!("with shards = {shards}, the shard ports would exceed 65535; use a port up to {highest}");
         return Err(document.reject(text.span(), reason));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
-use quorate_protocol::types::Durability;
+use quorate_protocol::types::{Durability, HostPort};
 
 use crate::units::ByteSize;
 
@@ -48,7 +48,9 @@ pub struct ServerConfig {
     pub listen: SocketAddr,
     /// `advertise`: the address at which peers reach the control port. Defaults to `listen`. Required if `listen` is
     /// `0.0.0.0` or `[::]`, or behind NAT, which must keep the ports consecutive.
-    pub advertise: SocketAddr,
+    pub advertise: HostPort,
+    /// `seeds`: the control addresses through which this node finds members that it cannot reach. Empty by default.
+    pub seeds: Vec<HostPort>,
     /// `shards`: the number of threads that serve partitions, 1 to 64. Default 1. Each shard needs a socket with 8 MiB
     /// of buffers and connections to the shards of every peer. More shards than cores increase latency.
     pub shards: u16,
@@ -240,8 +242,7 @@ impl LogFormat {
     }
 }
 
-/// Returns a shard's address, which is the control address with port `port + 1 + shard`, or `None` on overflow.
-pub(super) fn shard_port(control: SocketAddr, shard: u16) -> Option<SocketAddr> {
-    let port = control.port().checked_add(1)?.checked_add(shard)?;
-    Some(SocketAddr::new(control.ip(), port))
+/// Returns a shard's port, which is `control + 1 + shard`, or `None` on overflow.
+pub(super) fn shard_port(control: u16, shard: u16) -> Option<u16> {
+    control.checked_add(1)?.checked_add(shard)
 }

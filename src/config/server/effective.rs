@@ -33,6 +33,7 @@ impl ServerConfig {
             ("data_dir", Some(path(&self.data_dir))),
             ("listen", Some(text(&self.listen))),
             ("advertise", Some(text(&self.advertise))),
+            ("seeds", Some(format!("[{}]", self.seeds.iter().map(text).collect::<Vec<_>>().join(", ")))),
             ("shards", Some(self.shards.to_string())),
             ("durability", Some(text(&self.durability.as_str()))),
             ("interval", interval),

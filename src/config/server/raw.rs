@@ -90,8 +90,14 @@ section! {
         listen: Text = Required "\"10.0.0.1:7400\"",
 
         /// Address at which other nodes reach the control port. Defaults to `listen`. Required if `listen` is 0.0.0.0
-        /// or [::], or if the node is behind NAT.
-        advertise: Text = Example "\"10.0.0.1:7400\"",
+        /// or [::], or if the node is behind NAT. A host name is resolved whenever a node or client connects. If the
+        /// address changes, the node announces it to the other members when it starts.
+        advertise: Text = Example "\"kv1.example.org:7400\"",
+
+        /// Control addresses of some members, up to 64. A node that cannot reach the members at their last known
+        /// addresses finds them through these. Use names or addresses that do not change. The list may include this
+        /// node, and a name may resolve to several nodes.
+        seeds: List = Example "[\"kv1.example.org:7400\", \"kv2.example.org:7400\"]",
 
         /// Number of threads that serve partitions, 1 to 64. More shards than CPU cores increase latency.
         shards: Number = Default "1",

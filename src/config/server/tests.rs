@@ -27,6 +27,7 @@ name = "n-2"
 data_dir = "/var/lib/quorate"
 listen = "0.0.0.0:7400"
 advertise = "[fd00::2]:7400"
+seeds = ["kv1.invalid:7400", "10.0.0.3:7400"]
 shards = 4
 durability = "interval"
 interval = "10ms"
@@ -106,6 +107,7 @@ fn minimal_file_uses_all_defaults() {
         data_dir: "/etc/quorate/data".into(),
         listen: "10.0.0.1:7400".parse().unwrap(),
         advertise: "10.0.0.1:7400".parse().unwrap(),
+        seeds: Vec::new(),
         shards: 1,
         durability: Durability::Sync,
         interval: Duration::from_millis(100),
@@ -152,6 +154,7 @@ fn full_file_sets_every_field() {
         data_dir: "/var/lib/quorate".into(),
         listen: "0.0.0.0:7400".parse().unwrap(),
         advertise: "[fd00::2]:7400".parse().unwrap(),
+        seeds: vec!["kv1.invalid:7400".parse().unwrap(), "10.0.0.3:7400".parse().unwrap()],
         shards: 4,
         durability: Durability::Interval,
         interval: Duration::from_millis(10),
@@ -369,19 +372,23 @@ fn invalid_names_and_empty_paths_are_rejected() {
 }
 
 #[test]
+fn listen_name_is_resolved_but_advertised_as_a_name() {
+    let config = parse(&with_line("listen = \"localhost:7400\"")).unwrap();
+    assert_eq!([config.listen.to_string(), config.advertise.to_string()], ["127.0.0.1:7400", "localhost:7400"]);
+}
+
+#[test]
 fn unusable_addresses_are_rejected() {
-    assert_rejected(
-        &with_line("listen = \"localhost:7400\""),
-        "1: listen = \"localhost:7400\": expected IP:PORT, such as \"127.0.0.1:7400\" or \"[::1]:7400\"; host \
-         names are not supported",
-    );
+    let syntax = quorate_protocol::types::HostPortError::Syntax;
+    assert_rejected(&with_line("listen = \"localhost\""), &format!("1: listen = \"localhost\": {syntax}"));
+    assert_rejected(&with_line("seeds = [\"kv1\"]"), &format!("1: seeds = \"kv1\": {syntax}"));
     assert_rejected(
         &with_line("listen = \"10.0.0.1:0\""),
         "1: listen = \"10.0.0.1:0\": port 0 selects a different port on every start; use a fixed port, such as 7400",
     );
     assert_rejected(
         &with_line("listen = \"0.0.0.0:7400\""),
-        "1: listen = \"0.0.0.0:7400\": peers cannot connect to a wildcard address; add advertise = \"IP:PORT\" \
+        "1: listen = \"0.0.0.0:7400\": peers cannot connect to a wildcard address; add advertise = \"HOST:PORT\" \
          with an address that they can reach",
     );
     for advertise in ["0.0.0.0:7400", "[::]:7400", "224.0.0.1:7400"] {

@@ -1,7 +1,6 @@
 //! An in-memory node with real messages, contexts, siblings and checksums, but no replication or disk.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -83,7 +82,7 @@ fn view() -> View {
         name: format!("n{number}"),
         zone: String::new(),
         weight: 1,
-        address: SocketAddr::from(([127, 0, 0, 1], 7400 + number)),
+        address: ([127, 0, 0, 1], 7400 + number).into(),
     };
     let roster = Roster::new((1..=3).map(member).collect()).unwrap();
     let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 7 };
@@ -274,7 +273,7 @@ impl Backend for FakeBackend {
             liveness: "alive".to_owned(),
             node: node(u128::from(number)),
             name: format!("n{number}"),
-            address: SocketAddr::from(([127, 0, 0, 1], 7400 + number)),
+            address: ([127, 0, 0, 1], 7400 + number).into(),
             connected: error.is_none(),
             error: error.map(str::to_owned),
         };
@@ -303,6 +302,7 @@ impl Backend for FakeBackend {
             unrepaired_partitions: 0,
             clock_skew_ms: 0,
             uptime_s: 5,
+            resolve_errors: Vec::new(),
             purge: None,
             generation: BootGeneration::new(3),
             peers: vec![peer(2, None), peer(3, Some("connection refused"))],

@@ -40,7 +40,7 @@ const FORMAT: u8 = 1;
 /// Upper bound on the size of an encoded partition layout, with 19 bytes per node ID and 3 per owner. A control frame
 /// must hold the largest layout plus a member list.
 const RECORD_BYTES_MAX: usize = NODES_MAX * (2 * 19 + 1 + ZONE_BYTES_MAX + 3) + PARTITIONS_MAX * REPLICAS_MAX * 3;
-const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 256 < CONTROL_FRAME_BYTES_MAX);
+const _: () = assert!(RECORD_BYTES_MAX + NODES_MAX * 384 < CONTROL_FRAME_BYTES_MAX);
 
 /// The form in which an assignment of partitions to nodes is stored on disk and sent over the network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::roster::validate_member;
 use super::{LayoutId, Member, Roster, RosterError};
-use crate::types::NodeId;
+use crate::types::{HostPort, NodeId};
 
 /// The grow-only set of all nodes that have ever been cluster members, with a record of which were removed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -21,6 +21,9 @@ pub struct MemberRegistry {
     /// Each node's name, zone, weight and address, from the newest layout that listed the node.
     members: BTreeMap<NodeId, (LayoutId, Member)>,
     removed: BTreeMap<NodeId, Removal>,
+    /// The address generation and the address of each member that has changed its address. A merge copies the address
+    /// into `members`, so that a layout planned with an earlier address cannot bring that address back.
+    announced: BTreeMap<NodeId, (u64, HostPort)>,
 }
 
 /// The record of a node's permanent removal from the cluster.
@@ -77,16 +80,23 @@ impl MemberRegistry {
     #[must_use]
     pub fn with_roster(self, layout: LayoutId, roster: &Roster) -> Self {
         let members = roster.members().iter().map(|member| (member.id, (layout, member.clone()))).collect();
-        self.join(Self { members, removed: BTreeMap::new() })
+        self.join(Self { members, ..Self::default() })
     }
 
     /// Returns the registry with `node` marked as removed.
     #[must_use]
     pub fn with_removal(self, node: NodeId, removal: Removal) -> Self {
-        self.join(Self { members: BTreeMap::new(), removed: BTreeMap::from([(node, removal)]) })
+        self.join(Self { removed: BTreeMap::from([(node, removal)]), ..Self::default() })
     }
 
-    /// Merges two registries, keeping the newest entry for each member and all removals.
+    /// Returns the registry with `address` as the next generation of the address of `node`.
+    #[must_use]
+    pub fn with_address(self, node: NodeId, address: HostPort) -> Self {
+        let generation = self.announced.get(&node).map_or(1, |(generation, _)| generation.saturating_add(1));
+        self.join(Self { announced: BTreeMap::from([(node, (generation, address))]), ..Self::default() })
+    }
+
+    /// Merges two registries, keeping the newest entry and address of each member and all removals.
     #[must_use]
     pub fn join(mut self, other: Self) -> Self {
         for (node, theirs) in other.members {
@@ -103,6 +113,16 @@ impl MemberRegistry {
                     ours.by = ours.by.clone().max(theirs.by);
                 }
                 None => drop(self.removed.insert(node, theirs)),
+            }
+        }
+        for (node, theirs) in other.announced {
+            if self.announced.get(&node).is_none_or(|ours| *ours < theirs) {
+                self.announced.insert(node, theirs);
+            }
+        }
+        for (node, (_, address)) in &self.announced {
+            if let Some((_, member)) = self.members.get_mut(node) {
+                member.address.clone_from(address);
             }
         }
         self
@@ -132,6 +152,14 @@ impl MemberRegistry {
         match self.removed.is_empty() {
             true => 0,
             false => xxh3_64(&postcard::to_allocvec(&self.removed).expect("removals are always serializable")),
+        }
+    }
+
+    /// Returns a hash of all changed addresses and their generations, or 0 if there are none.
+    pub(super) fn addresses_digest(&self) -> u64 {
+        match self.announced.is_empty() {
+            true => 0,
+            false => xxh3_64(&postcard::to_allocvec(&self.announced).expect("addresses are always serializable")),
         }
     }
 
@@ -170,7 +198,9 @@ impl MemberRegistry {
         let ((_, registry), []) = read else { return Err(RegistryError::Malformed) };
         let is_named =
             |removal: &Removal| !matches!(&removal.by, RemovedBy::Admin(name) if name.len() > ADMIN_BYTES_MAX);
-        let is_own = |(node, (_, member)): (&NodeId, &(LayoutId, Member))| *node == member.id;
+        let is_own = |(node, (_, member)): (&NodeId, &(LayoutId, Member))| {
+            *node == member.id && registry.announced.get(node).is_none_or(|(_, address)| *address == member.address)
+        };
         if !registry.removed.values().all(is_named) || !registry.members.iter().all(is_own) {
             return Err(RegistryError::Malformed);
         }

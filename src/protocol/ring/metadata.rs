@@ -5,7 +5,7 @@
 //! placement; a partition's actual owners are in its [`ReplicaConfig`](super::ReplicaConfig).
 
 use super::{Layout, LayoutError, Member, MemberRegistry, RegistryError, Roster, Tables, TablesError};
-use crate::types::NodeId;
+use crate::types::{HostPort, NodeId};
 
 /// The cluster-wide state that every node stores: members, the newest partition layout and changed table settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,6 +73,12 @@ impl ClusterMetadata {
         self
     }
 
+    /// Returns the metadata with a new address for `node`.
+    pub(super) fn with_address(mut self, node: NodeId, address: HostPort) -> Self {
+        self.registry = self.registry.with_address(node, address);
+        self
+    }
+
     /// Returns the registry of all current and removed members.
     #[must_use]
     pub const fn registry(&self) -> &MemberRegistry {
@@ -123,7 +129,10 @@ impl ClusterMetadata {
     #[must_use]
     pub fn digests(&self) -> (u64, u64) {
         (
-            self.roster().digest() ^ self.registry.removals_digest() ^ self.tables.digest(),
+            self.roster().digest()
+                ^ self.registry.removals_digest()
+                ^ self.registry.addresses_digest()
+                ^ self.tables.digest(),
             self.layout.id().hash_prefix(),
         )
     }
@@ -159,9 +168,11 @@ impl ClusterMetadata {
 
 #[cfg(test)]
 mod tests {
+    use core::time::Duration;
+
     use super::*;
-    use crate::ring::{LayoutNode, Removal, RemovedBy, RingParameters, TableSettings};
-    use crate::types::{ConflictPolicy, TableName, WallTime};
+    use crate::ring::{AddressAnnouncer, LayoutNode, Removal, RemovedBy, RingParameters, TableSettings};
+    use crate::types::{ConflictPolicy, Instant, TableName, WallTime};
 
     fn member(id: u16) -> Member {
         Member {
@@ -198,6 +209,41 @@ mod tests {
         assert_ne!(joined.digests(), a.digests());
         assert_eq!(joined.previous_layout(), Some(initial().layout()), "the parent layout is kept for undo");
         assert_eq!(ClusterMetadata::from_record(&joined.to_record()).unwrap(), joined);
+    }
+
+    fn announcer(address: &str) -> AddressAnnouncer {
+        AddressAnnouncer::new(NodeId::new(1), address.parse().unwrap())
+    }
+
+    fn announced(from: &ClusterMetadata, address: &str) -> ClusterMetadata {
+        announcer(address).poll(Instant::default(), from).unwrap()
+    }
+
+    fn first_address(metadata: &ClusterMetadata) -> String {
+        metadata.roster().members()[0].address.to_string()
+    }
+
+    #[test]
+    fn announced_address_survives_a_layout_planned_with_the_old_one() {
+        // The new address is also the last known address of n2.
+        let (moved, planned) = (announced(&initial(), "127.0.0.1:7002"), grown(&initial(), 4));
+        let joined = moved.clone().join(planned.clone());
+        assert_eq!(joined, planned.join(moved));
+        assert_eq!(first_address(&joined), "127.0.0.1:7002");
+        assert_eq!(Roster::new(joined.roster().into()), Ok(joined.roster()));
+        assert_eq!(ClusterMetadata::from_record(&joined.to_record()), Ok(joined));
+    }
+
+    #[test]
+    fn member_with_a_restored_disk_supersedes_its_forgotten_addresses() {
+        let cluster = announced(&announced(&initial(), "z:1"), "y:1");
+        let (mut restored, start) = (announcer("a:1"), Instant::default());
+        let merged = restored.poll(start, &initial()).unwrap().join(cluster.clone());
+        assert_eq!(first_address(&merged), "y:1");
+        assert_eq!(restored.poll(start, &merged), None, "announcements are spaced out");
+        let merged = cluster.join(restored.poll(start.after(Duration::from_secs(1)), &merged).unwrap());
+        assert_eq!(first_address(&merged), "a:1");
+        assert_eq!(restored.poll(start.after(Duration::from_secs(99)), &merged), None);
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! valid and that its ID matches its content. [`Ownership`] moves each partition to the owners in the newest layout;
 //! see `src/docs/rebalancing.md`.
 
+mod announcer;
 mod balance;
 mod hash;
 mod layout;
@@ -26,6 +27,7 @@ mod roster;
 mod share;
 mod tables;
 
+pub use announcer::AddressAnnouncer;
 pub use hash::{KeyHash, partition_of};
 pub use layout::{Layout, replan};
 pub use layout_record::{DEFAULT_WEIGHT, LayoutError, LayoutId, LayoutNode, RingParameters};

@@ -1,14 +1,13 @@
 //! The roster: the list of cluster members, which only an administrator can change.
 
-use core::net::SocketAddr;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::layout_record::{WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::types::NodeId;
 use crate::types::limits::NODES_MAX;
+use crate::types::{HostPort, NodeId};
 
 /// A cluster member's ID, name, zone, weight and network address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -22,7 +21,7 @@ pub struct Member {
     /// The node's share of the data relative to other nodes, from 1 to 1,000,000.
     pub weight: u32,
     /// The UDP address of the node's control port.
-    pub address: SocketAddr,
+    pub address: HostPort,
 }
 
 /// An error in the list of members that an administrator supplied. No state has changed.
@@ -47,9 +46,6 @@ pub enum RosterError {
     /// Two members have the same name.
     #[error("duplicate node name {0:?}; give each node a unique name")]
     DuplicateName(String),
-    /// Two members have the same network address.
-    #[error("duplicate node address {0}; give each node its own address")]
-    DuplicateAddress(SocketAddr),
     /// A node name is empty, is too long, or contains an invalid character.
     #[error("invalid node name {0:?}; use 1 to 32 characters from a-z, 0-9 and -")]
     Name(String),
@@ -66,7 +62,9 @@ pub enum RosterError {
     },
 }
 
-/// The list of cluster members, sorted by ID, with unique IDs, names and addresses.
+/// The list of cluster members, sorted by ID, with unique IDs and names.
+///
+/// Addresses can repeat, because a node may start on the last known address of a member that is down.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<Member>", into = "Vec<Member>")]
 pub struct Roster {
@@ -180,10 +178,6 @@ fn reject_duplicates(members: &[Member]) -> Result<(), RosterError> {
     sorted.sort_by_key(|member| &member.name);
     if let Some([a, _]) = sorted.windows(2).find(|pair| matches!(pair, [a, b] if a.name == b.name)) {
         return Err(RosterError::DuplicateName(a.name.clone()));
-    }
-    sorted.sort_by_key(|member| member.address);
-    if let Some([a, _]) = sorted.windows(2).find(|pair| matches!(pair, [a, b] if a.address == b.address)) {
-        return Err(RosterError::DuplicateAddress(a.address));
     }
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 #![expect(clippy::disallowed_types, reason = "the tests compare shares as fractions")]
 
-use core::net::SocketAddr;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -17,7 +16,7 @@ pub(super) fn roster(weights_and_zones: &[(u32, u8)]) -> Roster {
         name: format!("n{at}"),
         zone: if zone == 0 { String::new() } else { format!("z{zone}") },
         weight,
-        address: SocketAddr::from(([127, 0, 0, 1], 7000 + u16::try_from(at).unwrap())),
+        address: ([127, 0, 0, 1], 7000 + u16::try_from(at).unwrap()).into(),
     };
     Roster::new(weights_and_zones.iter().enumerate().map(member).collect()).unwrap()
 }
@@ -36,7 +35,7 @@ fn roster_digest_differs_with_every_field_of_a_member() {
         |member| member.name = "other".to_owned(),
         |member| member.zone = "other".to_owned(),
         |member| member.weight = 9,
-        |member| member.address.set_port(9_999),
+        |member| member.address = member.address.with_port(9_999),
     ];
     let digests: BTreeSet<u64> = fields.into_iter().map(changed).chain([original.digest()]).collect();
     assert_eq!(digests.len(), 6);

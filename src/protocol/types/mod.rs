@@ -4,6 +4,7 @@ mod address;
 mod durability;
 mod expiry;
 mod histogram;
+mod host_port;
 mod id;
 pub mod limits;
 mod plural;
@@ -15,6 +16,7 @@ pub use address::{Address, AddressError, OBJECT_GC_TABLE, SortKey, TableKindErro
 pub use durability::Durability;
 pub use expiry::{Expiry, ExpiryError};
 pub use histogram::{BatchSizes, Histogram, Scale, Seconds, SiblingCounts};
+pub use host_port::{HostPort, HostPortError};
 pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, PartitionId, WriteId};
 pub use plural::plural;
 pub use policy::ConflictPolicy;

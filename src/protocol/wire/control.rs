@@ -1,7 +1,6 @@
 //! Infrequent control messages: handshake, bootstrap, views and status. They are encoded with postcard and bounded by
 //! the frame size limit.
 
-use core::net::SocketAddr;
 use core::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
-use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, NodeId, PartitionId};
+use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, HostPort, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
 /// The handshake message with which each side of a connection identifies itself and its protocol versions.
@@ -259,6 +258,26 @@ pub struct CompactionProgress {
     pub finished: bool,
 }
 
+/// An administrator's request that a node test whether it can reach other nodes. It changes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReachRequest {
+    /// The nodes to reach. For its own entry, the receiver checks that it advertises that address.
+    pub targets: Vec<ReachTarget>,
+    /// The time limit for each target.
+    pub timeout: Duration,
+}
+
+/// A node whose ports a [`ReachRequest`] tests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReachTarget {
+    /// The node that must answer.
+    pub node: NodeId,
+    /// The address of the node's control port.
+    pub address: HostPort,
+    /// The ports of the node's shards.
+    pub shard_ports: Vec<u16>,
+}
+
 /// The status of a peer, as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
@@ -267,7 +286,7 @@ pub struct PeerStatus {
     /// The peer's name.
     pub name: String,
     /// The peer's network address.
-    pub address: SocketAddr,
+    pub address: HostPort,
     /// Whether this node is connected to the peer.
     pub connected: bool,
     /// The last connection error or, for a connected peer, a description of how its member list or partition layout
@@ -335,6 +354,8 @@ pub struct NodeStatus {
     pub generation: BootGeneration,
     /// The status of the other members.
     pub peers: Vec<PeerStatus>,
+    /// An error for each name in the node's `advertise` and `seeds` settings that does not resolve.
+    pub resolve_errors: Vec<String>,
     /// The state of tombstone purging, or `None` if the node is not a member yet.
     pub purge: Option<PurgeSummary>,
 }

@@ -182,6 +182,10 @@ kinds! {
     Compact = 80,
     /// The progress of the latest requested compaction, if any: a [`super::CompactionProgress`].
     CompactReply = 81,
+    /// Asks a node to test whether it can reach other nodes: a [`super::ReachRequest`].
+    Reach = 82,
+    /// The ID of each node that could not be reached, with the reason.
+    ReachReply = 83,
     /// Announces that the sender is sending a replica many missed writes. The reply is a [`Kind::Pong`].
     BulkRepair = 88,
     /// Requests the state that a member with an empty data directory needs to rejoin the cluster.
@@ -224,6 +228,7 @@ impl Kind {
             | Self::Change
             | Self::ChangeTable
             | Self::Join
+            | Self::Reach
             | Self::Compact => {
                 matches!(sender, SenderRole::Admin)
             }
@@ -254,6 +259,7 @@ impl Kind {
             | Self::MembersReply
             | Self::Created
             | Self::CompactReply
+            | Self::ReachReply
             | Self::StateReply
             | Self::StatusReply
             | Self::ViewReply
@@ -306,6 +312,7 @@ impl Kind {
                 | Self::MembersReply
                 | Self::Created
                 | Self::CompactReply
+                | Self::ReachReply
                 | Self::StateReply
                 | Self::StatusReply
                 | Self::ViewReply

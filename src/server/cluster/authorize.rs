@@ -3,11 +3,13 @@
 //!
 //! Each process has a random ID. Two processes with the same node ID indicate a restart or a cloned disk. The newer one
 //! is rejected while the older one is connected, unless both use the same address and port, which proves that the older
-//! one has exited. A rejection also probes the older connections to detect dead ones sooner.
+//! one has exited. A rejection also probes the older connections, and a process that does not acknowledge the probe
+//! counts as exited too. A killed member can thus return on a new address before its connections time out.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_pki::{Identity, Role};
@@ -19,6 +21,8 @@ use quorate_transport::{AuthPolicy, Peer};
 
 /// The datagram that tests whether a connection is still alive. Receivers do not pass it to gossip.
 pub(crate) const LIVENESS_PROBE: &[u8] = b"alive?";
+/// The time within which a running process acknowledges a probe. It allows for several retransmissions.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The server process that is currently accepted as a given cluster member, tracked with its incoming connections to
 /// detect a second process with the same node ID.
@@ -27,11 +31,26 @@ struct PeerProcess {
     id: ProcessId,
     generation: BootGeneration,
     connections: Vec<quinn::Connection>,
+    /// The time of the oldest probe that may be unacknowledged, and the number of acknowledgments received until then.
+    probe: Option<(Instant, u64)>,
 }
 
 impl PeerProcess {
     fn from_hello(hello: &Hello) -> Self {
-        Self { id: hello.process_id(), generation: hello.generation, connections: Vec::new() }
+        Self { id: hello.process_id(), generation: hello.generation, connections: Vec::new(), probe: None }
+    }
+
+    /// Probes the open connections. Returns whether an earlier probe has gone unacknowledged for `PROBE_TIMEOUT`.
+    fn is_unresponsive(&mut self) -> bool {
+        let acks = self.connections.iter().map(|connection| connection.stats().frame_rx.acks).sum();
+        for connection in self.open_connections() {
+            if let Err(error) = connection.send_datagram(Bytes::from_static(LIVENESS_PROBE)) {
+                tracing::trace!(%error, "cannot send a liveness probe; relying on the keep-alive");
+                return false;
+            }
+        }
+        self.probe.take_if(|(_, before)| *before != acks);
+        self.probe.get_or_insert_with(|| (Instant::now(), acks)).0.elapsed() >= PROBE_TIMEOUT
     }
 
     /// Returns the connections that are not known to be closed.
@@ -88,6 +107,12 @@ impl RosterAuthorizer {
         }
         process.connections.retain(|connection| connection.close_reason().is_none());
         process.connections.push(peer.connection().clone());
+        process.probe = None;
+    }
+
+    /// Returns whether the given process of `node` has an open connection to this node's control port.
+    pub(crate) fn is_connected(&self, node: NodeId, id: ProcessId) -> bool {
+        self.lock().processes.get(&node).is_some_and(|it| it.id == id && it.open_connections().next().is_some())
     }
 
     fn lock(&self) -> MutexGuard<'_, AuthorizerState> {
@@ -123,29 +148,25 @@ impl AuthPolicy for RosterAuthorizer {
     /// A killed process appears alive until its connections time out, which would delay a disk replacement. Only one
     /// process can bind a port, so a process that connects from the same address replaces the previous one immediately.
     ///
-    /// A process at another address is rejected, and the old connections are probed. If the old process is dead and its
-    /// successor has bound the port, the probe triggers a connection reset, and the next attempt is accepted.
+    /// A process at another address is rejected, and the old connections are probed. A later attempt is accepted if the
+    /// probe triggered a connection reset or was not acknowledged.
     fn authorize_hello(&self, identity: &Identity, hello: &Hello, from: SocketAddr) -> Result<(), String> {
         let Role::Node(node) = identity.role else { return Ok(()) };
         let mut state = self.lock();
-        let Some(process) = state.processes.get(&node).filter(|process| process.id != hello.process_id()) else {
+        let Some(process) = state.processes.get_mut(&node).filter(|process| process.id != hello.process_id()) else {
             return Ok(());
         };
-        if process.open_connections().any(|connection| connection.remote_address() == from) {
+        if process.open_connections().any(|connection| connection.remote_address() == from) || process.is_unresponsive()
+        {
             tracing::info!(member = %node, %from, "member restarted; closing the sessions of its previous process");
             for connection in process.open_connections() {
-                close(connection, CloseCode::Done, "replaced by a new process on the same port");
+                close(connection, CloseCode::Done, "replaced by a new process of the same node");
             }
             state.processes.insert(node, PeerProcess::from_hello(hello));
             return Ok(());
         }
         if process.open_connections().next().is_none() {
             return Ok(());
-        }
-        for connection in process.open_connections() {
-            if let Err(error) = connection.send_datagram(Bytes::from_static(LIVENESS_PROBE)) {
-                tracing::trace!(%error, "cannot send a liveness probe; relying on the keep-alive");
-            }
         }
         let (boot, previous_boot) = (hello.generation.as_u64(), process.generation.as_u64());
         tracing::warn!(

@@ -6,6 +6,8 @@
 //! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
 //! | `membership` | The membership state machine behind a lock |
 //! | `gossip` | The driver of that state machine, which sends its datagrams over the control links |
+//! | `seeds` | Discovery of members whose addresses have changed |
+//! | `reach` | The reachability check that precedes the creation or a change of the cluster |
 //! | `epoch` | Persistence and exchange of disk epochs, which detect a replaced, rolled-back or cloned disk |
 //! | `clock_skew` | Polling of the members' wall clocks, to check this node's clock against the majority |
 //! | `peer_clocks` | The wall clock readings that members reported |
@@ -18,4 +20,6 @@ pub(crate) mod gossip;
 pub mod key_sync;
 pub(crate) mod membership;
 pub(crate) mod peer_clocks;
+pub(crate) mod reach;
 pub(crate) mod rpc;
+pub(crate) mod seeds;

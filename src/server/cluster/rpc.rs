@@ -83,6 +83,15 @@ pub(crate) struct ControlContext {
     pub(crate) commands: mpsc::Sender<ControlCommand>,
 }
 
+impl ControlContext {
+    /// Returns the configuration of an outgoing control connection, with the current credentials.
+    pub(crate) fn client_config(&self, expected: ExpectedNode) -> quinn::ClientConfig {
+        let crypto = quic_client_config(&self.credentials.current(), expected)
+            .expect("credentials are validated for TLS when they are loaded");
+        client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On)
+    }
+}
+
 impl SessionHandler for ControlContext {
     fn hello(&self) -> Hello {
         self.shared.hello()
@@ -216,18 +225,9 @@ impl ControlHandler {
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
             Some(Kind::Compact) => self.handle_compact(peer, frame).map(|reply| Some((Kind::CompactReply, reply))),
+            Some(Kind::Reach) => self.handle_reach(frame, sender).map(|()| None),
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
-            Some(Kind::EpochCheck) => {
-                let node = peer.node().ok_or_else(|| {
-                    Failure::new(FailureCode::NotAllowed, "only nodes can request a disk rollback check")
-                })?;
-                let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
-                let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
-                self.submit(sender, correlation, command, |check_reply| {
-                    Ok((Kind::EpochCheckReply, encode_control(&check_reply)))
-                });
-                Ok(None)
-            }
+            Some(Kind::EpochCheck) => self.handle_epoch_check(peer, frame, sender).map(|()| None),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!(
@@ -247,6 +247,29 @@ impl ControlHandler {
             shared.compaction.start();
         }
         Ok(encode_control(&shared.compaction.progress()))
+    }
+
+    fn handle_epoch_check(&self, peer: &Peer, frame: &Frame, sender: FrameSender) -> Result<(), Failure> {
+        let node = peer
+            .node()
+            .ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can request a disk rollback check"))?;
+        let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
+        let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
+        self.submit(sender, frame.header.correlation, command, |check_reply| {
+            Ok((Kind::EpochCheckReply, encode_control(&check_reply)))
+        });
+        Ok(())
+    }
+
+    fn handle_reach(&self, frame: &Frame, sender: FrameSender) -> Result<(), Failure> {
+        let request = decode_control(&frame.body, "reachability check").map_err(bad_input)?;
+        super::reach::validate(&request).map_err(bad_input)?;
+        let (handler, correlation) = (Self(self.0.clone()), frame.header.correlation);
+        tokio::spawn(async move {
+            let unreachable = super::reach::check(&handler.0, &request).await;
+            handler.send(&sender, correlation, Kind::ReachReply, encode_control(&unreachable));
+        });
+        Ok(())
     }
 
     fn handle_purge_gossip(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
@@ -303,13 +326,14 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     for member in view.roster.members().iter().filter(|member| member.id != cx.shared.node) {
         if let Some(link) = links.get(&member.id) {
             if link.status().address != member.address {
-                link.set_address(member.address);
+                link.set_address(member.address.clone());
+                tracing::info!(member = %member.id, address = %member.address, "member has a new address");
             }
             continue;
         }
         let Some(peer) = view.peer_of(member.id) else { continue };
         let options = LinkOptions {
-            address: member.address,
+            address: member.address.clone(),
             node: member.id,
             session: SessionOptions::new(ConnectionPurpose::Control),
             seed: crate::entropy::seed_u64(),
@@ -332,20 +356,20 @@ struct ControlLink {
 
 impl LinkOwner for ControlLink {
     fn connect_options(&self) -> ConnectOptions {
-        let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
-            .expect("credentials are validated for TLS when they are loaded");
-        let config = client_config(crypto, ConnectionPurpose::Control, SegmentationOffload::On);
+        let config = self.cx.client_config(ExpectedNode::Node(self.node));
         ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
     }
 
-    fn on_up(&self, hello: &Hello) {
+    fn on_up(&self, remote: &Peer) {
+        let (hello, ip) = (remote.hello(), remote.address().ip());
         if let Some(gossip) = self.cx.shared.gossip() {
             gossip.handle_link(self.node, true);
         }
         for inbox in &self.cx.shared.inboxes {
-            let (peer, ports, process) = (self.peer, hello.shard_ports.clone(), hello.process_id());
-            inbox.push(ShardInput::Ports { peer, ports, process });
+            let ports = hello.shard_ports.iter().map(|port| (ip, *port).into()).collect();
+            inbox.push(ShardInput::Ports { peer: self.peer, ports, process: hello.process_id() });
         }
+        super::seeds::send_address_unless_connected(&self.cx, remote);
         let link = self.cx.shared.links().get(&self.node).cloned();
         if let Some(link) = &link {
             super::clock_skew::send_ping(&self.cx.shared, self.node, link);

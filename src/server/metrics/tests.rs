@@ -73,6 +73,7 @@ fn status() -> NodeStatus {
         unrepaired_partitions: 0,
         clock_skew_ms: 0,
         uptime_s: 5,
+        resolve_errors: Vec::new(),
         purge: None,
         generation: BootGeneration::new(3),
         peers: vec![peer],

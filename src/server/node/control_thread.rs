@@ -11,7 +11,7 @@ use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::{EpochRecordKind, EpochTracker, Verification};
 use quorate_protocol::purge::{DiskOrigin, PurgeTracker};
 use quorate_protocol::replica::LOG_BYTES_MAX;
-use quorate_protocol::ring::Roster;
+use quorate_protocol::ring::{AddressAnnouncer, Roster};
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
@@ -28,7 +28,7 @@ use crate::clock::Clock;
 use crate::cluster::authorize::RosterAuthorizer;
 use crate::cluster::membership::Gossip;
 use crate::cluster::rpc::{ControlCommand, ControlContext, sync_member_links};
-use crate::cluster::{clock_skew, epoch, gossip, key_sync};
+use crate::cluster::{clock_skew, epoch, gossip, key_sync, seeds};
 use crate::error::NodeError;
 use crate::limits::accept::{AcceptPolicy, Acceptor};
 use crate::limits::control_rate::RateLimiter;
@@ -72,6 +72,7 @@ pub(super) struct ControlPlane {
     pub(super) store: Option<Store>,
     pub(super) shards: Vec<ShardThread>,
     pub(super) epochs: EpochTracker,
+    pub(super) announcer: AddressAnnouncer,
     /// The state machine that tracks the cluster's tombstone GC rounds, or `None` until the node is a member.
     pub(super) purge: Option<PurgeTracker>,
     /// Whether this process found the data directory as the previous process left it, or replaced by a copy. It is used
@@ -178,6 +179,7 @@ impl ControlPlane {
             commands,
         };
         Ok(Self {
+            announcer: AddressAnnouncer::new(node, shared.config.advertise.clone()),
             shared,
             cx,
             store: Some(store),
@@ -238,6 +240,7 @@ impl ControlPlane {
         let cx = self.cx.clone();
         let acceptor = Acceptor::new(cx.endpoint.clone(), ConnectionPurpose::Control, cx.accept_policy.clone());
         tokio::spawn(acceptor.run(cx));
+        seeds::spawn(&self.cx);
         let shared = self.shared.clone();
         tokio::spawn(watch_disk(move || shared.poll_disk_space()));
         Ok(())

@@ -299,7 +299,7 @@ impl DevRunner<'_> {
         let write = |file: &str, identity: &str| {
             let path = self.options.dir.join(file);
             let profile = Profile {
-                nodes: nodes.clone(),
+                nodes: nodes.iter().copied().map(Into::into).collect(),
                 tls: CredentialFiles::named(&certs, identity),
                 read_quorum: None,
                 write_quorum: None,
@@ -484,7 +484,7 @@ fn new_spec(options: &DevOptions, cluster: ClusterId, nodes: &BTreeMap<u16, Node
             name: node_name(*number),
             zone: String::new(),
             weight: DEFAULT_WEIGHT,
-            address: control_address(options, *number)?,
+            address: control_address(options, *number)?.into(),
         })
     };
     let roster = Roster::new(nodes.iter().map(member).collect::<Result<_, DevError>>()?)?;

@@ -147,6 +147,25 @@ impl ControlPlane {
         Ok(())
     }
 
+    /// Announces this node's address if the cluster metadata lists another one.
+    pub(super) async fn announce_address(&mut self) -> Result<(), MetaError> {
+        let now = self.shared.clock.instant();
+        let Some(next) = self.shared.metadata().and_then(|ours| self.announcer.poll(now, &ours)) else { return Ok(()) };
+        let address = &self.shared.config.advertise;
+        // A node with a restored disk needs two announcements.
+        if self.announcer.announcements() <= 2 {
+            tracing::info!(%address, "announcing this node's new address");
+        } else {
+            tracing::warn!(
+                %address,
+                "this node's address was replaced again; check whether another process uses its certificate"
+            );
+        }
+        self.merge_metadata(next).await?;
+        self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
+        Ok(())
+    }
+
     /// Merges a member's cluster metadata, and replies with the result if the member requested it.
     pub(super) async fn handle_peer_metadata(
         &mut self,

@@ -11,12 +11,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use control_thread::ControlPlane;
+use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure, FailureCode, NodeState, RekeyRequest, encode_control};
 use quorate_storage::MetaError;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::cluster::reach::check_advertised;
 use crate::cluster::rpc::{COMMAND_QUEUE_MAX, ControlCommand};
 use crate::node::bootstrap::Bootstrap;
 use crate::node::cert_reload::CertReloadHandle;
@@ -235,6 +237,7 @@ impl ControlPlane {
                     if self.shards.iter().any(ShardThread::is_finished) {
                         return Ok(());
                     }
+                    self.announce_address().await?;
                     self.poll_verification().await?;
                     if self.poll_leave().await? {
                         return Ok(());
@@ -316,7 +319,7 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        self.validate_spec(&spec)?;
+        self.validate_spec(&bootstrap)?;
         let disk_failed = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         // Persist the verification state before the membership. Otherwise, a crash in between could let a node with a
         // replaced disk count toward read quorums.
@@ -358,7 +361,8 @@ impl ControlPlane {
         Ok(self.state())
     }
 
-    fn validate_spec(&self, spec: &ClusterSpec) -> Result<(), Failure> {
+    fn validate_spec(&self, bootstrap: &Bootstrap) -> Result<(), Failure> {
+        let spec = &bootstrap.spec;
         let conflict = |text: String| Failure::new(FailureCode::Conflict, text);
         if spec.cluster != self.shared.cluster {
             let ours = self.shared.cluster;
@@ -367,13 +371,9 @@ impl ControlPlane {
         let Some(member) = spec.roster.member(self.shared.node) else {
             return Err(conflict(format!("this node ({}) is not in the cluster's member list", self.shared.node)));
         };
-        let advertised = self.shared.config.advertise;
-        if member.address != advertised {
-            return Err(conflict(format!(
-                "the member list has {} at {}, but the node advertises {advertised}; use that address, or correct \
-                 advertise or listen in the node's configuration",
-                member.name, member.address
-            )));
+        // A node that joins an existing cluster may have moved, and announces its address afterward.
+        if bootstrap.disk_origin() == DiskOrigin::Bootstrap {
+            check_advertised(&self.shared, &member.address).map_err(conflict)?;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! A shard's inbox: the queue of inputs from other tasks and threads, which the shard drains in bulk.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -56,8 +57,9 @@ pub(crate) enum ShardInput {
     /// The gossip connection to a peer came up and reported the UDP ports of the peer's shards.
     Ports {
         peer: PeerIndex,
-        /// The UDP ports, indexed by the peer's shard number.
-        ports: Vec<u16>,
+        /// The addresses of the peer's shards, by shard number. They have the IP address that the gossip connection
+        /// reached, so a shard never resolves a name.
+        ports: Vec<SocketAddr>,
         /// The peer process that listens on the ports.
         process: ProcessId,
     },

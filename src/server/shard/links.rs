@@ -1,6 +1,6 @@
 //! A shard's links to the shards of its peers.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,7 +35,6 @@ pub(crate) struct LinkContext {
 #[derive(Debug)]
 struct PeerLinks {
     id: NodeId,
-    ip: IpAddr,
     links: Vec<Link>,
     link_up: Vec<bool>,
     was_up: bool,
@@ -60,33 +59,27 @@ impl ShardLinks {
     /// address are connected later, when their gossip connection reports their ports.
     pub(crate) fn update_view(&mut self, view: &View) {
         for (index, id) in view.nodes().iter().enumerate() {
-            let ip = view.roster.member(*id).map(|member| member.address.ip());
-            if let Some(peer) = self.peers.get_mut(index) {
-                peer.ip = ip.unwrap_or(peer.ip);
-                if ip.is_none() {
-                    peer.links.drain(..).for_each(|link| link.stop());
-                }
-            } else {
-                let ip = ip.unwrap_or(IpAddr::from([0, 0, 0, 0]));
-                self.peers.push(PeerLinks { id: *id, ip, links: Vec::new(), link_up: Vec::new(), was_up: false });
+            match self.peers.get_mut(index) {
+                Some(peer) if view.roster.member(*id).is_none() => peer.links.drain(..).for_each(|link| link.stop()),
+                Some(_) => {}
+                None => self.peers.push(PeerLinks { id: *id, links: Vec::new(), link_up: Vec::new(), was_up: false }),
             }
         }
     }
 
-    /// Opens a reconnecting QUIC connection to each shard of a peer, keeping existing connections to the same process
-    /// and port. Requires a Tokio runtime.
-    pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[u16], process: ProcessId) {
+    /// Opens a reconnecting QUIC connection to each shard of a peer, keeping existing connections to the same
+    /// process. Requires a Tokio runtime.
+    pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[SocketAddr], process: ProcessId) {
         let cx = self.cx.clone();
         let Some(state) = self.peers.get_mut(peer.as_index()) else { return };
         for link in state.links.drain(ports.len().min(state.links.len())..) {
             link.stop();
         }
         state.link_up.resize(ports.len(), false);
-        for (shard, port) in ports.iter().enumerate() {
-            let address = SocketAddr::new(state.ip, *port);
+        for (shard, &address) in ports.iter().enumerate() {
             match state.links.get(shard) {
                 Some(link) => {
-                    link.set_address(address);
+                    link.set_address(address.into());
                     link.on_inbound_session(process);
                 }
                 None => state.links.push(start_link(&cx, state.id, address, peer, shard)),
@@ -132,7 +125,7 @@ impl ShardLinks {
 fn start_link(cx: &LinkContext, node: NodeId, address: SocketAddr, peer: PeerIndex, shard: usize) -> Link {
     let owner = ShardLink { cx: cx.clone(), node, peer, shard };
     let options = LinkOptions {
-        address,
+        address: address.into(),
         node,
         session: SessionOptions::new(ConnectionPurpose::Data),
         seed: crate::entropy::seed_u64(),
@@ -160,7 +153,7 @@ impl LinkOwner for ShardLink {
         ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.hello.clone() }
     }
 
-    fn on_up(&self, _hello: &Hello) {
+    fn on_up(&self, _: &Peer) {
         self.cx.inbox.push(ShardInput::Link { peer: self.peer, shard: self.shard, up: true });
     }
 

@@ -100,7 +100,7 @@ impl ShardThread {
 fn run(
     options: ShardThreadOptions,
     bound: &mpsc::SyncSender<Result<(), BindError>>,
-    startup_rx: oneshot::Receiver<ShardStartup>,
+    mut startup_rx: oneshot::Receiver<ShardStartup>,
 ) -> ShardExit {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -122,8 +122,15 @@ fn run(
         };
         drop(bound.send(Ok(())));
         tokio::spawn(reload_server_config(endpoint.clone(), renewals, ConnectionPurpose::Data));
-        // Until the node is a member, incoming connections queue up, and excess ones are dropped.
-        let Ok(startup) = startup_rx.await else { return ShardExit::Stopped };
+        let startup = loop {
+            tokio::select! {
+                biased;
+                startup = &mut startup_rx => break startup,
+                // The node is not a member yet. A refusal shows the reachability check that this port is open.
+                Some(incoming) = endpoint.accept() => incoming.refuse(),
+            }
+        };
+        let Ok(startup) = startup else { return ShardExit::Stopped };
         // Run as a spawned task. In the `block_on` future, Tokio would poll for I/O two extra times per turn.
         let served = tokio::spawn(serve(options, endpoint.clone(), startup)).await;
         let exit = served.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));

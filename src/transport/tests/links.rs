@@ -66,7 +66,7 @@ impl LinkOwner for RecordingOwner {
         self.attempts.fetch_add(1, Ordering::Relaxed);
         self.connect_options.clone()
     }
-    fn on_up(&self, _: &Hello) {
+    fn on_up(&self, _: &Peer) {
         self.record(LinkEvent::Up);
     }
     fn on_frame(&self, frame: Frame) {
@@ -82,7 +82,7 @@ impl LinkOwner for RecordingOwner {
 
 fn link_options(address: SocketAddr, purpose: ConnectionPurpose) -> LinkOptions {
     let options = SessionOptions { handshake_timeout: Duration::from_millis(500), ..SessionOptions::new(purpose) };
-    LinkOptions { address, node: SERVER, session: options, seed: 1, gate: None, stats: Arc::default() }
+    LinkOptions { address: address.into(), node: SERVER, session: options, seed: 1, gate: None, stats: Arc::default() }
 }
 
 /// Returns a connected link, its recording owner and its task.
@@ -231,17 +231,16 @@ async fn disconnected_link_fails_sends_immediately_and_reports_the_reason() {
 }
 
 #[tokio::test]
-async fn link_follows_its_node_to_another_address() {
+async fn link_uses_a_new_address_only_after_its_session_ends() {
     let fixture = Fixture::new();
     let (old, new) = (fixture.serve(echo), fixture.serve(echo));
     let (link, owner, _) = connected_link(&fixture, old.address, ConnectionPurpose::Data).await;
-    link.set_address(new.address);
-    wait_until("the new address", || new.stats.snapshot().sessions == 1 && link.is_up()).await;
-    assert_eq!(
-        owner.events(),
-        [LinkEvent::Up, LinkEvent::Down("the node's address has changed".to_owned()), LinkEvent::Up]
-    );
-    assert_eq!(link.status().address, new.address);
+    link.set_address(format!("localhost:{}", new.address.port()).parse().unwrap());
+    link.send(StreamClass::Normal, frame(Kind::Get, 1, &b""[..])).unwrap();
+    wait_until("a reply", || owner.events().len() >= 2).await;
+    assert_eq!(owner.events(), [LinkEvent::Up, LinkEvent::Frame(1)]);
+    link.on_inbound_session(Hello { process: 9, ..hello(Some(SERVER)) }.process_id());
+    wait_until("the new address", || link.peer().is_some_and(|peer| peer.address() == new.address)).await;
     old.assert_closed_with("no longer needed").await;
 }
 
@@ -335,7 +334,7 @@ impl LinkOwner for LocalOwner {
     fn connect_options(&self) -> ConnectOptions {
         self.connect_options.clone()
     }
-    fn on_up(&self, _: &Hello) {
+    fn on_up(&self, _: &Peer) {
         self.events.borrow_mut().push(LinkEvent::Up);
     }
     fn on_frame(&self, frame: Frame) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_pki::tls::{quic_client_config, quic_server_config};
 use quorate_pki::{CertTime, Credentials, ExpectedNode, ReloadableCredentials, Role, revocation};
-use quorate_protocol::wire::{Frame, Hello, Kind};
+use quorate_protocol::wire::{Frame, Kind};
 
 use super::fixture::*;
 use crate::*;
@@ -110,7 +110,7 @@ impl LinkOwner for ReloadingOwner {
         let config = client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
         ConnectOptions { endpoint: self.endpoint.clone(), config, hello: hello(Some(PEER)) }
     }
-    fn on_up(&self, _: &Hello) {
+    fn on_up(&self, _: &Peer) {
         self.events.lock().unwrap().push("up".to_owned());
     }
     fn on_frame(&self, frame: Frame) {
@@ -141,7 +141,7 @@ async fn link_renews_its_session_without_losing_replies() {
     };
     let events = owner.events.clone();
     let options = LinkOptions {
-        address,
+        address: address.into(),
         node: SERVER,
         session: SessionOptions::new(ConnectionPurpose::Data),
         seed: 1,

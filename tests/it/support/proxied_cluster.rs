@@ -68,7 +68,7 @@ impl ProxiedCluster {
     /// Connects a Rust client on `side` through the nodes in `seeds`. It uses sloppy quorums with R = W = 2.
     pub(crate) fn client(&self, runtime: &Runtime, side: u8, seeds: &[usize]) -> Client {
         self.proxy.set_client_side(side);
-        let seeds = seeds.iter().map(|node| self.address(*node)).collect();
+        let seeds = seeds.iter().map(|node| self.address(*node));
         let mut options = ClientOptions::new(seeds, self.credentials("app"));
         options.quorums = Quorums { read: Some(2), write: Some(2), strictness: Strictness::Sloppy };
         runtime.block_on(Client::connect(options)).expect("failed to connect to the cluster")

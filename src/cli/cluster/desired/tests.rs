@@ -10,7 +10,7 @@ fn named<T>(name: &str, value: T) -> NameValue<T> {
     NameValue { name: name.to_owned(), value }
 }
 
-fn address(port: u16) -> SocketAddr {
+fn address(port: u16) -> HostPort {
     ([127, 0, 0, 1], port).into()
 }
 

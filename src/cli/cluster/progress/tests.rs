@@ -180,6 +180,7 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
         unrepaired_partitions: 0,
         clock_skew_ms: 0,
         uptime_s: 0,
+        resolve_errors: Vec::new(),
         purge: None,
         generation: BootGeneration::new(1),
         peers: Vec::new(),

@@ -26,9 +26,13 @@ fn any_removal() -> impl Strategy<Value = Removal> {
 fn any_registry() -> impl Strategy<Value = MemberRegistry> {
     let members = prop::collection::vec((1_u32..4, 0_u8..5, 7000_u16..7003), 0..6);
     let removal = prop::collection::vec((0_u8..5, any_removal()), 0..4);
-    (members, removal).prop_map(|(members, removal)| {
+    let moves = prop::collection::vec((0_u128..5, 7000_u16..7003), 0..4);
+    (members, removal, moves).prop_map(|(members, removal, moves)| {
         let listed = members.into_iter().map(|(number, id, port)| registry_of(number, vec![member(id, port)]));
         let registry = listed.fold(MemberRegistry::default(), MemberRegistry::join);
+        let registry = moves
+            .into_iter()
+            .fold(registry, |it, (id, port)| it.with_address(NodeId::new(id), ([127, 0, 0, 1], port).into()));
         removal
             .into_iter()
             .fold(registry, |registry, (id, removal)| registry.with_removal(NodeId::new(u128::from(id)), removal))
@@ -83,7 +87,7 @@ fn invalid_registry_is_rejected() {
     let nameless = Member { name: String::new(), ..member(1, 7000) };
     let listed = |node: u128, member| MemberRegistry {
         members: BTreeMap::from([(NodeId::new(node), (LayoutId::default(), member))]),
-        removed: BTreeMap::new(),
+        ..MemberRegistry::default()
     };
     assert!(matches!(refused(&listed(1, nameless)), RegistryError::Member(_)));
     assert_eq!(refused(&listed(2, member(1, 7000))), RegistryError::Malformed);
@@ -97,8 +101,8 @@ fn golden_bytes_pin_the_record() {
     let removal = Removal { by: RemovedBy::Admin("al".to_owned()), accept_loss: true };
     let registry = registry_of(1, vec![member(1, 7000)]).with_removal(NodeId::new(2), removal);
     // Fields: format | 1 member: node 1 | layout 1, hash 0 | node 1, "n1", no zone, weight 1, IPv4 127.0.0.1:7000 | 1
-    // removal: node 2 | by administrator "al" | loss accepted
+    // removal: node 2 | by administrator "al" | loss accepted | no changed addresses
     let expected =
-        [&[1, 1, 1, 1, 0, 1, 2, b'n', b'1', 0, 1, 0, 127, 0, 0, 1, 0xd8, 0x36][..], &[1, 2, 0, 2, b'a', b'l', 1]];
+        [&[1, 1, 1, 1, 0, 1, 2, b'n', b'1', 0, 1, 0, 127, 0, 0, 1, 0xd8, 0x36][..], &[1, 2, 0, 2, b'a', b'l', 1, 0]];
     assert_eq!(registry.to_record(), expected.concat());
 }

@@ -107,7 +107,7 @@ fn authorizer() -> RosterAuthorizer {
 
 /// Regression test: after a disk replacement, the new process was rejected for 12 s as a duplicate of the dead one.
 #[test]
-fn second_process_is_accepted_only_from_the_same_port() {
+fn second_process_is_accepted_only_after_the_first_has_exited() {
     let ca = Authority::generate(CLUSTER, 10 * HOUR, CertTime::now()).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let authorizer = authorizer();
@@ -134,5 +134,25 @@ fn second_process_is_accepted_only_from_the_same_port() {
     assert_eq!(sessions, 1, "the killed process's session should be forgotten");
     let error = connect_from(loopback(), 1).map(|_| ()).unwrap_err().to_string();
     assert!(error.contains("another process of node"), "{error}");
+
+    let expire_probe =
+        || authorizer.lock().processes.get_mut(&MEMBER).unwrap().probe.as_mut().unwrap().0 -= PROBE_TIMEOUT;
+    let is_acknowledged = || {
+        let process = &authorizer.lock().processes[&MEMBER];
+        process.connections[0].stats().frame_rx.acks > process.probe.unwrap().1
+    };
+    let started = Instant::now();
+    while !is_acknowledged() {
+        assert!(started.elapsed() < Duration::from_secs(60), "the running process should acknowledge the probe");
+        std::thread::yield_now();
+    }
+    expire_probe();
+    assert!(connect_from(loopback(), 1).is_err(), "a process that acknowledges probes is never replaced");
     second.kill();
+    // A last acknowledgment may still be in flight, which restarts the probe.
+    let is_accepted = |_| {
+        expire_probe();
+        connect_from(loopback(), 1).is_ok()
+    };
+    assert!((0..3).any(is_accepted), "a killed process should be replaced before its idle timeout");
 }
