@@ -77,9 +77,8 @@ const DEFAULT_PARTITIONS_MIN: u32 = 64;
 ///
 /// The command is safe to repeat: existing members are unchanged, and the remaining nodes join.
 ///
-/// Repeat it after a disk replacement to make the empty node rejoin. All listed nodes must respond, and --replicas must
-/// match. At layout 1, list all members with the original --zone and --weight. At a later layout, the empty node and
-/// one intact member are enough. Never list only empty nodes, because that creates a new cluster.
+/// A member that lost its disk does not need this command, because it rejoins through its configured seeds. Listing
+/// only empty nodes always creates a new cluster.
 #[derive(Debug, Args)]
 struct CreateArgs {
     /// Name and control address of each member, such as n1=kv1.example.org:7400 or n1=10.0.0.1:7400. It must be the

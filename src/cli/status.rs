@@ -321,8 +321,10 @@ fn add_node_problems(status: &NodeStatus, address: &HostPort, messages: &mut Vec
             .push((TextStyle::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
     }
     if status.cluster.is_none() {
-        let text =
-            format!("{name} ({address}) is waiting for `quorate cluster create` or `quorate cluster change --add`");
+        let text = format!(
+            "{name} ({address}) is waiting for `quorate cluster create` or `quorate cluster change --add`, or \
+             to rejoin through its seeds"
+        );
         messages.push((TextStyle::Good, text));
     }
 }

@@ -40,6 +40,12 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
+    /// Records why the node cannot rejoin. Returns whether the reason has changed.
+    pub(crate) fn set_rejoin_error(&self, error: &str) -> bool {
+        let mut latest = self.rejoin_error.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.replace(error.to_owned()).as_deref() != Some(error)
+    }
+
     pub(crate) fn start_connecting(&self, now: Instant) {
         self.connecting_since.get_or_init(|| now);
     }
@@ -119,7 +125,7 @@ fn check_host(shared: &NodeShared) -> Result<(), String> {
 }
 
 /// Checks that the shards would send requests to enough members for the default quorums.
-fn check_quorum(view: &View, peers: &[PeerStatus]) -> Result<(), String> {
+pub(crate) fn check_quorum(view: &View, peers: &[PeerStatus]) -> Result<(), String> {
     let is_down = |peer: &&PeerStatus| !peer.connected || peer.liveness == state_name(MemberState::Unreachable);
     let down: Vec<&str> = peers.iter().filter(is_down).map(|peer| peer.name.as_str()).collect();
     let reachable = 1 + peers.len() - down.len();

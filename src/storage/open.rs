@@ -100,8 +100,8 @@ impl OpenError {
 fn recovery_advice(database: &Path) -> String {
     let data_dir = database.parent().unwrap_or(database).display();
     format!(
-        "to restore this node from the other replicas, move {data_dir} away, restart the node and rerun the \
-         original `quorate cluster create ..` command; `quorate status` shows when the restore is complete"
+        "to restore this node from the other replicas, move {data_dir} away and restart the node, which \
+         rejoins through its `seeds`; `quorate status` shows when the restore is complete"
     )
 }
 

@@ -88,7 +88,7 @@ fn corrupt_database_error_gives_recovery_steps_that_work() {
     let current = cluster.path("n1/rocksdb/CURRENT");
     let original = fs::read(&current).expect("read RocksDB's CURRENT file");
     let start = || CliCommand::new().current_dir(&cluster.path("")).args(["server", "--config", "n1.toml"]).run();
-    let advice = ["n1/rocksdb", "corrupt", "move", "away", "quorate cluster create", "from the other replicas"];
+    let advice = ["n1/rocksdb", "corrupt", "move", "away", "`seeds`", "from the other replicas"];
     fs::write(&current, b"MANIFEST-999999\n").expect("write the file");
     start().expect_code(1).expect_stderr(&advice);
     // Without CURRENT, RocksDB would treat the directory as a new database and delete the existing files.

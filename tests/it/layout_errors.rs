@@ -104,7 +104,7 @@ fn data_loss_can_be_accepted_after_removing_two_dead_owners() {
     }
 }
 
-/// After a disk is lost, the operator repeats the original `cluster create` command, although the layout has changed.
+/// After a disk is lost, a deployment job repeats the original `cluster create`, although the layout has changed.
 #[test]
 fn replaced_disk_receives_the_current_layout_after_an_undo() {
     let mut cluster = three_of_five();
@@ -131,7 +131,7 @@ fn replaced_disk_receives_the_current_layout_after_an_undo() {
     });
 }
 
-/// At layout 1, `cluster create` needs every member, so the runbook uses the command that `cluster progress` prints.
+/// A node without seeds is brought back by the command that `cluster progress` prints.
 #[test]
 fn emptied_node_rejoins_with_add_while_another_member_is_down() {
     let mut cluster = three_of_five();

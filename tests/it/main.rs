@@ -26,6 +26,7 @@
 //! | `cas_chaos` | Registers, counters and locks under faults and cluster changes |
 //! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
+//! | `rejoin` | Members that return with an empty disk |
 //! | `readiness` | `/readyz` and rolling restarts |
 //! | `port_mapping` | Clients that reach only one port of a seed |
 //! | `addresses` | Host names, members that change their addresses, and the reachability check |
@@ -97,6 +98,7 @@ mod readiness;
 mod rebalance;
 mod rebalance_speed;
 mod records_rows;
+mod rejoin;
 mod s3;
 mod sd_notify;
 mod sets;

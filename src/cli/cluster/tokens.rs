@@ -106,7 +106,7 @@ async fn connect_all(
             let control = AdminClient::connect_member(credentials, member, timeout).await?;
             let state: NodeState = control.state().await?;
             let keys =
-                state.spec.context("the node has not joined the cluster; repeat `quorate cluster create`")?.token_keys;
+                state.spec.context("the node has not joined the cluster; its /readyz gives the reason")?.token_keys;
             anyhow::Ok(MemberKeys { name: member.name.clone(), control, keys })
         };
         match request.await {

@@ -96,7 +96,7 @@ section! {
 
         /// Control addresses of some members, up to 64. A node that cannot reach the members at their last known
         /// addresses finds them through these. Use names or addresses that do not change. The list may include this
-        /// node, and a name may resolve to several nodes.
+        /// node, and a name may resolve to several nodes. A member that lost its disk also rejoins through them.
         seeds: List = Example "[\"kv1.example.org:7400\", \"kv2.example.org:7400\"]",
 
         /// Number of threads that serve partitions, 1 to 64. More shards than CPU cores increase latency.

@@ -37,6 +37,8 @@ use crate::state::NodeShared;
 pub(crate) enum ControlCommand {
     /// Create or join a cluster. The reply is the node's resulting state.
     Create(Box<Bootstrap>, oneshot::Sender<Result<NodeState, Failure>>),
+    /// Return the encoded state with which the given member can rejoin, if this node belongs to a cluster.
+    Rejoin(NodeId, oneshot::Sender<Option<Bytes>>),
     /// Change the keys that authenticate context tokens.
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Return the node's identity and, if it has joined a cluster, that cluster's definition.
@@ -226,6 +228,7 @@ impl ControlHandler {
             }
             Some(Kind::Compact) => self.handle_compact(peer, frame).map(|reply| Some((Kind::CompactReply, reply))),
             Some(Kind::Reach) => self.handle_reach(frame, sender).map(|()| None),
+            Some(Kind::Rejoin) => self.handle_rejoin(peer, sender, correlation).map(|()| None),
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => self.handle_epoch_check(peer, frame, sender).map(|()| None),
             _ => Err(Failure::new(
@@ -269,6 +272,13 @@ impl ControlHandler {
             let unreachable = super::reach::check(&handler.0, &request).await;
             handler.send(&sender, correlation, Kind::ReachReply, encode_control(&unreachable));
         });
+        Ok(())
+    }
+
+    fn handle_rejoin(&self, peer: &Peer, sender: FrameSender, correlation: u64) -> Result<(), Failure> {
+        let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
+        let command = |reply_tx| ControlCommand::Rejoin(node, reply_tx);
+        self.submit(sender, correlation, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(uninitialized)?)));
         Ok(())
     }
 

@@ -240,6 +240,7 @@ impl ControlPlane {
         let cx = self.cx.clone();
         let acceptor = Acceptor::new(cx.endpoint.clone(), ConnectionPurpose::Control, cx.accept_policy.clone());
         tokio::spawn(acceptor.run(cx));
+        tokio::spawn(super::rejoin::run(self.cx.clone()));
         seeds::spawn(&self.cx);
         let shared = self.shared.clone();
         tokio::spawn(watch_disk(move || shared.poll_disk_space()));

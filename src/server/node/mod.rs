@@ -1,7 +1,8 @@
 //! The lifecycle of a node, which consists of a control thread, an HTTP thread, one thread per shard and a store.
 //!
 //! 1. Start: load the credentials, open the store, record the boot and bind the ports. On error, nothing keeps running.
-//! 2. Waiting: the control port accepts only administrators, until one sends `Create` or `Join`.
+//! 2. Waiting: the control port accepts only administrators, until one sends `Create` or `Join`, or until the node
+//!    rejoins through a seed.
 //! 3. Member: the shards serve requests, and the node keeps links to the other members.
 //! 4. Stop: reject new requests, finish those in flight, fsync and close the store.
 
@@ -42,6 +43,7 @@ pub(crate) mod disk_space;
 pub(crate) mod fd_limits;
 mod metadata;
 mod purge;
+mod rejoin;
 pub mod reload;
 pub mod run;
 pub mod startup_phase;
@@ -262,6 +264,7 @@ impl ControlPlane {
                     return Err(NodeError::Disk(reason.unwrap_or_default()));
                 }
             }
+            ControlCommand::Rejoin(member, reply_tx) => drop(reply_tx.send(self.rejoin_reply(member))),
             ControlCommand::Rekey(rekey, reply_tx) => drop(reply_tx.send(self.rekey(&rekey))),
             ControlCommand::EpochCheck(node, check, reply_tx) => {
                 let check_reply = self.epochs.handle_check(self.shared.clock.instant(), node, &check);

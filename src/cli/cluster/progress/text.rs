@@ -165,7 +165,7 @@ fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberRe
     let (name, layout) = (label_of(metadata.registry(), node), metadata.layout().id());
     let address = metadata.registry().member(node).map(|member| member.address.to_string()).unwrap_or_default();
     let reason = match reason {
-        NonMemberReason::NotJoined => "has an empty data directory; add it",
+        NonMemberReason::NotJoined => "has an empty data directory; unless it rejoins through its seeds, add it",
         NonMemberReason::OtherCluster => {
             "belongs to another cluster; stop it, empty its data directory, restart it, and add it"
         }

@@ -142,6 +142,19 @@ fn joining_or_verification_invalidates_cached_status() {
     }
 }
 
+/// Regression test: a node whose peers could not answer its probes failed every request, but was ready.
+#[test]
+fn connected_but_unreachable_members_do_not_make_a_quorum() {
+    let backend = backend(1);
+    backend.shared.set_view(Arc::new(view()));
+    let mut peers = backend.status().peers;
+    peers[0].connected = true;
+    for (liveness, is_ready) in [("alive", true), ("suspect", true), ("unreachable", false)] {
+        peers[0].liveness = liveness.to_owned();
+        assert_eq!(crate::readiness::check_quorum(&view(), &peers).is_ok(), is_ready, "{liveness}");
+    }
+}
+
 #[test]
 fn ages_keep_growing_without_new_reports() {
     let published = report(0, 1);

@@ -1,0 +1,112 @@
+//! Tests of members that start with an empty data directory and rejoin through their seeds.
+
+use std::fs;
+
+use quorate_client::AdminClient;
+use quorate_pki::Role;
+use quorate_protocol::ring::{Member, RingParameters, Roster};
+use quorate_protocol::wire::ClusterSpec;
+
+use crate::readiness::wait_for_readyz;
+use crate::rebalance::change;
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::process::Signal;
+use crate::{DEADLINE, wait_for};
+
+/// Starts `nodes` empty nodes, of which the first `seeds` are the seeds of all.
+fn start_with_seeds(nodes: usize, seeds: usize) -> TestCluster {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
+    let seeds: Vec<String> = (0..seeds).map(|node| cluster.address(node).to_string()).collect();
+    for node in 0..nodes {
+        cluster.nodes[node].set_env("QUORATE_SEEDS", seeds.join(","));
+        cluster.start_node(node);
+    }
+    cluster
+}
+
+fn restart_empty(cluster: &mut TestCluster, node: usize) {
+    cluster.nodes[node].kill();
+    fs::remove_dir_all(cluster.path(&format!("n{}", node + 1))).expect("failed to remove the data directory");
+    cluster.start_node(node);
+}
+
+/// The writes reach only n1 and n3. While n3 is down, a quorum of n2 and the emptied n1 would report them as absent.
+#[test]
+fn lost_disk_rejoins_while_another_node_is_down() {
+    const ITEMS: [&str; 2] = ["/v1/kv/t/k?quorum=strict", "/v1/kv/t.cas/k"];
+    let mut cluster = start_with_seeds(3, 3);
+    cluster.create_with(&["--partitions", "8"]).expect_code(0);
+    cluster.wait_all_ready();
+    cluster.nodes[1].signal(Signal::TERM);
+    cluster.nodes[1].wait();
+    for item in ITEMS {
+        cluster.http(0).put(item, None, b"kept").expect(200);
+    }
+    cluster.nodes[2].kill();
+    restart_empty(&mut cluster, 0);
+    cluster.start_node(1);
+
+    let assert_unverified = |cluster: &TestCluster| {
+        wait_for_readyz(&cluster.http(0), "may have lost acknowledged writes").expect(503);
+        cluster.wait_connected(&[0, 1]);
+        wait_for("n1 stores writes", || match cluster.http(0).put("/v1/kv/t/new?timeout_ms=300", None, b"v") {
+            response if response.status == 200 => Ok(()),
+            response => Err(response.to_string()),
+        });
+        for item in ["/v1/kv/t/k?quorum=strict&timeout_ms=300", "/v1/kv/t.cas/k?timeout_ms=300"] {
+            let response = cluster.http(1).get(item);
+            assert!(response.status >= 500, "{response}");
+        }
+    };
+    assert_unverified(&cluster);
+    cluster.nodes[0].kill();
+    cluster.start_node(0);
+    assert_unverified(&cluster);
+
+    cluster.start_node(2);
+    cluster.wait_all_ready();
+    assert_eq!(cluster.create().expect_code(0).text().matches("already a member").count(), 3);
+    cluster.nodes[2].signal(Signal::TERM);
+    cluster.nodes[2].wait();
+    for item in ITEMS {
+        assert_eq!(cluster.http(0).get(item).expect(200).body, b"kept");
+    }
+}
+
+/// With a replication factor of 1, a node that joined through its seed would stay unverified forever.
+#[test]
+fn seed_does_not_preempt_a_slow_cluster_create() {
+    let cluster = start_with_seeds(2, 2);
+    let member = |node: usize| {
+        let name = format!("n{}", node + 1);
+        let Role::Node(id) = cluster.credentials(&name).identity().role else { panic!("{name} is not a node") };
+        Member { id, name, zone: String::new(), weight: 1, address: cluster.address(node).into() }
+    };
+    let (admin, roster) = (cluster.credentials("ops"), Roster::new(vec![member(0), member(1)]).unwrap());
+    let parameters = RingParameters { partitions: 4, replicas: 1, hash_seed: 1 };
+    let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).unwrap();
+    let create = |node| {
+        let request = async { AdminClient::connect(&admin, member(node).address, DEADLINE).await?.create(&spec).await };
+        runtime().block_on(request).unwrap();
+    };
+    create(0);
+    wait_for_readyz(&cluster.http(1), "no reachable member remembers an earlier disk");
+    create(1);
+    cluster.wait_all_ready();
+}
+
+#[test]
+fn seed_admits_neither_a_new_node_nor_a_second_process_nor_a_removed_one() {
+    let mut cluster = start_with_seeds(4, 1);
+    cluster.create_with_nodes(3, &["--partitions", "4"]).expect_code(0);
+    cluster.wait_ready(&[0, 1, 2]);
+    wait_for_readyz(&cluster.http(3), "is not a cluster member");
+
+    fs::write(cluster.path("n4.toml"), cluster.config(3).replace("certs/n4", "certs/n3")).unwrap();
+    restart_empty(&mut cluster, 3);
+    wait_for_readyz(&cluster.http(3), "is already connected");
+
+    change(&cluster, &["--remove", "n3", "--dead", "--timeout", "1s"]);
+    wait_for_readyz(&cluster.http(3), "is no longer a member");
+    assert_eq!(cluster.status(3)["node"]["role"], "waiting");
+}
