@@ -25,13 +25,15 @@ use std::time::{Duration, Instant};
 
 pub use error::LocalClusterError;
 pub use ports::PortBlock;
-use quorate_client::{AdminClient, Client, ClientError, ClientOptions};
+use quorate_client::{AdminClient, Client, ClientError, ClientOptions, wall_clock_now};
 use quorate_config::Profile;
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
+use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
+use quorate_protocol::access::{AccessPolicy, Principal};
 use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, RingParameters, Roster};
-use quorate_protocol::types::{Address, WallTime};
-use quorate_protocol::wire::{AccessKey, AccessKeys, AccessSecret, ClusterSpec};
+use quorate_protocol::types::Address;
+use quorate_protocol::wire::ClusterSpec;
 pub use server::NodeAction;
 pub(super) use server::ServerProcess;
 
@@ -135,6 +137,8 @@ impl LocalCluster {
             server.start()?;
         }
         cluster.create(options).await?;
+        let token = AccessPolicy::new_token(principal(), hash_token(&cluster.http_token), wall_clock_now(), None);
+        cluster.change_access(&token.join(AccessPolicy::full_access(&principal()))).await?;
         cluster.wait_until_serving(options).await?;
         Ok(cluster)
     }
@@ -176,24 +180,22 @@ impl LocalCluster {
 
     /// Creates an S3 access key, installs it on every node, and returns its ID and secret.
     pub async fn create_access_key(&self) -> Result<(String, String), LocalClusterError> {
-        let (id, secret) =
-            (format!("QBENCH{:016X}", random_u64()?), format!("{:016x}{:016x}", random_u64()?, random_u64()?));
-        let key = AccessKey {
-            name: "bench".to_owned(),
-            secret: AccessSecret::new(secret.clone()),
-            bucket: None,
-            read_only: false,
-            created: WallTime::from_millis(CertTime::now().as_unix() * 1000),
-            revoked: false,
-        };
+        let (id, secret) = generate_access_key()?;
+        self.change_access(&AccessPolicy::new_access_key(principal(), id.clone(), secret.clone(), wall_clock_now()))
+            .await?;
+        Ok((id, secret.expose().to_owned()))
+    }
+
+    /// Applies a change of the access policy on every node.
+    async fn change_access(&self, change: &AccessPolicy) -> Result<(), LocalClusterError> {
         for address in &self.addresses {
             let request = async {
-                let control = AdminClient::connect(&self.admin, *address, ATTEMPT_TIMEOUT).await?;
-                control.access_keys(AccessKeys::single(id.clone(), key.clone())).await
+                let control = AdminClient::connect(&self.admin, *address, STARTUP_TIMEOUT).await?;
+                control.change_access(change).await
             };
             request.await.map_err(|error| self.not_serving(&error))?;
         }
-        Ok((id, secret))
+        Ok(())
     }
 
     /// Returns the names of the nodes.
@@ -244,10 +246,10 @@ impl LocalCluster {
             servers.push(ServerProcess::new(&name, &program, &dir.0));
             addresses.push(options.advertised(control));
         }
-        let client = issue_credentials(&ca, &dir, "client", Role::Client("bench".to_owned()))?;
+        let client = issue_credentials(&ca, &dir, "client", Role::Client(principal().to_string()))?;
         let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
         profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
-        let http_token = format!("{:016x}{:016x}", random_u64()?, random_u64()?);
+        let http_token = generate_token()?.expose().to_owned();
         dir.write(TOKEN_FILE, &http_token)?;
         Ok(Self { servers, dir, addresses, client, admin, http_token, ports })
     }
@@ -327,6 +329,11 @@ impl LocalCluster {
 
 const PROFILE_FILE: &str = "client.toml";
 const TOKEN_FILE: &str = "http.token";
+
+/// Returns the principal of the client certificate, the token and the access keys.
+fn principal() -> Principal {
+    "bench".parse().expect("the name is valid")
+}
 
 fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError> {
     let LocalClusterOptions { nodes, replicas, read_quorum, write_quorum, .. } = options;

@@ -150,6 +150,8 @@ struct CreatePlan {
     partitions_explicit: bool,
     replicas: u8,
     tables: Vec<TableRecord>,
+    /// The administrator's credential flags, for suggested commands.
+    admin_flags: String,
 }
 
 /// A node listed in `cluster create`, with its address, zone and weight.
@@ -191,6 +193,7 @@ impl CreateArgs {
             members: self.nodes.iter().map(planned).collect(),
             partitions: self.partitions.unwrap_or(partitions_for(nodes, self.replicas).max(DEFAULT_PARTITIONS_MIN)),
             partitions_explicit: self.partitions.is_some(),
+            admin_flags: self.admin.flags(),
             replicas: self.replicas,
             tables: tables.into_iter().map(|(name, policy)| TableRecord { name, policy }).collect(),
         })
@@ -421,6 +424,7 @@ async fn connect_all(
 /// Returns the instructions that are printed after `cluster create`, including a sample client profile.
 fn next_steps(plan: &CreatePlan) -> String {
     let nodes: Vec<String> = plan.members.iter().map(|planned| format!("\"{}\"", planned.address)).collect();
+    let (member, admin_flags) = (&plan.members.first().expect("a cluster has a member").address, &plan.admin_flags);
     let copies = plan.members.len();
     let under_replicated_note = match copies < usize::from(plan.replicas) {
         true => format!(
@@ -431,7 +435,9 @@ fn next_steps(plan: &CreatePlan) -> String {
         false => String::new(),
     };
     format!(
-        "{under_replicated_note}next: run `quorate cert client app` if you have no client certificate, save this as \
+        "{under_replicated_note}clients have no access until you grant it; to let `app` use all tables and buckets:\n\
+         \x20 quorate access grant app write 'table:*' 'bucket:*' --member {member}{admin_flags}\n\
+         next: run `quorate cert client app` if you have no client certificate, save this as \
          client.toml next to the certs directory, and pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = \
          [{}]\n\x20 certificate = \"certs/app.crt\"\n\x20 key = \"certs/app.key\"\n\x20 ca = \"certs/ca.crt\"\n",
         nodes.join(", ")

@@ -203,20 +203,29 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ),
     ("object info", &[("quorate object info photos/2026/cat.jpg", "Show the size, ETag, content type and metadata")]),
     (
-        "s3 key add",
+        "access grant",
         &[
             (
-                "quorate s3 key add backup --profile admin.toml",
-                "Create a key for an S3 client such as restic or rclone",
+                "quorate access grant shop write table:carts bucket:photos --admin alice",
+                "Let shop use one table and one bucket",
             ),
-            (
-                "quorate s3 key add web --bucket photos --read-only --profile admin.toml",
-                "Create a read-only key for one bucket",
-            ),
+            ("quorate access grant reports read 'table:*' --admin alice", "Let reports read every table"),
         ],
     ),
-    ("s3 key list", &[("quorate s3 key list --profile admin.toml", "List the access keys")]),
-    ("s3 key revoke", &[("quorate s3 key revoke backup --profile admin.toml", "Revoke the key named backup")]),
+    ("access revoke", &[("quorate access revoke shop table:carts --admin alice", "Revoke one grant")]),
+    ("access list", &[("quorate access list shop --admin alice", "List the grants that apply to shop")]),
+    (
+        "access key add",
+        &[("quorate access key add backup --admin alice", "Create a key for an S3 client such as restic")],
+    ),
+    ("access key list", &[("quorate access key list --admin alice", "List the access keys")]),
+    ("access key revoke", &[("quorate access key revoke Q3F09A1C47E5B2D86A10 --admin alice", "Revoke a key")]),
+    (
+        "access token add",
+        &[("quorate access token add shop --expires 90d --admin alice", "Create a token for the HTTP API")],
+    ),
+    ("access token list", &[("quorate access token list shop --admin alice", "List the tokens of shop")]),
+    ("access token revoke", &[("quorate access token revoke T7C1E04B9A35D62F8 --admin alice", "Revoke a token")]),
     (
         "delete",
         &[

@@ -21,6 +21,9 @@ const EXIT_CONDITION_FAILED: u8 = 6;
 /// The systemd units do not restart a node that exits with this code.
 const EXIT_STALE_DIRECTORY: u8 = 6;
 
+/// The exit code of a request for which the client lacks a grant or an administrator certificate.
+const EXIT_ACCESS_DENIED: u8 = 8;
+
 /// The outcome of a command that has printed all of its output. It determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommandOutcome {
@@ -38,6 +41,8 @@ pub(crate) enum CommandOutcome {
     NotFound,
     /// A write to a linearizable item was decided and not applied.
     ConditionFailed,
+    /// A revocation was stored, but not every member has confirmed it.
+    Unconfirmed,
 }
 
 impl From<CommandOutcome> for ExitCode {
@@ -49,6 +54,7 @@ impl From<CommandOutcome> for ExitCode {
             CommandOutcome::Exited(code) => code,
             CommandOutcome::Siblings => 3,
             CommandOutcome::NotFound => 4,
+            CommandOutcome::Unconfirmed => EXIT_QUORUM_NOT_MET,
             CommandOutcome::ConditionFailed => EXIT_CONDITION_FAILED,
         })
     }
@@ -86,6 +92,7 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
             ClientError::TableKind(_) => Some(EXIT_USAGE),
             ClientError::ConditionFailed(_) => Some(EXIT_CONDITION_FAILED),
             ClientError::OutcomeUnknown { .. } => Some(EXIT_QUORUM_NOT_MET),
+            other if other.is_access_denied() => Some(EXIT_ACCESS_DENIED),
             other => other.is_quorum_not_met().then_some(EXIT_QUORUM_NOT_MET),
         }
     };

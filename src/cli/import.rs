@@ -129,7 +129,6 @@ impl ImportStats {
 /// Fails if the input cannot be read or the cluster is unreachable. Errors in individual lines are printed instead.
 pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let path = &args.file;
-    let role = connector.options(None)?.credentials.identity().role.clone();
     let not_imported = || format!("nothing was imported from {}", path.display());
     let read_error = || format!("cannot read {}", path.display());
     let mut reader = BufReader::new(source::open(path).with_context(read_error)?);
@@ -142,7 +141,7 @@ pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<Co
     };
     connector.with_client(Some(args.timeout), async |client| {
         if !args.skip_settings && !summary.tables.is_empty() {
-            settings::restore(client, &role, &summary.tables).await.with_context(not_imported)?;
+            settings::restore(client, &summary.tables).await.with_context(not_imported)?;
         }
         let (checkpoint, attempt) = resume_or_start(&checkpoint_path, summary.digest)?;
         let source = ImportReader::new(reader, checkpoint.run_id, args.table.clone(), checkpoint.line);

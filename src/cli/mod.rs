@@ -11,9 +11,10 @@
 //! | 2 | Usage error |
 //! | 3 | The item has siblings, and all of them were printed |
 //! | 4 | Not found |
-//! | 5 | Quorum not met or outcome unknown; a write may still take effect |
+//! | 5 | Quorum not met or outcome unknown; a write may still take effect. A member has not confirmed a revocation |
 //! | 6 | Condition failed; for `server`, the data directory is too old to rejoin its cluster |
 //! | 7 | `lock` lost its lease and stopped its command, whose exit code it otherwise passes on |
+//! | 8 | Access denied |
 //!
 //! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
 //! `NO_COLOR` is set.
@@ -24,6 +25,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
+mod access;
 mod bench;
 mod cert;
 mod cluster;
@@ -45,7 +47,6 @@ mod range;
 mod record;
 mod register;
 mod row;
-mod s3;
 mod server;
 mod set;
 mod sim;
@@ -80,7 +81,7 @@ use exit_code::CommandOutcome;
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 siblings found, 4 not found, 5 quorum not met \
                   or outcome unknown (a write may still take effect), 6 condition failed (server: stale data \
-                  directory)."
+                  directory), 8 access denied."
 )]
 struct Cli {
     /// Client profile with the node addresses and your certificate. Default: `QUORATE_PROFILE`, then
@@ -110,7 +111,7 @@ enum Command {
     Row(row::RowArgs),
     Lock(lock::LockArgs),
     Object(object::ObjectArgs),
-    S3(s3::S3Args),
+    Access(access::AccessArgs),
     Delete(delete::DeleteArgs),
     Status(status::StatusArgs),
     Top(top::TopArgs),
@@ -170,7 +171,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Row(args) => row::run(&args, &connector),
         Command::Lock(args) => lock::run(&args, &connector),
         Command::Object(args) => object::run(&args, &connector),
-        Command::S3(args) => s3::run(&args, &connector),
+        Command::Access(args) => access::run(args, &connector),
         Command::Delete(args) => delete::run(&args, &connector),
         Command::Status(args) => status::run(&args, &connector),
         Command::Top(args) => top::run(&args, &connector),

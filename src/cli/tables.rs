@@ -30,7 +30,7 @@ use super::{output, units};
 /// Create, configure, list and drop tables.
 ///
 /// A table can be written to without being created: by default it keeps siblings and has no TTL. Changes require an
-/// administrator certificate.
+/// administrator certificate or an admin grant on the table. A client sees only the tables that it may read.
 ///
 /// A table whose name ends in .cas is linearizable. It has no conflicts or rows, so its only setting is the TTL.
 #[derive(Debug, Args)]
@@ -195,7 +195,7 @@ pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<Comm
     {
         name.require_ordinary("--conflicts or --versions")?;
     }
-    let (nodes, credentials, timeout) = member.resolve(connector)?;
+    let (nodes, credentials, timeout) = member.resolve_any_role(connector)?;
     let mut options = ClientOptions::new(nodes, credentials);
     options.timeouts.request = timeout;
     block_on(async {
@@ -213,6 +213,7 @@ pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<Comm
 
 async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs) -> anyhow::Result<CommandOutcome> {
     let tables = client.tables();
+    tables.check_admin(name).await?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
     let settings = requested.apply_to(TableSettings::default());
@@ -255,6 +256,7 @@ async fn set(
     yes: bool,
 ) -> anyhow::Result<CommandOutcome> {
     let tables = client.tables();
+    tables.check_admin(name).await?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
     let Some(before) = current.and_then(|entry| entry.settings) else {
@@ -295,6 +297,7 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
         bail!("cannot drop {}: it is an internal table of the object store; use `quorate object rm`", name.as_str());
     }
     let tables = client.tables();
+    tables.check_admin(name).await?;
     let TableSize { items, .. } = tables.measure(name).await.context("cannot count the items of the table")?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());

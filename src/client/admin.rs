@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_pki::Credentials;
+use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
-use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::types::{HostPort, NodeId, TableName};
 use quorate_protocol::wire::{
-    AccessKeys, AccessKeysRequest, ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState,
-    NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RekeyRequest, TableChange, ViewReply, WireError,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState, NodeStatsReply, NodeStatus,
+    ReachRequest, ReachTarget, RekeyRequest, TableChange, ViewReply, WireError, decode_control, decode_with_layout,
+    encode_control, encode_with_layout,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -180,7 +181,7 @@ impl AdminClient {
         self.call_decoded(Kind::Moves, Bytes::new(), Kind::MovesReply, "moves").await
     }
 
-    /// Returns the settings of all explicitly configured tables, as known to the node.
+    /// Returns the settings of the configured tables that this client may read, as known to the node.
     pub async fn tables(&self) -> Result<Tables, ClientError> {
         self.call_tables(Kind::Tables, Bytes::new()).await
     }
@@ -188,7 +189,7 @@ impl AdminClient {
     /// Sets or clears a table's settings by compare-and-swap: the current settings must equal the expected settings in
     /// `change`.
     ///
-    /// Returns the resulting settings of all tables. Requires an admin certificate.
+    /// Returns the resulting settings of all readable tables. Requires `admin` access to the table.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {
         self.call_tables(Kind::ChangeTable, encode_control(change)).await
     }
@@ -204,11 +205,20 @@ impl AdminClient {
         self.call_decoded(Kind::Rekey, encode_control(rekey), Kind::StateReply, "state").await
     }
 
-    /// Merges `updates` into the node's S3 access keys and returns all keys. Requires an admin certificate.
-    pub async fn access_keys(&self, updates: AccessKeys) -> Result<AccessKeys, ClientError> {
-        // A zero digest never matches, so the node always returns the keys.
-        let body = encode_control(&AccessKeysRequest { digest: 0, updates });
-        self.call_decoded(Kind::AccessKeys, body, Kind::AccessKeysReply, "access keys").await
+    /// Returns the node's grants, tokens and S3 access keys. Requires an admin certificate.
+    pub async fn access_policy(&self) -> Result<AccessPolicy, ClientError> {
+        Ok(self.metadata().await?.access().clone())
+    }
+
+    /// Merges `change` into the node's access policy, and returns the result once it is durable and in effect on that
+    /// node. The node passes the change on to the other members. Requires an admin certificate.
+    pub async fn change_access(&self, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
+        Ok(self.call_metadata(Kind::ChangeAccess, encode_control(change)).await?.access().clone())
+    }
+
+    /// Checks that this client has `admin` access to a table, without changing anything.
+    pub async fn check_table_admin(&self, table: &TableName) -> Result<(), ClientError> {
+        self.call(Kind::CheckTableAdmin, encode_control(&table.as_str()), Kind::Pong).await.map(drop)
     }
 
     /// Starts or polls a compaction of all of the node's data. Returns its progress, or `None` if none was requested
@@ -290,7 +300,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Reach => "the reachability check",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
-        Kind::AccessKeys => "the access key request",
+        Kind::ChangeAccess => "the access policy change",
         _ => "the request",
     }
 }

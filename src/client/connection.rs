@@ -66,14 +66,12 @@ pub(crate) enum LivenessStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestKind {
     pub(crate) kind: Kind,
-    /// Whether the write may modify the tables reserved for higher-level data models, such as object storage.
-    pub(crate) by_model: bool,
     pub(crate) attempt: Attempt,
 }
 
 impl From<Kind> for RequestKind {
     fn from(kind: Kind) -> Self {
-        Self { kind, by_model: false, attempt: Attempt::First }
+        Self { kind, attempt: Attempt::First }
     }
 }
 
@@ -247,7 +245,6 @@ impl NodeConnection {
         // Give the node slightly less time, so that its more informative error arrives before the client times out.
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
-        let header = if request_kind.by_model { header.as_model_write() } else { header };
         let frame = Frame::encode(request_kind.attempt.mark(header), body);
         let class = if frame.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
         // Record the request first, because another thread may receive the reply at once.

@@ -118,6 +118,11 @@ impl ClientError {
         }
     }
 
+    /// Returns whether the request was denied because the client lacks a grant or an administrator certificate.
+    pub const fn is_access_denied(&self) -> bool {
+        matches!(self.code(), Some(FailureCode::NotAllowed))
+    }
+
     /// Returns whether a coordinator was reached but too few replicas responded in time to meet the quorum.
     #[must_use]
     pub const fn is_quorum_not_met(&self) -> bool {

@@ -110,7 +110,14 @@ impl RegisterStore for ClientItemStore {
         attempt: Attempt,
     ) -> Result<UpdateReply, WriteError<ClientError>> {
         check_size(request).map_err(WriteError::NotApplied)?;
-        let kind = RequestKind { kind: Kind::Update, by_model: self.by_model, attempt };
+        if !self.by_model {
+            request
+                .address
+                .table()
+                .require_directly_writable()
+                .map_err(|error| WriteError::NotApplied(error.into()))?;
+        }
+        let kind = RequestKind { kind: Kind::Update, attempt };
         RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
     }
 

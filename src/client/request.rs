@@ -294,7 +294,8 @@ impl<'a> Put<'a> {
     /// Gives a restored value its original write timestamp ([`Value::hlc`]). Attribute maps, wide-column cells and
     /// objects use this timestamp to order writes.
     ///
-    /// The time must not be zero or in the future. It has no effect on which versions the write replaces.
+    /// The time must not be zero or in the future. It has no effect on which versions the write replaces. The write
+    /// needs `admin` access to the table.
     pub const fn preserve_time(mut self, time: Hlc) -> Self {
         self.preserved_time = Some(time);
         self
@@ -388,7 +389,10 @@ pub(crate) async fn write(
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
     check_size(request)?;
-    let request_kind = RequestKind { kind: Kind::Put, by_model, attempt };
+    if !by_model {
+        request.address.table().require_directly_writable()?;
+    }
+    let request_kind = RequestKind { kind: Kind::Put, attempt };
     let mut retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
     let spec =
         RequestSpec { body: request, reply_kind: Kind::PutReply, decode: |body: Bytes| Ok(PutReply::decode(body)?) };

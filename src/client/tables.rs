@@ -37,8 +37,8 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which a member is polled until it has received a settings change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A handle for managing table settings and for operations on entire tables. Changing settings requires an admin
-/// certificate.
+/// A handle for managing table settings and for operations on entire tables. Changing settings requires `admin`
+/// access to the table. Settings and usage include only the tables that the client may read.
 #[derive(Clone)]
 pub struct TableAdmin(Client);
 
@@ -112,6 +112,14 @@ impl TableAdmin {
     /// Fails if no member responds.
     pub async fn settings(&self, name: &TableName) -> Result<TableSettings, ClientError> {
         Ok(self.all().await?.settings(name.as_str()))
+    }
+
+    /// Checks that the client has `admin` access to a table, so that a long operation need not fail halfway.
+    ///
+    /// # Errors
+    /// Fails if access is denied or no member responds.
+    pub async fn check_admin(&self, name: &TableName) -> Result<(), ClientError> {
+        self.any_member().await?.check_table_admin(name).await
     }
 
     /// Sets or clears a table's settings, provided that they have not changed since the caller read them as `current`.

@@ -9,11 +9,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A rate limiter for one kind of log line, which counts the events since the line was last written.
 #[derive(Debug, Default)]
-pub(crate) struct RateLimitedLog(Mutex<(Option<Instant>, u64)>);
+pub struct RateLimitedLog(Mutex<(Option<Instant>, u64)>);
 
 impl RateLimitedLog {
     /// Records an event. If a log line is due, returns the number of events since the previous line.
-    pub(crate) fn record(&self) -> Option<u64> {
+    pub fn record(&self) -> Option<u64> {
         self.record_at(Instant::now())
     }
 

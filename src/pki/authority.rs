@@ -373,7 +373,7 @@ pub fn random_node() -> Result<NodeId, AuthorityError> {
     random().map(NodeId::new)
 }
 
-fn random() -> Result<u128, AuthorityError> {
+pub(crate) fn random() -> Result<u128, AuthorityError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|e| AuthorityError::Entropy(e.to_string()))?;
     Ok(u128::from_be_bytes(bytes))

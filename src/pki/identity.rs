@@ -26,14 +26,14 @@ const SCHEME: &str = "spiffe://";
 pub enum Role {
     /// A server of the cluster. Only this role may send node-to-node requests.
     Node(NodeId),
-    /// An application that may read and write items.
+    /// An application, which may use the tables and buckets that were granted to its name.
     Client(String),
-    /// An administrator, who may change the cluster's members and partition placement and has all client permissions.
+    /// An administrator, who may change the cluster's members and partition placement and needs no grants.
     Admin(String),
 }
 
 impl Role {
-    /// Creates the certificate role of an application that may read and write items.
+    /// Creates the certificate role of an application.
     ///
     /// # Errors
     /// Returns [`IdentityError::Name`] if the name is invalid.

@@ -35,6 +35,7 @@
 //! | [`reloadable`] | Credentials that can be renewed while the process runs |
 //! | [`verifier`], `chain` | Verification of a peer's certificate and its chain |
 //! | [`revocation`] | Certificate revocation lists |
+//! | [`secrets`] | Generation of bearer tokens and S3 access keys |
 //! | [`summary`] | Human-readable summaries of certificates and revocation lists |
 //! | [`tls`] | Configurations for rustls and quinn |
 //! | `provider` | The cryptography provider, ring |
@@ -48,6 +49,7 @@ pub mod pem;
 mod provider;
 pub mod reloadable;
 pub mod revocation;
+pub mod secrets;
 pub mod summary;
 pub mod time;
 pub mod tls;

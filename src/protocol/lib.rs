@@ -16,6 +16,7 @@
 //! | [`register`] | Ballots, conditions and receipts of linearizable items (`CASPaxos`) |
 //! | [`ring`] | Partitions, layouts, the roster, cluster metadata and ownership (Dynamo 4.2) |
 //! | [`wire`] | Frames and the encoding of messages |
+//! | [`access`] | Principals, grants and credentials, and the access that a request needs |
 //! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
 //! | [`coordinator`] | Quorum decisions for one get or put (Dynamo 4.5) |
 //! | [`latency`] | Ranking of peers by latency, and the timing and budget of hedges |
@@ -26,6 +27,7 @@
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 //! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
 
+pub mod access;
 pub mod anti_entropy;
 pub mod coordinator;
 pub mod epoch;

@@ -13,7 +13,8 @@
 //! |---|---|
 //! | [`node`] | Startup, bootstrap, purge epochs, reload, shutdown and limits; `quorate server` and `quorate dev` |
 //! | `shard` | Shard threads: the driver, its inbox, links to peers, status and logs |
-//! | [`cluster`] | Control RPCs, authorization, gossip, disk epochs, clock skew and access key replication |
+//! | `cluster` | Control RPCs, authorization, gossip, disk epochs and clock skew |
+//! | `access` | Enforcement of the access policy |
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
 //! | `api` | The backend of the HTTP and S3 APIs, their thread, and object garbage collection |
 //! | `s3` | The S3 API |
@@ -23,9 +24,10 @@
 //! | `clock`, `entropy` | The monotonic and wall clocks, and operating system entropy |
 //! | `error` | Errors that prevent a node from starting or make it stop |
 
+mod access;
 mod api;
 mod clock;
-pub mod cluster;
+mod cluster;
 mod entropy;
 mod error;
 mod limits;

@@ -81,6 +81,9 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     check_data(shared)?;
     check_host(shared)?;
     check_quorum(&view, peers)?;
+    if shared.is_fetching_access_policy() {
+        return Err("it is fetching the access policy from the other members".to_owned());
+    }
     if !state.was_ready.load(Ordering::Relaxed) && shared.clock.instant().since(*since) < CONNECT_WAIT_MAX {
         let connecting = peers.iter().filter(|peer| is_connecting(shared, peer));
         let names: Vec<&str> = connecting.map(|peer| peer.name.as_str()).collect();

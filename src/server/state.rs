@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use quorate_model::item_store::Attempt;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, LayoutId, ReplicaRole, partition_of};
-use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId};
+use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId, TableKindError, TableName};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    AccessKeys, Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeMoves, NodeStatsReply, NodeStatus,
+    Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeMoves, NodeStatsReply, NodeStatus,
     PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
 };
 use quorate_shard::DiskLevel;
@@ -24,6 +24,7 @@ use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::oneshot;
 
+use crate::access::AccessControl;
 use crate::clock::Clock;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
@@ -61,6 +62,10 @@ pub(crate) struct NodeShared {
     pub(crate) readiness: Readiness,
     /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
+    /// The access policy in effect.
+    pub(crate) access: Arc<AccessControl>,
+    /// The number of other members whose access policy this node has merged, counted until it is synchronized.
+    pub(crate) merged_policies: AtomicUsize,
     /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
     /// The write IDs for this node's own writes to linearizable items.
@@ -88,8 +93,6 @@ pub(crate) struct NodeShared {
     /// The errors of the latest lookups of the names in `advertise` and `seeds`.
     resolve_errors: Mutex<Vec<String>>,
     purge: Mutex<Option<PurgeSummary>>,
-    /// The access keys of the S3 API.
-    access_keys: RwLock<Arc<AccessKeys>>,
     /// The outgoing gossip connections to other members. The map is copy-on-write, so that readers such as a metrics
     /// scrape do not block senders.
     links: Mutex<Arc<BTreeMap<NodeId, Link>>>,
@@ -120,6 +123,8 @@ impl NodeShared {
             reachability: Arc::default(),
             readiness: Readiness::default(),
             admission: Admission::default(),
+            access: Arc::default(),
+            merged_policies: AtomicUsize::new(0),
             peer_clocks: PeerClocks::default(),
             register_session: RegisterSession::default(),
             budgets: SessionBudgets {
@@ -138,7 +143,6 @@ impl NodeShared {
             verification: Mutex::new(Verification::Verified),
             resolve_errors: Mutex::default(),
             purge: Mutex::default(),
-            access_keys: RwLock::default(),
             links: Mutex::default(),
             gossip: OnceLock::new(),
         }
@@ -160,17 +164,15 @@ impl NodeShared {
 
     /// Publishes new cluster metadata to all threads. The caller must have persisted it.
     pub(crate) fn set_metadata(&self, metadata: ClusterMetadata) {
+        // The policy comes first, because administrators read the metadata to confirm that a revocation is in effect.
+        self.access.set_policy(metadata.access());
         *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
     }
 
-    /// Returns the access keys of the S3 API.
-    pub(crate) fn access_keys(&self) -> Arc<AccessKeys> {
-        self.access_keys.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Puts a new set of S3 access keys into effect. The caller must have persisted it.
-    pub(crate) fn set_access_keys(&self, keys: AccessKeys) {
-        *self.access_keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+    /// Returns whether this node has just started and still lacks the access policy of a member that it reaches.
+    pub(crate) fn is_fetching_access_policy(&self) -> bool {
+        let reachable = || self.links().values().filter(|link| link.is_up()).count();
+        !self.access.is_synchronized() && self.merged_policies.load(Ordering::Acquire) < reachable()
     }
 
     /// Applies `change` to this node's snapshot of the cluster's members, layout and settings, if it has one, and sends
@@ -321,7 +323,7 @@ impl NodeShared {
         timeout: Duration,
     ) -> Result<Frame, Failure> {
         let permit = self.admission.for_http_client(client).admit(request.1.len())?;
-        self.call_with(permit, request, timeout, |header| attempt.mark(header)).await
+        self.call_with(permit, request, attempt, timeout, TableName::require_directly_writable).await
     }
 
     /// Passes a request that has already cleared admission control to a local shard, with permission to write to the
@@ -333,24 +335,40 @@ impl NodeShared {
         attempt: Attempt,
         timeout: Duration,
     ) -> Result<Frame, Failure> {
-        self.call_with(permit, request, timeout, |header| attempt.mark(header.as_model_write())).await
+        self.call_with(permit, request, attempt, timeout, |_| Ok(())).await
     }
 
     async fn call_with(
         &self,
         permit: AdmissionPermit,
         (kind, body): (Kind, Bytes),
+        attempt: Attempt,
         timeout: Duration,
-        map_header: impl FnOnce(Header) -> Header,
+        validate_write: fn(&TableName) -> Result<(), TableKindError>,
     ) -> Result<Frame, Failure> {
         let view = self.view().ok_or_else(|| {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
             Failure::new(FailureCode::Uninitialized, text)
         })?;
-        let shard = shard_of(&view, kind, &body, self.inboxes.len());
+        let address = address_of(kind, &body);
+        if kind.is_write()
+            && let Some(address) = &address
+        {
+            validate_write(address.table()).map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
+        }
+        // Shards forward misrouted requests and reject malformed ones.
+        let partition = match address {
+            Some(address) => Some(partition_of(
+                KeyHash::of(&address, view.layout.parameters().hash_seed),
+                view.layout.partition_bits(),
+            )),
+            None if kind == Kind::Scan => ScanRequest::decode(body.clone()).ok().map(|scan| scan.partition),
+            None => None,
+        };
+        let shard = partition.map_or(0, |partition| partition.as_index() % self.inboxes.len());
         let inbox = self.inboxes.get(shard).or(self.inboxes.first()).expect("a node has at least one shard");
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        let frame = Frame::new(map_header(Header::new(kind, 0, timeout_ms, view.layout.id()).as_unrouted()), body);
+        let frame = Frame::new(attempt.mark(Header::new(kind, 0, timeout_ms, view.layout.id()).as_unrouted()), body);
         let (tx, rx) = oneshot::channel();
         let (reply_to, arrived) = (ReplyTo::Local(tx, permit), self.clock.now().instant);
         inbox.push_batched(ShardInput::Request { reply_to, frame, arrived }).await;
@@ -544,20 +562,13 @@ pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
 /// if a shard is stuck.
 const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
 
-/// Returns the index of the shard that handles the request's partition. Shards forward misrouted requests.
-fn shard_of(view: &View, kind: Kind, body: &Bytes, shards: usize) -> usize {
-    let address: Option<Address> = match kind {
+/// Returns the address in a request, or `None` if the request has none or is malformed.
+fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
+    match kind {
         Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
         Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
-        Kind::Scan => {
-            return ScanRequest::decode(body.clone()).map_or(0, |scan| scan.partition.as_index() % shards);
-        }
         _ => None,
-    };
-    address.map_or(0, |address| {
-        let hash = KeyHash::of(&address, view.layout.parameters().hash_seed);
-        partition_of(hash, view.layout.partition_bits()).as_index() % shards
-    })
+    }
 }

@@ -101,6 +101,7 @@ fn short_lived_certificates_are_renewed_under_load() {
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
     let runtime = runtime();
+    cluster.access("grant forgotten write table:*").expect_code(0);
     let forgotten = ClientOptions::new(cluster.addresses(), cluster.credentials("forgotten"));
     let forgotten = runtime.block_on(Client::connect(forgotten)).expect("the certificate is still valid");
     let address = Address::new("renewed".into(), "x".into(), "".into()).expect("the address is valid");
@@ -162,6 +163,7 @@ fn cluster_with_crl(list: &str) -> TestCluster {
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
     cert(&cluster, "client stolen");
+    cluster.access("grant stolen write table:renewed").expect_code(0);
     cluster
 }
 

@@ -217,10 +217,11 @@ fn restore_keeps_write_times_and_table_settings() {
     run("export --output all.jsonl");
     run("table drop default --yes");
     run("table drop empty --yes");
+    run("access grant app write table:*");
     let import_as_client = cluster.quorate().args(["import", "all.jsonl"]).run();
     run("import all.jsonl");
     assert_eq!(read(), before);
-    import_as_client.expect_code(1).expect_stderr(&["nothing was imported", "administrator"]);
+    import_as_client.expect_code(8).expect_stderr(&["nothing was imported", "administrator"]);
     let mode = cluster.path("all.jsonl").metadata().expect("the export exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `support` | Fixtures: clusters, processes, clients, workloads and a fault proxy |
 //! | `kv` | Agreement between the command line, the HTTP API and the Rust client |
+//! | `access` | Access control over QUIC, and `quorate access` |
 //! | `cas` | Linearizable tables through the command line, the HTTP API and the Rust client |
 //! | `batch` | Batch requests while some nodes are down |
 //! | `range` | Paginated reads of the items of one key |
@@ -60,6 +61,7 @@
 mod http_fairness;
 mod support;
 
+mod access;
 mod addresses;
 mod bad_peers;
 mod bad_requests;

@@ -32,7 +32,7 @@ impl S3Cluster {
         }
         cluster.write_profile("admin.toml", "ops");
         cluster.launch();
-        let added = cluster.command("admin.toml").args(["s3", "key", "add", "tests", "--json"]).run();
+        let added = cluster.command("admin.toml").args(["access", "key", "add", "app", "--json"]).run();
         let key = added.expect_code(0).json();
         let text = |name: &str| key[name].as_str().expect("expected a string").to_owned();
         Self { id: text("access_key"), secret: text("secret_key"), cluster }
@@ -103,15 +103,9 @@ fn bad_requests_are_rejected_without_changing_data_or_leaking_secrets() {
 #[test]
 fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
-    let admin = |arguments: &[&str]| s3.cluster.command("admin.toml").args(["s3", "key"]).args(arguments).run();
-    s3.cluster.quorate().args(["s3", "key", "list"]).run().expect_stderr(&["may not send frames of kind AccessKeys"]);
-    admin(&["add", "tests"]).expect_stderr(&["access key \"tests\" already exists"]);
-    let key = admin(&["add", "reader", "--bucket", "photos", "--read-only", "--json"]).expect_code(0).json();
-    let listed = admin(&["list"]).expect_code(0).text();
-    assert!(
-        listed.contains("reader  read-only  photos")
-            && !listed.contains(key["secret_key"].as_str().expect("expected a string"))
-    );
+    let key = s3.cluster.access("key add reader --json").expect_code(0).json();
+    s3.cluster.access("grant reader read bucket:photos").expect_code(0);
+    let revoke = format!("key revoke {}", key["access_key"].as_str().expect("expected a string"));
 
     let aws = |node: usize, what: &str| format!("aws --endpoint-url {} s3api {what}", s3.endpoint(node));
     let read_only_env = format!(
@@ -129,10 +123,10 @@ fn access_keys_grant_their_scope_on_every_node_until_revoked() {
     let denied = |what: &str| s3.run(&format!("{read_only_env}{}", aws(0, what))).expect_stderr(&["AccessDenied"]);
     denied("put-object --bucket photos --key b --body client.toml");
     denied("list-objects-v2 --bucket letters");
-    admin(&["revoke", "reader"]).expect_code(0);
+    s3.cluster.access(&revoke).expect_code(0);
     let revoked = s3.run(&format!("{read_only_env}{}", aws(2, "head-bucket --bucket photos")));
     assert_ne!(revoked.code, Some(0), "{revoked}");
-    admin(&["revoke", "reader"]).expect_code(4);
+    s3.cluster.access(&revoke).expect_code(4);
 }
 
 /// SDKs send the checksum in a trailer only over TLS. One listener presents its node certificate, and the others a

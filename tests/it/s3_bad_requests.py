@@ -66,7 +66,7 @@ s3.create_bucket(Bucket="vault")
 s3.put_object(Bucket="vault", Key="a", Body=b"old")
 
 # Every request needs a recent signature from an existing access key.
-expect_error(request("GET", "/vault/a"), 403, "AccessDenied", "quorate s3 key add")
+expect_error(request("GET", "/vault/a"), 403, "AccessDenied", "quorate access key add")
 expect_error(request("GET", "/vault/a", {"authorization": "nonsense"}), 400, "InvalidRequest")
 expect_error(request("GET", "/vault/a", {"authorization": f"AWS {access_key}:c2ln", "date": "x"}), 400, "InvalidRequest", "version 4")
 expect_error(request("GET", "/vault/a", signed("GET", "/vault/b")), 403, "SignatureDoesNotMatch")

@@ -187,7 +187,7 @@ fn concurrent_settings_changes_converge_on_one_winner() {
         let winner = wait_for_agreement(&cluster).settings(TABLE).versions;
         assert!(winner == Some(round) || winner == Some(round * 100), "{winner:?}");
     }
-    // Any client may read the settings, but only an administrator may change them.
+    // A client may read the settings of its tables. Explicit credentials override those of its profile.
     let settings = tables_on(&cluster, 2).expect("a client may read the settings").settings(TABLE);
     assert!(settings.versions.is_some());
     let denied = cluster.quorate().args(["table", "drop", TABLE, "--yes", "--admin-dir", "nowhere"]).run();
@@ -309,7 +309,7 @@ fn object_tables_reject_settings_and_direct_writes() {
         .expect_code(1)
         .expect_stderr(&[reason, "nothing was changed"]);
     for command in [&["put", "k", "v"][..], &["record", "set", "k", "a=1"], &["row", "put", "k", "a:b=1"]] {
-        cluster.quorate().args(command).args(["--table", objects]).run().expect_code(1).expect_stderr(&[reason]);
+        cluster.quorate().args(command).args(["--table", objects]).run().expect_code(2).expect_stderr(&[reason]);
     }
     let http = cluster.http(1);
     for (method, target, body) in [

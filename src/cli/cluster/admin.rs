@@ -34,7 +34,7 @@ pub(super) struct AdminArgs {
 
 impl AdminArgs {
     /// Formats the administrator's credential flags for reuse in a suggested command line, each preceded by a space.
-    fn flags(&self) -> String {
+    pub(super) fn flags(&self) -> String {
         let paths =
             [("certificate", &self.certificate), ("key", &self.key), ("ca", &self.ca), ("admin-dir", &self.admin_dir)];
         let paths =
@@ -77,6 +77,19 @@ impl MemberArgs {
         let mut words = vec![progress_command(connector)];
         words.extend(self.member.as_ref().map(|member| format!("--member {member}")));
         words.join(" ") + &self.admin.flags()
+    }
+
+    /// Like [`Self::resolve`], but also uses a client certificate in the profile, for commands that grants can permit.
+    pub(in crate::cli) fn resolve_any_role(
+        self,
+        connector: &Connector,
+    ) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
+        match connector.options(None) {
+            Ok(options) if self.admin.flags().is_empty() => {
+                Ok((self.member.map_or(options.nodes, |member| vec![member]), options.credentials, self.timeout))
+            }
+            _ => self.resolve(connector),
+        }
     }
 
     /// Returns the node addresses, credentials and timeout for connecting as an administrator. An administrator

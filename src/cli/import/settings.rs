@@ -1,8 +1,7 @@
 //! Restores the table settings of an export.
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use quorate_client::Client;
-use quorate_pki::Role;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, TableName};
 
@@ -15,11 +14,7 @@ const REMEDY: &str = "or pass --skip-settings to import only the items";
 /// before the first is changed.
 ///
 /// Existing settings are never overwritten, because a change of the conflict policy can drop values.
-pub(super) async fn restore(
-    client: &Client,
-    role: &Role,
-    exported: &[(TableName, TableSettings)],
-) -> anyhow::Result<()> {
+pub(super) async fn restore(client: &Client, exported: &[(TableName, TableSettings)]) -> anyhow::Result<()> {
     let tables = client.tables();
     let current = tables.all().await.context("cannot read the table settings")?;
     let mut missing = Vec::new();
@@ -34,11 +29,9 @@ pub(super) async fn restore(
             ),
             None => {}
         }
-        ensure!(
-            matches!(role, Role::Admin(_)),
-            "only an administrator can restore the settings of table {name} ({description}); use an administrator's \
-             --profile, {REMEDY}"
-        );
+        tables.check_admin(table).await.with_context(|| {
+            format!("cannot restore the settings of table {name} ({description}); get admin access, {REMEDY}")
+        })?;
         if settings.conflicts == ConflictPolicy::LastWriterWins {
             ensure_no_siblings(&tables, table).await?;
         }

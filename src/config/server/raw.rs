@@ -198,7 +198,7 @@ section! {
 }
 
 section! {
-    /// S3-compatible object storage API. Create access keys with `quorate s3 key add`.
+    /// S3-compatible object storage API. Create access keys with `quorate access key add`.
     S3 "s3" {
         /// TCP address of the S3 listener. If unset, the S3 API is disabled.
         listen: Text = Example "\"10.0.0.1:7490\"",

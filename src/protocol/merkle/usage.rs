@@ -5,7 +5,7 @@
 //!   other, usage:  items u64 | live items u64 | bytes u64
 //! ```
 //!
-//! Any client can create a table by writing to it, so only [`USAGE_TABLES_MAX`] tables are tracked by name, and the
+//! A client can create a table by writing to it, so only [`USAGE_TABLES_MAX`] tables are tracked by name, and the
 //! others share one entry. While that entry has items, no further table is tracked, because some of them could belong
 //! to it. Every entry is therefore exact. A rebuild of the Merkle tree assigns the names afresh.
 
@@ -89,6 +89,14 @@ impl PartitionUsage {
     #[must_use]
     pub fn total(&self) -> Usage {
         self.tables.values().copied().chain([self.other]).sum()
+    }
+
+    /// Removes the tables that `keep` rejects. `None` stands for the tables that are not tracked by name.
+    pub fn retain(&mut self, keep: impl Fn(Option<&TableName>) -> bool) {
+        self.tables.retain(|name, _| keep(Some(name)));
+        if !keep(None) {
+            self.other = Usage::default();
+        }
     }
 
     pub(super) fn apply(&mut self, table: &[u8], delta: UsageDelta) {

@@ -1,13 +1,15 @@
-//! The cluster metadata that members replicate: membership, layout and table settings.
+//! The cluster metadata that members replicate: membership, layout, table settings and the access policy.
 //!
 //! The [`MemberRegistry`] only grows, the greater of two layouts wins, and the later settings of a table win. Members
 //! therefore converge without a leader, regardless of the order of updates. The metadata describes the *desired*
 //! placement; a partition's actual owners are in its [`ReplicaConfig`](super::ReplicaConfig).
 
 use super::{Layout, LayoutError, Member, MemberRegistry, RegistryError, Roster, Tables, TablesError};
+use crate::access::AccessPolicy;
 use crate::types::{HostPort, NodeId};
 
-/// The cluster-wide state that every node stores: members, the newest partition layout and changed table settings.
+/// The cluster-wide state that every node stores: members, the newest partition layout, changed table settings and
+/// the access policy. It contains secrets, so only members and administrators receive it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterMetadata {
     registry: MemberRegistry,
@@ -15,6 +17,7 @@ pub struct ClusterMetadata {
     /// The partition layout that `layout` replaced, used to report the progress of a change and to undo it.
     previous_layout: Option<Layout>,
     tables: Tables,
+    access: AccessPolicy,
 }
 
 /// An error from decoding cluster metadata that came from a peer or from disk. No state has changed.
@@ -39,9 +42,9 @@ pub enum MetadataError {
 
 /// The format version, stored in the first byte of encoded cluster metadata.
 const FORMAT: u8 = 2;
-/// The prefix of encoded cluster metadata: format version, registry, layout and previous layout. The table settings
-/// follow it.
-type EncodedMetadata = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>);
+/// The prefix of encoded cluster metadata: format version, registry, layout, previous layout and access policy. The
+/// table settings follow it.
+type EncodedMetadata = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>, AccessPolicy);
 
 impl ClusterMetadata {
     /// Creates cluster metadata without table settings. Fails if `layout` refers to a node that is not in `registry`.
@@ -49,7 +52,13 @@ impl ClusterMetadata {
         let mut named = layout.nodes().iter().chain(layout.leaving());
         match named.find(|node| registry.member(**node).is_none()) {
             Some(non_member) => Err(LayoutError::NotMember(*non_member)),
-            None => Ok(Self { registry, layout, previous_layout: None, tables: Tables::default() }),
+            None => Ok(Self {
+                registry,
+                layout,
+                previous_layout: None,
+                tables: Tables::default(),
+                access: AccessPolicy::default(),
+            }),
         }
     }
 
@@ -62,8 +71,13 @@ impl ClusterMetadata {
     /// node.
     pub fn next(&self, registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let previous = (layout.parent() == self.layout.id()).then(|| self.layout.clone());
-        let tables = self.tables.clone();
-        Ok(Self { previous_layout: previous, tables, ..Self::new(self.registry.clone().join(registry), layout)? })
+        let (tables, access) = (self.tables.clone(), self.access.clone());
+        Ok(Self {
+            previous_layout: previous,
+            tables,
+            access,
+            ..Self::new(self.registry.clone().join(registry), layout)?
+        })
     }
 
     /// Returns the metadata with the settings in `tables` merged in.
@@ -77,6 +91,19 @@ impl ClusterMetadata {
     pub(super) fn with_address(mut self, node: NodeId, address: HostPort) -> Self {
         self.registry = self.registry.with_address(node, address);
         self
+    }
+
+    /// Returns the metadata with `change` merged into its access policy.
+    #[must_use]
+    pub fn with_access(mut self, change: AccessPolicy) -> Self {
+        self.access = self.access.join(change);
+        self
+    }
+
+    /// Returns the grants, bearer tokens and S3 access keys.
+    #[must_use]
+    pub const fn access(&self) -> &AccessPolicy {
+        &self.access
     }
 
     /// Returns the registry of all current and removed members.
@@ -113,7 +140,7 @@ impl ClusterMetadata {
             .chain(other.previous_layout)
             .find(|previous| previous.id() == layout.parent());
         let (registry, tables) = (self.registry.join(other.registry), self.tables.join(other.tables));
-        Self { registry, layout, previous_layout: previous, tables }
+        Self { registry, layout, previous_layout: previous, tables, access: self.access.join(other.access) }
     }
 
     /// Returns the current members. A removed node is included as long as the newest layout assigns partitions to it,
@@ -125,14 +152,15 @@ impl ClusterMetadata {
         Roster::with_unique_names(self.registry.all_members().filter(is_active).cloned().collect())
     }
 
-    /// Returns the two digests that gossip compares: one of the members and table settings, and one of the layout.
+    /// Returns the two digests that gossip compares: one of everything but the layout, and one of the layout.
     #[must_use]
     pub fn digests(&self) -> (u64, u64) {
         (
             self.roster().digest()
                 ^ self.registry.removals_digest()
                 ^ self.registry.addresses_digest()
-                ^ self.tables.digest(),
+                ^ self.tables.digest()
+                ^ self.access.digest(),
             self.layout.id().hash_prefix(),
         )
     }
@@ -141,8 +169,8 @@ impl ClusterMetadata {
     #[must_use]
     pub fn to_record(&self) -> Vec<u8> {
         let previous = self.previous_layout.as_ref().map(Layout::to_record);
-        let parts = (FORMAT, self.registry.to_record(), self.layout.to_record(), previous);
-        let mut record = postcard::to_allocvec(&parts).expect("byte vectors are always serializable");
+        let parts = (FORMAT, self.registry.to_record(), self.layout.to_record(), previous, &self.access);
+        let mut record = postcard::to_allocvec(&parts).expect("metadata is always serializable");
         record.extend_from_slice(&self.tables.to_record());
         record
     }
@@ -155,13 +183,13 @@ impl ClusterMetadata {
             None => return Err(MetadataError::Malformed),
         }
         let read = postcard::take_from_bytes::<EncodedMetadata>(record).map_err(|_| MetadataError::Malformed)?;
-        let ((_, registry, layout, previous), rest) = read;
+        let ((_, registry, layout, previous, access), rest) = read;
         let tables = Tables::from_record(rest)?;
         let metadata = Self::new(MemberRegistry::from_record(&registry)?, Layout::from_record(&layout)?)?;
         let previous = previous.map(|record| Layout::from_record(&record)).transpose()?;
         match &previous {
             Some(previous) if previous.id() != metadata.layout.parent() => Err(MetadataError::Malformed),
-            _ => Ok(Self { previous_layout: previous, tables, ..metadata }),
+            _ => Ok(Self { previous_layout: previous, tables, access, ..metadata }),
         }
     }
 }
@@ -272,6 +300,16 @@ mod tests {
             assert_eq!(joined.tables().settings("carts"), settings);
         }
         assert_eq!(grown(&changed, 4).tables(), changed.tables());
+    }
+
+    #[test]
+    fn access_policy_changes_the_digest_and_survives_layout_changes() {
+        let changed = initial().with_access(AccessPolicy::full_access(&"shop".parse().unwrap()));
+        assert_ne!(changed.digests().0, initial().digests().0);
+        assert_eq!(ClusterMetadata::from_record(&changed.to_record()), Ok(changed.clone()));
+        for later in [grown(&changed, 4), grown(&initial(), 4).join(changed.clone())] {
+            assert_eq!(later.access(), changed.access());
+        }
     }
 
     #[test]

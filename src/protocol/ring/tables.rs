@@ -38,7 +38,7 @@ pub struct TableEntry {
     pub stamp: Hlc,
     /// The table's settings, or `None` if the table was dropped.
     pub settings: Option<TableSettings>,
-    /// The name of the administrator who made the change.
+    /// The name of the administrator or principal who made the change.
     pub author: String,
 }
 
@@ -107,6 +107,12 @@ impl Tables {
     /// Returns the tables that have not been dropped, in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &TableEntry, &TableSettings)> {
         self.0.iter().filter_map(|(name, entry)| Some((name.as_str(), entry, entry.settings.as_ref()?)))
+    }
+
+    /// Returns the entries of the tables whose names `keep` accepts.
+    #[must_use]
+    pub fn filter(&self, keep: impl Fn(&str) -> bool) -> Self {
+        Self(self.0.iter().filter(|(name, _)| keep(name)).map(|(name, entry)| (name.clone(), entry.clone())).collect())
     }
 
     /// Returns the latest entry of a table, even if the table was dropped.

@@ -38,11 +38,38 @@ pub enum TableKindError {
     /// The named features need an ordinary table.
     #[error("table {0:?} is linearizable and does not support {1}; use a table whose name does not end in .cas")]
     NotOrdinary(TableName, &'static str),
+    /// The table belongs to the object store, and the write does not.
+    #[error(
+        "table {0:?} is reserved for object storage, and writing to it directly could lose objects; use \
+         `quorate object` or another table, or `quorate import --objects` to restore an export"
+    )]
+    ObjectTable(TableName),
 }
 
-/// The name prefix of the internal tables in which data models, such as the object store, spread one value over several
-/// items. A direct write to one item could make the related items inconsistent.
-const MODEL_TABLE_PREFIX: &[u8] = b"quorate.";
+/// The part of the system whose data a table holds. All tables whose names start with `quorate.` are internal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TableOwner {
+    /// An application's table.
+    Application,
+    /// An internal table of the object store, which spreads one object over several items.
+    ObjectStore,
+    /// Any other internal table, which only nodes write.
+    Node,
+}
+
+impl TableOwner {
+    /// Returns the owner of the table with this name.
+    #[must_use]
+    pub fn of(name: &[u8]) -> Self {
+        match name.strip_prefix(b"quorate.") {
+            None => Self::Application,
+            Some(b"buckets.cas" | b"objects.cas" | b"object-parts.cas" | b"object-chunks" | b"object-garbage") => {
+                Self::ObjectStore
+            }
+            Some(_) => Self::Node,
+        }
+    }
+}
 
 /// The table of the object store's GC records and read leases. Nodes accept them even on a nearly full disk.
 pub const OBJECT_GC_TABLE: &str = "quorate.object-garbage";
@@ -74,7 +101,19 @@ impl TableName {
     /// rejected.
     #[must_use]
     pub fn is_model_table(&self) -> bool {
-        self.0.starts_with(MODEL_TABLE_PREFIX)
+        TableOwner::of(&self.0) != TableOwner::Application
+    }
+
+    /// Checks that a single item of the table can be written without corrupting an object. This prevents accidents;
+    /// only grants restrict what a client can do.
+    ///
+    /// # Errors
+    /// Fails for the tables of the object store.
+    pub fn require_directly_writable(&self) -> Result<(), TableKindError> {
+        match TableOwner::of(&self.0) {
+            TableOwner::ObjectStore => Err(TableKindError::ObjectTable(self.clone())),
+            TableOwner::Application | TableOwner::Node => Ok(()),
+        }
     }
 
     /// Returns whether the table's items are linearizable, which is the case if its name ends in `.cas`.

@@ -26,8 +26,6 @@ const FLAG_REPEAT: u16 = 4;
 /// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
 /// values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
-/// The frame flag that lets a higher-level data model, such as the object store, write to its reserved internal tables.
-const FLAG_MODEL: u16 = 16;
 /// The request comes from the HTTP or S3 API of the receiving node, so no client has chosen a coordinator for it.
 const FLAG_UNROUTED: u16 = 32;
 /// The frame flag that allows a replica to acknowledge several replicated writes with one reply.
@@ -141,19 +139,10 @@ impl Header {
         self
     }
 
-    /// Returns whether the write comes from a higher-level data model, such as the object store, and may therefore
-    /// modify internal tables.
+    /// Returns whether the frame has a flag that only requests between nodes may have.
     #[must_use]
-    pub const fn is_model_write(&self) -> bool {
-        self.flags & FLAG_MODEL != 0
-    }
-
-    /// Marks the write as coming from a higher-level data model, such as the object store, which allows it to modify
-    /// internal tables.
-    #[must_use]
-    pub const fn as_model_write(mut self) -> Self {
-        self.flags |= FLAG_MODEL;
-        self
+    pub const fn has_node_flags(&self) -> bool {
+        self.flags & (FLAG_FORWARDED | FLAG_FSYNC | FLAG_HEADER_ONLY | FLAG_BATCHED_ACKS) != 0
     }
 
     /// Returns whether this `Hello` opens a session for a client's data requests.

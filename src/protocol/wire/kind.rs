@@ -1,4 +1,6 @@
-//! Frame kinds, and the roles that may send each kind.
+//! Frame kinds, and the access rule of each kind.
+
+use crate::access::TableOperation;
 
 /// The role of the remote end of a connection, as given by its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,6 +11,19 @@ pub enum SenderRole {
     Client,
     /// An operator or tool that connects with an administrator certificate.
     Admin,
+}
+
+/// The requirement that the sender of a request frame must meet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessRule {
+    /// Any valid certificate suffices. The reply describes the cluster, and names no table, bucket or key.
+    Authenticated,
+    /// Any valid certificate suffices. The reply lists only the tables that the sender may read.
+    Filtered,
+    /// A client needs a grant on the table that the body names.
+    Table(TableOperation),
+    /// The sender's certificate must have one of these roles.
+    Roles(&'static [SenderRole]),
 }
 
 macro_rules! kinds {
@@ -96,7 +111,7 @@ kinds! {
     Join = 28,
     /// Requests the cluster metadata.
     Metadata = 29,
-    /// The cluster metadata: member registry, layout and table settings.
+    /// The cluster metadata: member registry, layout, table settings and access policy.
     MetadataReply = 30,
     /// Reads an item.
     Get = 32,
@@ -122,10 +137,10 @@ kinds! {
     Usage = 42,
     /// The usage of a partition by table: a [`crate::merkle::PartitionUsage`].
     UsageReply = 43,
-    /// Sends S3 access key updates to a member and requests its keys.
-    AccessKeys = 44,
-    /// The access keys that the member knows.
-    AccessKeysReply = 45,
+    /// Merges an [`AccessPolicy`](crate::access::AccessPolicy) into a member's. The reply has the cluster metadata.
+    ChangeAccess = 44,
+    /// Checks that the sender has `admin` access to the named table. The reply is a [`Kind::Pong`].
+    CheckTableAdmin = 45,
     /// Changes a linearizable item if a condition holds: a [`super::UpdateRequest`].
     Update = 46,
     /// The outcome of a write to a linearizable item: a [`super::UpdateReply`].
@@ -201,38 +216,44 @@ impl Kind {
         self as u8
     }
 
-    /// Returns whether `sender` may send this kind of request to a node.
+    /// Returns whether `sender` may send this kind of request to a node, given sufficient grants.
+    #[must_use]
+    pub fn is_allowed_from(self, sender: SenderRole) -> bool {
+        match self.access_rule() {
+            AccessRule::Roles(roles) => roles.contains(&sender),
+            // Nodes relay the other requests of clients, but never these.
+            _ if matches!(self, Self::Inspect | Self::ChangeTable | Self::CheckTableAdmin) => {
+                sender != SenderRole::Node
+            }
+            AccessRule::Authenticated | AccessRule::Filtered | AccessRule::Table(_) => true,
+        }
+    }
+
+    /// Returns the requirement for sending this kind of frame as a request.
     ///
     /// Clients may not send replica-to-replica writes or hints. They could otherwise choose their own version IDs and
     /// overwrite versions that they have not seen.
     #[must_use]
-    pub const fn is_allowed_from(self, sender: SenderRole) -> bool {
+    pub const fn access_rule(self) -> AccessRule {
         match self {
-            Self::Hello
-            | Self::Ping
-            | Self::View
-            | Self::Status
-            | Self::Stats
-            | Self::Moves
-            | Self::Tables
-            | Self::Get
-            | Self::Put
-            | Self::Update
-            | Self::Scan
-            | Self::Usage
-            | Self::Range => true,
-            Self::Inspect => matches!(sender, SenderRole::Client | SenderRole::Admin),
+            Self::Hello | Self::Ping | Self::View | Self::Status | Self::Stats | Self::Moves => {
+                AccessRule::Authenticated
+            }
+            Self::Tables | Self::Usage => AccessRule::Filtered,
+            Self::Get | Self::Range | Self::Inspect => AccessRule::Table(TableOperation::Read),
+            Self::Put => AccessRule::Table(TableOperation::Put),
+            Self::Update => AccessRule::Table(TableOperation::Update),
+            Self::Scan => AccessRule::Table(TableOperation::Scan),
+            Self::ChangeTable | Self::CheckTableAdmin => AccessRule::Table(TableOperation::Administer),
             Self::Create
             | Self::State
             | Self::Rekey
             | Self::Change
-            | Self::ChangeTable
+            | Self::ChangeAccess
             | Self::Join
             | Self::Reach
-            | Self::Compact => {
-                matches!(sender, SenderRole::Admin)
-            }
-            Self::Metadata | Self::AccessKeys => matches!(sender, SenderRole::Node | SenderRole::Admin),
+            | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),
+            Self::Metadata => AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin]),
             Self::Read
             | Self::PreRead
             | Self::RangeDigest
@@ -249,9 +270,7 @@ impl Kind {
             | Self::EpochCheck
             | Self::Rejoin
             | Self::PurgeGossip
-            | Self::Members => {
-                matches!(sender, SenderRole::Node)
-            }
+            | Self::Members => AccessRule::Roles(&[SenderRole::Node]),
             Self::Error
             | Self::Pong
             | Self::EpochCheckReply
@@ -266,7 +285,6 @@ impl Kind {
             | Self::StatsReply
             | Self::MovesReply
             | Self::TablesReply
-            | Self::AccessKeysReply
             | Self::MetadataReply
             | Self::GetReply
             | Self::PutReply
@@ -284,7 +302,7 @@ impl Kind {
             | Self::CompareReply
             | Self::DiffReply
             | Self::ReplicaConfigReply
-            | Self::PageReply => false,
+            | Self::PageReply => AccessRule::Roles(&[]),
         }
     }
 
@@ -319,7 +337,6 @@ impl Kind {
                 | Self::StatsReply
                 | Self::MovesReply
                 | Self::TablesReply
-                | Self::AccessKeysReply
                 | Self::MetadataReply
                 | Self::GetReply
                 | Self::PutReply

@@ -11,7 +11,6 @@
 //! hand; control messages use serde and postcard. Every decoder checks lengths against the remaining input before
 //! allocating, rejects trailing bytes and never panics. `tests/fuzz.rs` fuzzes each message family.
 
-mod access_keys;
 mod body;
 mod codec;
 mod control;
@@ -30,7 +29,6 @@ mod update;
 mod usage;
 mod vote;
 
-pub use access_keys::{ACCESS_KEYS_MAX, AccessKey, AccessKeys, AccessKeysRequest, AccessSecret};
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
@@ -45,7 +43,7 @@ pub use exchange::{
 pub use failure::{Failure, FailureCode};
 pub use frame::{Frame, FrameDecoder, HEADER_BYTES, Header};
 pub use inspection::{InspectReply, InspectRequest, InspectResult};
-pub use kind::{Kind, SenderRole};
+pub use kind::{AccessRule, Kind, SenderRole};
 pub use pre_read::{PreReadReply, PreReadRequest, USES_MAX};
 pub use range::{
     Cursor, CursorError, EncodedItems, EncodedPage, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply,
@@ -110,8 +108,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<NodeState>(body, "state").is_ok(),
         decode_control::<RekeyRequest>(body, "rekey").is_ok(),
         decode_control::<ViewReply>(body, "view").is_ok(),
-        decode_control::<AccessKeysRequest>(body, "access keys").is_ok(),
-        decode_control::<AccessKeys>(body, "access keys").is_ok(),
+        decode_control::<crate::access::AccessPolicy>(body, "access policy").is_ok(),
         decode_control::<NodeStatus>(body, "status").is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),

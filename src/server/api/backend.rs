@@ -137,6 +137,7 @@ impl NodeBackend {
                 ("node", credentials.not_after().as_unix()),
                 ("ca", credentials.authority_not_after().as_unix()),
             ],
+            access_denials: self.shared.access.denials(),
             certificate_renewals: self.shared.cert_reload.reloads(),
             certificate_reload_failing: self.shared.cert_reload.is_failing(),
             last_scrape: *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),

@@ -11,13 +11,11 @@
 //! | `epoch` | Persistence and exchange of disk epochs, which detect a replaced, rolled-back or cloned disk |
 //! | `clock_skew` | Polling of the members' wall clocks, to check this node's clock against the majority |
 //! | `peer_clocks` | The wall clock readings that members reported |
-//! | [`key_sync`] | Replication of S3 access keys between members |
 
 pub(crate) mod authorize;
 pub(crate) mod clock_skew;
 pub(crate) mod epoch;
 pub(crate) mod gossip;
-pub mod key_sync;
 pub(crate) mod membership;
 pub(crate) mod peer_clocks;
 pub(crate) mod reach;

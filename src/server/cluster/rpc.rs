@@ -7,14 +7,14 @@ use bytes::Bytes;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
+use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::purge::PurgeGossip;
-use quorate_protocol::ring::{ClusterMetadata, LayoutId};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    AccessKeys, AccessKeysRequest, CompactRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header,
-    Hello, Kind, NodeState, RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control,
-    encode_with_layout,
+    CompactRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind, NodeState,
+    RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{
     CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate,
@@ -51,12 +51,14 @@ pub(crate) enum ControlCommand {
     /// Apply new members or a new layout, provided that the current layout has the given ID. The reply is the resulting
     /// cluster metadata.
     ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<Bytes, Failure>>),
-    /// Change a table's settings on behalf of the named administrator. The reply has the settings of all tables.
-    ChangeTable(String, TableChange, oneshot::Sender<Result<Bytes, Failure>>),
+    /// Change a table's settings on behalf of the named author. The reply has the settings of all tables.
+    ChangeTable(String, TableChange, oneshot::Sender<Result<Tables, Failure>>),
     /// Merge and persist a member's cluster metadata. The optional reply is the merged metadata.
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
-    /// Merge and persist S3 access keys. The optional reply has all keys.
-    AccessKeys(AccessKeys, Option<oneshot::Sender<Result<AccessKeys, Failure>>>),
+    /// Merge and persist the cluster metadata with which a member replied to this node's.
+    MetadataReply(NodeId, Box<ClusterMetadata>),
+    /// Merge and persist a change of the access policy. The reply is the resulting cluster metadata.
+    ChangeAccess(AccessPolicy, oneshot::Sender<Result<Bytes, Failure>>),
     /// Record the tombstone GC progress that another member announced.
     PurgeGossip(NodeId, PurgeGossip),
     /// Send this node's tombstone GC state to a member whose gossip connection has come up.
@@ -148,6 +150,8 @@ impl ControlHandler {
     /// Handles a control request. Returns the reply, or `None` if it is sent asynchronously or none is needed.
     fn handle(&self, peer: &Peer, frame: &Frame, sender: &FrameSender) -> Result<Option<(Kind, Bytes)>, Failure> {
         let shared = &self.0.shared;
+        let role = &peer.identity().role;
+        shared.access.authorize_frame(role, frame)?;
         let (sender, correlation) = (sender.clone(), frame.header.correlation);
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
@@ -173,15 +177,18 @@ impl ControlHandler {
             }
             Some(Kind::Tables) => {
                 let view = shared.view().ok_or_else(uninitialized)?;
-                Ok(Some((Kind::TablesReply, view.tables().to_record())))
+                Ok(Some((Kind::TablesReply, shared.access.visible_tables(role, view.tables()))))
             }
             Some(Kind::ChangeTable) => {
                 let change: TableChange = decode_control(&frame.body, "table change").map_err(bad_input)?;
-                let Role::Admin(author) = peer.identity().role.clone() else {
-                    return Err(Failure::new(FailureCode::NotAllowed, "only administrators can change tables"));
+                let (Role::Admin(author) | Role::Client(author)) = role.clone() else {
+                    return Err(Failure::new(FailureCode::NotAllowed, "nodes cannot change tables"));
                 };
                 let command = |reply_tx| ControlCommand::ChangeTable(author, change, reply_tx);
-                self.submit(sender, correlation, command, |tables| Ok((Kind::TablesReply, tables?)));
+                let (access, role) = (shared.access.clone(), role.clone());
+                self.submit(sender, correlation, command, move |tables| {
+                    Ok((Kind::TablesReply, access.visible_tables(&role, &tables?)))
+                });
                 Ok(None)
             }
             Some(Kind::View) => {
@@ -210,16 +217,14 @@ impl ControlHandler {
                 self.submit(sender, correlation, command, |state| Ok((Kind::StateReply, encode_control(&state?))));
                 Ok(None)
             }
-            Some(Kind::AccessKeys) => {
-                let request: AccessKeysRequest = decode_control(&frame.body, "access keys").map_err(bad_input)?;
-                let keys = shared.access_keys();
-                if keys.as_ref().clone().join(request.updates.clone()) == *keys {
-                    let missing =
-                        if keys.digest() == request.digest { AccessKeys::default() } else { keys.as_ref().clone() };
-                    return Ok(Some((Kind::AccessKeysReply, encode_control(&missing))));
-                }
-                let command = |reply_tx| ControlCommand::AccessKeys(request.updates, Some(reply_tx));
-                self.submit(sender, correlation, command, |keys| Ok((Kind::AccessKeysReply, encode_control(&keys?))));
+            Some(Kind::CheckTableAdmin) => {
+                decode_control::<String>(&frame.body, "table name").map_err(bad_input)?;
+                Ok(Some((Kind::Pong, Bytes::new())))
+            }
+            Some(Kind::ChangeAccess) => {
+                let change = decode_control(&frame.body, "access policy").map_err(bad_input)?;
+                let command = |reply_tx| ControlCommand::ChangeAccess(change, reply_tx);
+                self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
                 Ok(None)
             }
             Some(Kind::Members) => {
@@ -319,7 +324,7 @@ impl ControlHandler {
     }
 }
 
-fn uninitialized() -> Failure {
+pub(crate) fn uninitialized() -> Failure {
     let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
     Failure::new(FailureCode::Uninitialized, text)
 }
@@ -403,16 +408,11 @@ impl LinkOwner for ControlLink {
         if frame.kind() == Some(Kind::MetadataReply) {
             match ClusterMetadata::from_record(&frame.body) {
                 // Dropping the command on a full queue is safe, because gossip detects the mismatch again.
-                Ok(metadata) => drop(self.cx.commands.try_send(ControlCommand::Metadata(Box::new(metadata), None))),
+                Ok(metadata) => {
+                    drop(self.cx.commands.try_send(ControlCommand::MetadataReply(self.node, Box::new(metadata))));
+                }
                 Err(error) => tracing::warn!(member = %self.node, %error, "received invalid cluster metadata"),
             }
-        }
-        if frame.kind() == Some(Kind::AccessKeysReply)
-            && let Ok(keys) = decode_control::<AccessKeys>(&frame.body, "access keys")
-            && !keys.is_empty()
-        {
-            // Dropping the command on a full queue is safe, because the keys are polled periodically.
-            drop(self.cx.commands.try_send(ControlCommand::AccessKeys(keys, None)));
         }
         if frame.kind() == Some(Kind::Pong) {
             super::clock_skew::handle_pong(&self.cx.shared, self.node, &frame);

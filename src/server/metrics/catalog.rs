@@ -649,6 +649,9 @@ const METRICS: &[Metric] = &[
             out.push(&[&status.version, commit, &status.durability, &status.shards.to_string()], 1.0);
         },
     ),
+    counter("quorate_access_denied_total", "Number of requests denied for a missing grant, token or key.", |n| {
+        n.access_denials
+    }),
     counter("quorate_certificate_renewals_total", "Number of successful certificate reloads.", |n| {
         n.certificate_renewals
     }),

@@ -53,6 +53,8 @@ pub struct NodeStats {
     pub process: ProcessStats,
     /// The expiry times of the `node` and `ca` certificates, in Unix seconds.
     pub certificates: Vec<(&'static str, u64)>,
+    /// The number of requests that access control denied.
+    pub access_denials: u64,
     /// The number of successful certificate reloads.
     pub certificate_renewals: u64,
     /// Whether the certificate files on disk currently fail to load.

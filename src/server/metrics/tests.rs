@@ -125,6 +125,7 @@ fn node_stats() -> NodeStats {
         objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
         process: ProcessStats::default(),
         certificates: vec![("node", 1_800_000_000), ("ca", 2_000_000_000)],
+        access_denials: 1,
         certificate_renewals: 1,
         certificate_reload_failing: false,
         last_scrape: None,

@@ -21,14 +21,14 @@ use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
 use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, TransportStats, bind, server_config};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::access_keys;
+use super::access_policy::PolicyFetches;
 use crate::api::backend;
 use crate::api::thread::HttpThread;
 use crate::clock::Clock;
 use crate::cluster::authorize::RosterAuthorizer;
 use crate::cluster::membership::Gossip;
 use crate::cluster::rpc::{ControlCommand, ControlContext, sync_member_links};
-use crate::cluster::{clock_skew, epoch, gossip, key_sync, seeds};
+use crate::cluster::{clock_skew, epoch, gossip, seeds};
 use crate::error::NodeError;
 use crate::limits::accept::{AcceptPolicy, Acceptor};
 use crate::limits::control_rate::RateLimiter;
@@ -79,6 +79,7 @@ pub(super) struct ControlPlane {
     /// to start tombstone GC on a node that is already a cluster member.
     disk_origin: DiskOrigin,
     pub(super) spec: Option<ClusterSpec>,
+    pub(super) policy_fetches: PolicyFetches,
     open_http: bool,
     pub(super) accept_loss: bool,
     http: Option<HttpThread>,
@@ -140,7 +141,6 @@ impl ControlPlane {
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, commit);
         shared.storage_stats = store.stats();
         shared.compaction = store.compaction();
-        shared.set_access_keys(access_keys::load(&store)?);
         let shared = Arc::new(shared);
         shared.poll_disk_space();
         let stats = Arc::new(TransportStats::default());
@@ -159,6 +159,7 @@ impl ControlPlane {
                 reachability: shared.reachability.clone(),
                 clock: shared.clock,
                 admission: shared.admission.clone(),
+                access: shared.access.clone(),
             })?);
         }
         let (authorizer, budgets, rejections) =
@@ -191,6 +192,7 @@ impl ControlPlane {
             spec,
             open_http,
             http: None,
+            policy_fetches: PolicyFetches::new(),
             connections_max: fd_limits.connections,
             phase_reporter,
             leave_checked_at: Instant::default(),
@@ -277,6 +279,7 @@ impl ControlPlane {
         for (node, up) in links {
             self.epochs.handle_link(now, node, up);
         }
+        self.poll_policy_sync();
     }
 
     pub(super) async fn flush_epoch_outputs(&mut self) -> Result<(), NodeError> {
@@ -329,7 +332,7 @@ impl ControlPlane {
         sync_member_links(&self.cx, &view);
         tokio::spawn(gossip::run(gossip, self.shared.clone()));
         tokio::spawn(clock_skew::run(self.shared.clone()));
-        tokio::spawn(key_sync::run(self.shared.clone()));
+        self.poll_policy_sync();
         self.phase_reporter.enter(NodePhase::Member { partitions: owned.len() });
         tracing::info!(
             cluster = %view.cluster,

@@ -20,14 +20,19 @@ use std::time::{Duration, Instant};
 use quorate_config::server::{S3Config, S3Tls};
 use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
+use quorate_pki::secrets::generate_access_key;
 use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
-use quorate_protocol::ring::{DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError};
+use quorate_protocol::access::{AccessPolicy, Principal};
+use quorate_protocol::ring::{
+    ClusterMetadata, DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError,
+};
 use quorate_protocol::types::ClusterId;
-use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure};
+use quorate_protocol::wire::{ClusterSpec, Failure};
 
 use super::startup_phase::PhaseReporter;
 use super::{Node, NodeError, NodeOptions};
-use crate::cluster::key_sync::generate_key;
+use crate::clock::Clock;
+use crate::cluster::rpc::uninitialized;
 
 /// Maximum number of nodes in a development cluster.
 pub const NODES_MAX: u16 = 16;
@@ -39,8 +44,8 @@ const REMOVED_EXTENSION: &str = "removed";
 const PORT_STEP: u16 = 10;
 /// The offset of the first node's HTTP port from the base port. The other nodes use the following ports.
 const HTTP_OFFSET: u16 = 80;
-/// The name of the S3 access key that is created automatically.
-const S3_KEY: &str = "dev";
+/// The principal of the S3 access key that is created automatically.
+const S3_PRINCIPAL: &str = "dev";
 /// Maximum time to wait at startup for the nodes to connect to each other.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -154,7 +159,7 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     let mut runner = DevRunner { options, certs, nodes: BTreeMap::new(), s3_key: (String::new(), String::new()) };
     let started = runner.start().and_then(|()| runner.bootstrap()).and_then(|()| {
         runner.wait_until_connected()?;
-        runner.s3_key = runner.ensure_s3_key()?;
+        runner.s3_key = runner.ensure_access()?;
         ready(&runner.write_profiles(reused)?);
         runner.wait()
     });
@@ -315,27 +320,27 @@ impl DevRunner<'_> {
         Ok(DevCluster { profile, admin_profile, names: numbers().map(node_name).collect(), nodes, http, s3, reused })
     }
 
-    /// Returns the ID and secret of the `dev` S3 access key, creating it if no node has it. Nodes that are added later
-    /// receive it from their peers.
-    fn ensure_s3_key(&self) -> Result<(String, String), DevError> {
-        let mut keys = AccessKeys::default();
-        // A node that is leaving can stop at any time.
-        let stays =
-            |node: &&Node| node.metadata().is_none_or(|metadata| !metadata.layout().leaving().contains(&node.id()));
-        for node in self.nodes.values().filter(stays) {
-            keys = node.merge_access_keys(keys).map_err(DevError::Create)?;
+    /// Gives every client full access, unless an administrator has changed those grants. Returns the ID and secret of
+    /// the S3 access key of `dev`, creating one if there is none.
+    fn ensure_access(&self) -> Result<(String, String), DevError> {
+        let all = self.nodes.values().filter_map(Node::metadata);
+        let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(uninitialized()))?;
+        let (policy, mut change) = (metadata.access(), AccessPolicy::full_access(&Principal::wildcard()));
+        let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == S3_PRINCIPAL);
+        let (id, secret) = match own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id)?.1.clone()))) {
+            Some(existing) => existing,
+            None => generate_access_key()?,
+        };
+        if policy.access_key(&id).is_none() {
+            let principal = S3_PRINCIPAL.parse().expect("the name is valid");
+            let now = Clock::start().now().wall_time;
+            change = change.join(AccessPolicy::new_access_key(principal, id.clone(), secret.clone(), now));
         }
-        if keys.iter().all(|(_, key)| key.name != S3_KEY) {
-            let (id, key) = generate_key(S3_KEY, None, false);
-            keys = keys.join(AccessKeys::single(id, key));
-            self.nodes
-                .values()
-                .filter(stays)
-                .try_for_each(|node| node.merge_access_keys(keys.clone()).map(drop))
-                .map_err(DevError::Create)?;
+        for node in self.nodes.values() {
+            // A node that is not a member yet receives the policy when it joins. `poll_nodes` reports one that failed.
+            node.merge_metadata(metadata.clone().with_access(change.clone()));
         }
-        let key = keys.iter().find(|(_, key)| key.name == S3_KEY);
-        Ok(key.map(|(id, key)| (id.to_owned(), key.secret.expose().to_owned())).unwrap_or_default())
+        Ok((id, secret.expose().to_owned()))
     }
 }
 

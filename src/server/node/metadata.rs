@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use quorate_storage::MetaError;
@@ -57,9 +57,9 @@ impl ControlPlane {
         Ok(self.shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default())
     }
 
-    /// Applies an administrator's change of a table's settings, unless they were modified concurrently. Returns the
-    /// encoded settings of all tables.
-    pub(super) async fn change_table(&mut self, author: &str, change: &TableChange) -> Result<Bytes, Failure> {
+    /// Applies a change of a table's settings, unless they were modified concurrently. Returns the settings
+    /// of all tables.
+    pub(super) async fn change_table(&mut self, author: &str, change: &TableChange) -> Result<Tables, Failure> {
         let bad_input = |error: &dyn std::fmt::Display| Failure::new(FailureCode::BadInput, error.to_string());
         let (Some(metadata), Some(view)) = (self.shared.metadata(), self.shared.view()) else {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
@@ -84,7 +84,7 @@ impl ControlPlane {
             return Err(Failure::new(FailureCode::Conflict, text));
         }
         if current.and_then(|entry| entry.settings) == change.settings && current.is_some() {
-            return Ok(view.tables().to_record());
+            return Ok(view.tables().clone());
         }
         let now = self.shared.clock.now();
         if let Some(error) = self.shared.peer_clocks.excessive_offset_ms(now) {
@@ -105,7 +105,7 @@ impl ControlPlane {
         self.merge_metadata(ClusterMetadata::clone(&metadata).with_tables(next)).await.map_err(unreadable)?;
         // Push the change now instead of waiting for gossip to detect it.
         self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
-        Ok(self.shared.view().map(|view| view.tables().to_record()).unwrap_or_default())
+        Ok(self.shared.view().map(|view| view.tables().clone()).unwrap_or_default())
     }
 
     /// Merges cluster metadata into the local copy, persists the result, and then applies it to the shards, the peer
@@ -129,6 +129,9 @@ impl ControlPlane {
         }
         if next.tables() != ours.tables() {
             tracing::info!(tables = next.tables().iter().count(), "table settings changed");
+        }
+        if next.access() != ours.access() {
+            tracing::info!(grants = next.access().grants().count(), "access policy changed");
         }
         self.shared.set_metadata(next.clone());
         self.shared.update_view(|view| view.with_metadata(&next));

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use access_policy::PolicyFetch;
 use control_thread::ControlPlane;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{AccessKeys, ClusterSpec, Failure, FailureCode, NodeState, RekeyRequest, encode_control};
+use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, RekeyRequest, encode_control};
 use quorate_storage::MetaError;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -34,7 +35,7 @@ pub use control_thread::NodeOptions;
 
 pub use crate::error::{NodeError, StaleRemedy};
 
-mod access_keys;
+mod access_policy;
 pub(crate) mod bootstrap;
 pub(crate) mod cert_reload;
 mod control_thread;
@@ -121,14 +122,6 @@ impl Node {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.commands.blocking_send(ControlCommand::Metadata(Box::new(metadata), Some(reply_tx))).is_ok()
             && reply_rx.blocking_recv().is_ok()
-    }
-
-    /// Merges S3 access keys into the node's key set, persists the result and returns it.
-    pub fn merge_access_keys(&self, new_keys: AccessKeys) -> Result<AccessKeys, Failure> {
-        let (reply_tx, reply_rx) = oneshot::channel();
-        let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
-        self.commands.blocking_send(ControlCommand::AccessKeys(new_keys, Some(reply_tx))).map_err(|_| stopping())?;
-        reply_rx.blocking_recv().unwrap_or_else(|_| Err(stopping()))
     }
 
     fn bootstrap(&self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
@@ -288,9 +281,12 @@ impl ControlPlane {
                 drop(reply_tx.send(self.change_table(&author, &change).await));
             }
             ControlCommand::Metadata(metadata, reply_tx) => self.handle_peer_metadata(*metadata, reply_tx).await?,
-            ControlCommand::AccessKeys(new_keys, reply_tx) => {
-                access_keys::handle_keys(&self.shared, self.store.as_ref(), new_keys, reply_tx);
+            ControlCommand::MetadataReply(member, metadata) => {
+                self.handle_peer_metadata(*metadata, None).await?;
+                self.policy_fetches.insert(member, PolicyFetch::Merged);
+                self.poll_policy_sync();
             }
+            ControlCommand::ChangeAccess(change, reply_tx) => drop(reply_tx.send(self.change_access(change).await)),
             ControlCommand::PurgeGossip(from, gossip) => {
                 self.update_purge(|tracker, now| tracker.handle_gossip(now, from, gossip)).await?;
             }

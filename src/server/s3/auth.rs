@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, Method};
-use quorate_protocol::wire::AccessKey;
+use quorate_protocol::access::{AccessLevel, Resource};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::path::S3Path;
@@ -53,11 +53,9 @@ const ACLS: [&str; 3] = ["", "private", "bucket-owner-full-control"];
 #[async_trait::async_trait]
 impl S3Auth for S3Authorizer {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        let keys = self.0.access_keys();
-        let key = keys.get(access_key).ok_or_else(|| {
-            s3_error!(InvalidAccessKeyId, "the access key does not exist or was revoked; see `quorate s3 key list`")
-        })?;
-        Ok(key.secret.expose().into())
+        let (_, secret) =
+            self.0.access.access_key(access_key).map_err(|error| s3_error!(InvalidAccessKeyId, "{error}"))?;
+        Ok(secret.expose().into())
     }
 }
 
@@ -67,10 +65,9 @@ impl S3Access for S3Authorizer {
         let query = context.extensions_mut().remove::<QueryPairs>();
         let query = query
             .ok_or_else(|| s3_error!(InternalError, "the request's parsed query is missing; please report this bug"))?;
-        let keys = self.0.access_keys();
-        let key = context.credentials().and_then(|credentials| keys.get(&credentials.access_key));
-        let key = key.ok_or_else(|| {
-            s3_error!(AccessDenied, "the request must be signed; create an access key with `quorate s3 key add`")
+        let key = context.credentials().and_then(|credentials| self.0.access.access_key(&credentials.access_key).ok());
+        let (role, _) = key.ok_or_else(|| {
+            s3_error!(AccessDenied, "the request must be signed; create an access key with `quorate access key add`")
         })?;
         let bucket = match context.s3_path() {
             S3Path::Root => None,
@@ -81,22 +78,15 @@ impl S3Access for S3Authorizer {
         if !is_supported(operation) {
             return Err(s3_error!(NotImplemented, "{operation} is not supported; nothing was changed"));
         }
-        authorize(key, operation, bucket)?;
-        reject_unsupported_headers(operation, context.method(), context.headers())
-    }
-}
-
-/// Checks that an access key permits `operation` on `bucket`.
-fn authorize(key: &AccessKey, operation: &str, bucket: Option<&str>) -> S3Result<()> {
-    let is_read = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
-    if key.read_only && !is_read {
-        return Err(s3_error!(AccessDenied, "access key {} is read-only", key.name));
-    }
-    match (&key.bucket, bucket) {
-        (Some(only), Some(bucket)) if only != bucket => {
-            Err(s3_error!(AccessDenied, "access key {} is restricted to bucket {only}", key.name))
+        if let Some(bucket) = bucket {
+            let is_read = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
+            let level = if is_read { AccessLevel::Read } else { AccessLevel::Write };
+            self.0
+                .access
+                .authorize(&role, Resource::bucket(bucket), level)
+                .map_err(|error| s3_error!(AccessDenied, "{error}"))?;
         }
-        _ => Ok(()),
+        reject_unsupported_headers(operation, context.method(), context.headers())
     }
 }
 
@@ -128,9 +118,6 @@ fn reject_unsupported_headers(operation: &str, method: &Method, headers: &Header
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::types::WallTime;
-    use quorate_protocol::wire::AccessSecret;
-
     use super::*;
 
     fn rejection(method: &Method, name: &'static str, value: &'static str) -> Option<String> {
@@ -175,23 +162,5 @@ mod tests {
     fn supported_operations_are_matched_by_aws_name() {
         assert!(is_supported("PutObject") && is_supported("ListObjectsV2") && is_supported("UploadPartCopy"));
         assert!(!is_supported("PutBucketPolicy") && !is_supported("PostObject") && !is_supported(""));
-    }
-
-    #[test]
-    fn read_only_and_bucket_restrictions_are_enforced() {
-        let key = |bucket: Option<&str>, read_only| AccessKey {
-            name: "backup".to_owned(),
-            secret: AccessSecret::default(),
-            bucket: bucket.map(str::to_owned),
-            read_only,
-            created: WallTime::default(),
-            revoked: false,
-        };
-        assert!(authorize(&key(None, false), "PutObject", Some("a")).is_ok());
-        assert!(authorize(&key(None, true), "PutObject", Some("a")).is_err());
-        assert!(authorize(&key(None, true), "DeleteObjects", Some("a")).is_err());
-        assert!(authorize(&key(None, true), "GetObject", Some("a")).is_ok());
-        assert!(authorize(&key(Some("a"), false), "GetObject", Some("b")).is_err());
-        assert!(authorize(&key(Some("a"), false), "ListBuckets", None).is_ok());
     }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use quorate_http::ClientIdentity;
 use quorate_model::objects::{BucketName, ObjectName, ObjectStore};
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::types::WallTime;
 use s3s::dto::{ETag, Timestamp};
 use s3s::{S3Request, S3Result, s3_error};
@@ -30,9 +31,9 @@ impl S3Handler {
 
     /// Returns whether the request's access key may use `bucket`. The bucket in the request path is already authorized.
     pub(super) fn can_access<T>(&self, request: &S3Request<T>, bucket: &str) -> bool {
-        let keys = self.shared.access_keys();
-        let key = request.credentials.as_ref().and_then(|credentials| keys.get(&credentials.access_key));
-        key.is_some_and(|key| key.bucket.as_ref().is_none_or(|only| only == bucket))
+        let access = &self.shared.access;
+        let key = request.credentials.as_ref().and_then(|credentials| access.access_key(&credentials.access_key).ok());
+        key.is_some_and(|(role, _)| access.allows(&role, Resource::bucket(bucket), AccessLevel::Read))
     }
 }
 

@@ -6,7 +6,7 @@
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_protocol::wire::AccessKeys;
+use quorate_protocol::access::AccessPolicy;
 use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
 
 use super::signature::QueryPairs;
@@ -61,10 +61,10 @@ pub(super) fn has_invalid_signature(
     (method, uri): (&Method, &Uri),
     query: &QueryPairs,
     headers: &HeaderMap,
-    keys: &AccessKeys,
+    policy: &AccessPolicy,
 ) -> bool {
     let Some(signature) = query.get("Signature") else { return false };
-    let Some(key) = query.get("AWSAccessKeyId").and_then(|id| keys.get(id)) else { return false };
+    let Some((_, secret)) = query.get("AWSAccessKeyId").and_then(|id| policy.access_key(id)) else { return false };
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let expires = query.get("Expires").unwrap_or_default();
     let mut signed = format!("{method}\n{}\n{}\n{expires}\n", header("content-md5"), header("content-type"));
@@ -84,29 +84,22 @@ pub(super) fn has_invalid_signature(
             signed += value;
         }
     }
-    let key = Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, key.secret.expose().as_bytes());
+    let key = Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.expose().as_bytes());
     let signature = STANDARD.decode(signature).unwrap_or_default();
     verify(&key, signed.as_bytes(), &signature).is_err()
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::access::AccessSecret;
     use quorate_protocol::types::WallTime;
-    use quorate_protocol::wire::{AccessKey, AccessSecret};
 
     use super::*;
 
     #[test]
     fn boto3_presigned_url_verifies_unless_modified() {
-        let key = AccessKey {
-            name: "tests".to_owned(),
-            secret: AccessSecret::new("b".to_owned()),
-            bucket: None,
-            read_only: false,
-            created: WallTime::default(),
-            revoked: false,
-        };
-        let keys = AccessKeys::single("a".to_owned(), key);
+        let secret = AccessSecret::new("b".to_owned());
+        let keys = AccessPolicy::new_access_key("tests".parse().unwrap(), "a".to_owned(), secret, WallTime::default());
         let is_invalid = |method: &Method, url: &str, header: Option<&'static str>| {
             let headers = header.map(|name| (name.parse().unwrap(), "x".parse().unwrap()));
             let uri = url.parse().unwrap();

@@ -130,7 +130,7 @@ impl S3State {
         if let Some(text) = bucket_error(request.uri().path()) {
             return error_response(StatusCode::BAD_REQUEST, "InvalidBucketName", &text);
         }
-        let keys = self.shared.access_keys();
+        let keys = self.shared.access.policy();
         if presigned_v2::has_invalid_signature((request.method(), request.uri()), &query, request.headers(), &keys) {
             return error_response(StatusCode::FORBIDDEN, "SignatureDoesNotMatch", WRONG_SIGNATURE);
         }

@@ -11,7 +11,7 @@ use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::replica::ReadError;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Frame, Hello};
+use quorate_protocol::wire::{Frame, Hello, Kind};
 use quorate_shard::{Shard, ShardConfig};
 use quorate_storage::ShardHandle;
 use quorate_transport::{
@@ -24,6 +24,7 @@ use super::driver::{ShardDriver, ShardExit};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::{LinkContext, ShardLinks};
 use super::reachability::Reachability;
+use crate::access::AccessControl;
 use crate::clock::Clock;
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
@@ -40,6 +41,7 @@ pub(crate) struct ShardThreadOptions {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) clock: Clock,
     pub(crate) admission: Admission,
+    pub(crate) access: Arc<AccessControl>,
 }
 
 /// The message that activates a shard thread once the node is a cluster member.
@@ -170,6 +172,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
         hello,
         stats: options.stats.clone(),
         admission: options.admission.clone(),
+        access: options.access.clone(),
         clock: options.clock,
         credentials: options.credentials.clone(),
     };
@@ -202,6 +205,7 @@ pub(crate) struct ShardSessionHandler {
     hello: Hello,
     stats: Arc<TransportStats>,
     admission: Admission,
+    access: Arc<AccessControl>,
     clock: Clock,
     credentials: ReloadableCredentials,
 }
@@ -211,19 +215,25 @@ impl SessionHandler for ShardSessionHandler {
         self.hello.clone()
     }
 
-    /// Serves an incoming QUIC connection, applying admission control to each request before it is queued for the
-    /// shard.
+    /// Serves an incoming QUIC connection, applying access control and admission control to each request before it is
+    /// queued for the shard.
     async fn serve(self, session: Session) -> SessionError {
         let admission = self.admission.for_role(&session.peer().identity().role);
-        let Self { inbox, stats, clock, credentials, .. } = self;
+        let Self { inbox, stats, clock, credentials, access, .. } = self;
         let gate = Some(inbox.gate());
-        let on_frame = move |_: &Peer, sender: &FrameSender, frame: Frame| match admission.admit(frame.body.len()) {
-            Ok(permit) => {
-                let (reply_to, arrived) = (ReplyTo::Stream(sender.clone(), permit), clock.instant());
-                inbox.push(ShardInput::Request { reply_to, frame, arrived });
+        let on_frame = move |peer: &Peer, sender: &FrameSender, frame: Frame| {
+            let authorized = access.authorize_frame(&peer.identity().role, &frame);
+            match authorized.and_then(|()| admission.admit(frame.body.len())) {
+                Ok(permit) => {
+                    let reply_to = match frame.kind() {
+                        Some(Kind::Usage) => ReplyTo::Local(access.usage_filter(peer, sender), permit),
+                        _ => ReplyTo::Stream(sender.clone(), permit),
+                    };
+                    inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant() });
+                }
+                // If the error does not fit, the peer is not reading replies anyway.
+                Err(failure) => drop(sender.try_send(failure_frame(frame.header.correlation, &failure))),
             }
-            // If the error does not fit, the peer is not reading replies anyway.
-            Err(failure) => drop(sender.try_send(failure_frame(frame.header.correlation, &failure))),
         };
         session.reverify_on(credentials.subscribe()).serve(gate, stats, on_frame).await
     }

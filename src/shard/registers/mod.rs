@@ -40,7 +40,7 @@ use self::stats::RegisterResult;
 pub use self::stats::RegisterStats;
 use crate::env::{Destination, RETRY_AFTER, Source, decode_failure};
 use crate::local::{LocalCopy, ShardContext, ShardEvent};
-use crate::requests::{RequestMonitor, validate_table};
+use crate::requests::RequestMonitor;
 
 /// Maximum number of requests for linearizable items per shard: eight full batches.
 const REQUESTS_MAX: usize = 8_192;
@@ -89,7 +89,6 @@ impl RegisterCoordinator {
     ) -> Result<(), Failure> {
         let update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         validate_linearizable(&update.address)?;
-        validate_table(&update.address, &frame.header)?;
         self.handle_request(cx, monitor, (source, frame), update.address.clone(), Some(update))
     }
 

@@ -149,7 +149,6 @@ pub(super) use restart::RequestRestarter;
 pub use slow_log::{PeerTiming, SlowRequest};
 pub(super) use stats::RequestMonitor;
 pub use stats::{PEERS_MAX, RequestStats, TABLES_MAX, TableRequestStats, Verb, VerbStats};
-pub(super) use validate::validate_table;
 pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 
 use quorate_protocol::replica::ItemKey;
@@ -225,7 +224,6 @@ impl RequestCoordinator {
     ) -> Result<(), Failure> {
         let body = frame.body.clone();
         let request = PutRequest::decode(body.clone()).map_err(|error| decode_failure(&error))?;
-        validate_table(&request.address, &frame.header)?;
         let ordinary = request.address.table().require_ordinary("sets, records, rows or siblings");
         ordinary.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         match cx.env_mut().route(source, &request.address, frame)? {

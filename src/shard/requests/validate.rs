@@ -1,4 +1,4 @@
-//! Checks that can reject a put because of its table, its context or the size of the resulting item.
+//! Checks that can reject a put because of its context or the size of the resulting item.
 //!
 //! All of them run before the coordinator writes anything. The checks on the value, checksum, expiry time and token are
 //! in `write::validate_put`.
@@ -6,25 +6,9 @@
 use quorate_protocol::types::limits::{
     IMPORTED_ITEM_BYTES_MAX, ITEM_BYTES_MAX, REPLICAS_MAX, VECTOR_ENTRIES_WRITABLE, VERSIONS_MAX,
 };
-use quorate_protocol::types::{Address, plural};
+use quorate_protocol::types::plural;
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings, Version};
-use quorate_protocol::wire::{Failure, FailureCode, Header, PutRequest};
-
-/// Rejects a plain write to a table that belongs to a data model, such as the tables of the object store.
-///
-/// Only the data model itself may write to such a table. A forwarded request is accepted, because the forwarding node
-/// has already checked it and does not pass on the header flag that marks a model write.
-pub(crate) fn validate_table(address: &Address, header: &Header) -> Result<(), Failure> {
-    let table = address.table();
-    if !table.is_model_table() || header.is_model_write() || header.forwarded() {
-        return Ok(());
-    }
-    let message = format!(
-        "table {table:?} is reserved for object storage, and writing to it directly could lose objects; use \
-         `quorate object` or another table, or `quorate import --objects` to restore an export"
-    );
-    Err(Failure::new(FailureCode::BadInput, message))
-}
+use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 /// Rejects a put that is meant to replace the client's previous write, if the coordinator could not find that write.
 ///

@@ -212,7 +212,7 @@ fn tombstone_is_not_purged_while_an_older_hint_for_another_item_is_pending() {
     let mut cluster = three_owners_of(4);
     let at = |sort: &'static str| Address::new("quorate.object-garbage".into(), "bucket".into(), sort.into()).unwrap();
     let put = |cluster: &mut TestCluster, put: PutRequest| {
-        let id = cluster.send_with_header(0, Kind::Put, put.to_body().into(), Header::as_model_write);
+        let id = cluster.send_put(0, &put);
         cluster.wait_response(id).unwrap_put()
     };
     cluster.crash(2);

@@ -279,11 +279,10 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
         strictness = Strictness::Sloppy;
     }
     let is_repeat = attempt > 1 || operation.has_supplied_id && !sim.options.load.retries_need_log;
-    let (op_kind, session) = (operation.kind.clone(), operation.session);
+    let op_kind = operation.kind.clone();
     let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
     let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());
     let header = if is_repeat { header.as_repeat() } else { header };
-    let header = if sim.workload.sessions[session].kind.uses_objects() { header.as_model_write() } else { header };
     let bytes = Frame::new(header, body.into()).to_bytes();
     let latency = sim.workload.rng.between(20_000, CLIENT_LATENCY_NS_MAX);
     let timeout = u64::from(budget) * MS + TIMEOUT_SLACK_NS;

@@ -15,8 +15,10 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use quorate_bench::cluster::PortBlock;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{AdminClient, Client, ClientOptions, wall_clock_now};
+use quorate_pki::secrets::hash_token;
 use quorate_pki::{CertTime, CredentialFiles, Credentials};
+use quorate_protocol::access::AccessPolicy;
 use serde_json::Value as Json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -24,9 +26,9 @@ use tokio::runtime::Runtime;
 use super::command::CliCommand;
 use super::http::{HttpClient, item_path};
 use super::process::Process;
-use crate::wait_for;
+use crate::{DEADLINE, wait_for};
 
-/// The bearer token of the HTTP API.
+/// The bearer token of the principal `app`.
 pub(crate) const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 /// The node names of a three-node cluster.
 pub(crate) const NAMES: [&str; 3] = ["n1", "n2", "n3"];
@@ -165,8 +167,34 @@ impl TestCluster {
         self.create_with_nodes(self.options.nodes, extra_args)
     }
 
-    /// Runs `quorate cluster create` with only the first `nodes` nodes as members.
+    /// Runs `quorate cluster create` with only the first `nodes` nodes as members. If it succeeds, gives `app` full
+    /// access and [`TOKEN`].
     pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
+        let output = self.create_without_grants(nodes, extra_args);
+        if output.code == Some(0) {
+            let app = "app".parse().expect("the name is valid");
+            let grants = AccessPolicy::full_access(&app);
+            let change = grants.join(AccessPolicy::new_token(app, hash_token(TOKEN), wall_clock_now(), None));
+            (0..nodes).for_each(|node| self.change_access(node, &change));
+        }
+        output
+    }
+
+    /// Sends a change of the access policy to one node.
+    pub(crate) fn change_access(&self, node: usize, change: &AccessPolicy) {
+        runtime().block_on(async {
+            let admin = AdminClient::connect(&self.credentials("ops"), self.ports.control(node), DEADLINE).await;
+            admin.expect("failed to connect").change_access(change).await.expect("failed to change the access policy");
+        });
+    }
+
+    /// Runs `quorate access` as the administrator. `arguments` are separated by spaces.
+    pub(crate) fn access(&self, arguments: &str) -> super::command::CommandOutput {
+        self.quorate().arg("access").args(arguments.split(' ')).args(["--admin", "ops"]).run()
+    }
+
+    /// Runs only `quorate cluster create`, with the first `nodes` nodes as members.
+    pub(crate) fn create_without_grants(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
         let nodes = (0..nodes).map(|node| format!("{}={}", ALL_NAMES[node], self.address(node)));
         // Creating a column family per partition can exceed the default timeout of 5 s on a busy disk.
         let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];

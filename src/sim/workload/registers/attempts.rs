@@ -116,7 +116,7 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     let header = if pending.open.start() == Attempt::Repeat && kind.is_write() { header.as_repeat() } else { header };
     let header = if rng.chance(300_000) { header.as_unrouted() } else { header };
     let is_session = matches!(pending.sender, Sender::Session(_));
-    let bytes = Frame::new(if is_session { header.as_model_write() } else { header }, body).to_bytes();
+    let bytes = Frame::new(header, body).to_bytes();
     let (attempt, arrival) = (pending.attempt, sim.now + rng.between(20_000, CLIENT_LATENCY_NS_MAX));
     if is_loading && !is_session && kind.is_write() && rng.chance(load.registers.stalled) {
         // The client loses its connection and retries at once, while this attempt is still on its way.

@@ -1,0 +1,332 @@
+//! `quorate access`: manages grants, bearer tokens and S3 access keys.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_client::wall_clock_now;
+use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, CredentialKind, Principal, ResourcePattern};
+use quorate_protocol::types::WallTime;
+use quorate_protocol::types::limits::TTL_MAX;
+use serde_json::{Value as Json, json};
+
+use super::cluster::MemberArgs;
+use super::connection::Connector;
+use super::exit_code::CommandOutcome;
+use super::output::{self, Colors};
+use super::text_table::{TableCell, TableColumn, TextTable};
+use session::PolicySession;
+
+mod session;
+
+/// Manage grants, bearer tokens and S3 access keys.
+///
+/// A principal is the name of a client certificate, token or key. It can use only the tables and buckets that it has
+/// been granted. These commands require an administrator certificate.
+#[derive(Debug, Args)]
+pub(crate) struct AccessArgs {
+    #[command(subcommand)]
+    command: AccessCommand,
+}
+
+/// The subcommands of `quorate access`.
+#[derive(Debug, Subcommand)]
+enum AccessCommand {
+    /// Give a principal access to tables or buckets.
+    ///
+    /// Replaces the level of an existing grant on the same resource. If several grants match a request, the highest
+    /// level applies.
+    Grant {
+        /// Name of the principal, or * for every authenticated client.
+        principal: Principal,
+        /// Level: read, write (includes read) or admin (also table settings, drop and restore).
+        level: AccessLevel,
+        /// Resources, as table:NAME or bucket:NAME. A trailing * matches any suffix.
+        #[arg(value_name = "RESOURCE", required = true)]
+        patterns: Vec<ResourcePattern>,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// Revoke grants, with immediate effect on open connections.
+    ///
+    /// Exits with 4 if a grant does not exist, and with 5 if a member has not confirmed the revocation.
+    Revoke {
+        /// Name of the principal.
+        principal: Principal,
+        /// Resources, exactly as `quorate access list` shows them.
+        #[arg(value_name = "RESOURCE", required = true)]
+        patterns: Vec<ResourcePattern>,
+        #[command(flatten)]
+        member: MemberArgs,
+    },
+    /// List the grants.
+    List(ListArgs),
+    /// Create, list and revoke access keys for the S3 API.
+    #[command(subcommand)]
+    Key(KeyCommand),
+    /// Create, list and revoke bearer tokens for the HTTP API.
+    #[command(subcommand)]
+    Token(TokenCommand),
+}
+
+/// The subcommands of `quorate access key`.
+#[derive(Debug, Subcommand)]
+enum KeyCommand {
+    /// Create an access key and print its secret, which is not shown again.
+    Add(AddArgs),
+    /// List the access keys without their secrets.
+    List(ListArgs),
+    /// Revoke an access key permanently.
+    Revoke(RevokeArgs),
+}
+
+/// The subcommands of `quorate access token`.
+#[derive(Debug, Subcommand)]
+enum TokenCommand {
+    /// Create a token and print it. It cannot be shown again.
+    Add {
+        /// Lifetime of the token, such as 90d. Default: until it is revoked.
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        expires: Option<Duration>,
+        #[command(flatten)]
+        args: AddArgs,
+    },
+    /// List the IDs of the tokens, including expired ones.
+    List(ListArgs),
+    /// Revoke a token permanently.
+    Revoke(RevokeArgs),
+}
+
+/// The arguments for creating a credential.
+#[derive(Debug, Args)]
+struct AddArgs {
+    /// Name of the principal whose grants apply.
+    #[arg(value_parser = parse_named_principal)]
+    principal: Principal,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// The arguments for listing grants or credentials.
+#[derive(Debug, Args)]
+struct ListArgs {
+    /// Show only the entries that apply to this principal.
+    principal: Option<Principal>,
+    /// Print one JSON line per entry.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// The arguments for revoking a credential.
+#[derive(Debug, Args)]
+struct RevokeArgs {
+    /// ID, as the list command shows it.
+    id: String,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+fn parse_named_principal(text: &str) -> anyhow::Result<Principal> {
+    quorate_pki::identity::check_name(text)?;
+    Ok(text.parse()?)
+}
+
+fn parse_lifetime(text: &str) -> anyhow::Result<Duration> {
+    let lifetime = humantime::parse_duration(text)?;
+    anyhow::ensure!((Duration::from_millis(1)..=TTL_MAX).contains(&lifetime), "use 1 ms to 10 years");
+    Ok(lifetime)
+}
+
+/// Runs `quorate access`.
+///
+/// # Errors
+/// Fails if no member accepts the request, or if a concurrent change supersedes this one.
+pub(crate) fn run(args: AccessArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    use CredentialKind::{Key, Token};
+    match args.command {
+        AccessCommand::Grant { principal, level, patterns, member } => {
+            session::run(member, connector, async |session| {
+                set_level(session, &principal, &patterns, Some(level)).await
+            })
+        }
+        AccessCommand::Revoke { principal, patterns, member } => {
+            session::run(member, connector, async |session| set_level(session, &principal, &patterns, None).await)
+        }
+        AccessCommand::List(args) => list(args, connector, &["PRINCIPAL", "LEVEL", "RESOURCE"], |policy| {
+            let rows = policy.grants().map(|(principal, pattern, level)| {
+                json!({ "principal": principal, "level": level.to_string(), "resource": pattern })
+            });
+            rows.collect()
+        }),
+        AccessCommand::Key(KeyCommand::Add(args)) => add_key(args, connector),
+        AccessCommand::Key(KeyCommand::List(args)) => list_credentials(Key, args, connector),
+        AccessCommand::Key(KeyCommand::Revoke(args)) => revoke_credential(Key, args, connector),
+        AccessCommand::Token(TokenCommand::Add { expires, args }) => add_token(args, expires, connector),
+        AccessCommand::Token(TokenCommand::List(args)) => list_credentials(Token, args, connector),
+        AccessCommand::Token(TokenCommand::Revoke(args)) => revoke_credential(Token, args, connector),
+    }
+}
+
+/// Sets the level of grants, or revokes them if `level` is `None`.
+async fn set_level(
+    session: &mut PolicySession,
+    principal: &Principal,
+    patterns: &[ResourcePattern],
+    level: Option<AccessLevel>,
+) -> anyhow::Result<CommandOutcome> {
+    let policy = session.policy();
+    if level.is_none()
+        && let Some(missing) = patterns.iter().find(|pattern| policy.level(principal, pattern).is_none())
+    {
+        output::print_stderr(&format!(
+            "error: {principal} has no grant on {missing}; nothing was changed; see `quorate access list`"
+        ));
+        warn_of_higher_grants(policy, principal, missing, level);
+        return Ok(CommandOutcome::NotFound);
+    }
+    let is_reduction = patterns.iter().any(|pattern| level < policy.level(principal, pattern));
+    let change = policy.grant_change(principal, patterns, level, wall_clock_now());
+    session.apply(&change).await?;
+    for pattern in patterns {
+        anyhow::ensure!(
+            session.policy().level(principal, pattern) == level,
+            "the grant of {principal} on {pattern} was changed concurrently; check `quorate access list` and retry"
+        );
+        let line = match level {
+            Some(level) => format!("granted {principal} {level} {pattern}\n"),
+            None => format!("revoked {principal} {pattern}\n"),
+        };
+        output::print(line.as_bytes())?;
+        if is_reduction {
+            warn_of_higher_grants(session.policy(), principal, pattern, level);
+        }
+    }
+    Ok(if is_reduction { session.revocation_outcome() } else { CommandOutcome::Success })
+}
+
+/// Prints the grants that give `principal` more than `level` on a resource that matches `pattern`.
+fn warn_of_higher_grants(
+    policy: &AccessPolicy,
+    principal: &Principal,
+    pattern: &ResourcePattern,
+    level: Option<AccessLevel>,
+) {
+    for (holder, other, granted) in policy.grants() {
+        if (holder == principal || holder.is_wildcard()) && other.overlaps(pattern) && Some(granted) > level {
+            output::print_stderr(&format!(
+                "warning: {principal} still has {granted} access through the grant `{holder} {granted} {other}`"
+            ));
+        }
+    }
+}
+
+fn add_key(args: AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (id, secret) = generate_access_key()?;
+    let text = match args.json {
+        true => json!({ "principal": args.principal, "access_key": id, "secret_key": secret.expose() }).to_string(),
+        false => format!("access key  {id}\nsecret key  {}", secret.expose()),
+    };
+    let change = AccessPolicy::new_access_key(args.principal.clone(), id, secret, wall_clock_now());
+    add_credential(args, connector, &change, &text)
+}
+
+fn add_token(args: AddArgs, lifetime: Option<Duration>, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (token, now) = (generate_token()?, wall_clock_now());
+    let hash = hash_token(token.expose());
+    let lifetime_ms = lifetime.map(|lifetime| u64::try_from(lifetime.as_millis())).transpose()?;
+    let expires = lifetime_ms.map(|millis| WallTime::from_millis(now.as_millis() + millis));
+    let text = match args.json {
+        true => json!({ "principal": args.principal, "id": hash.id(), "token": token.expose() }).to_string(),
+        false => token.expose().to_owned(),
+    };
+    let change = AccessPolicy::new_token(args.principal.clone(), hash, now, expires);
+    add_credential(args, connector, &change, &text)
+}
+
+/// Applies a change that adds a credential, and then prints `secret_text`.
+fn add_credential(
+    AddArgs { principal, member, .. }: AddArgs,
+    connector: &Connector,
+    change: &AccessPolicy,
+    secret_text: &str,
+) -> anyhow::Result<CommandOutcome> {
+    session::run(member, connector, async |session| {
+        session.apply(change).await?;
+        output::print(format!("{secret_text}\n").as_bytes())?;
+        for (id, _) in change.credentials() {
+            let kind = CredentialKind::of_id(id).as_str();
+            output::print_stderr(&format!("created {kind} {id}; save the secret now, because it is not shown again"));
+        }
+        if !session.policy().grants().any(|(holder, ..)| *holder == principal || holder.is_wildcard()) {
+            output::print_stderr(&format!("{principal} has no grants yet; add them with `quorate access grant`"));
+        }
+        Ok(CommandOutcome::Success)
+    })
+}
+
+fn revoke_credential(
+    kind: CredentialKind,
+    RevokeArgs { id, member }: RevokeArgs,
+    connector: &Connector,
+) -> anyhow::Result<CommandOutcome> {
+    session::run(member, connector, async |session| {
+        let noun = kind.as_str();
+        if CredentialKind::of_id(&id) != kind || session.policy().credentials().all(|(other, _)| other != id) {
+            // The argument is not repeated, because it may be a secret that was passed by mistake.
+            output::print_stderr(&format!(
+                "error: no {noun} has this ID; nothing was changed; see `quorate access {noun} list`"
+            ));
+            return Ok(CommandOutcome::NotFound);
+        }
+        session.apply(&AccessPolicy::credential_revocation(id.clone())).await?;
+        output::print(format!("revoked {noun} {id}\n").as_bytes())?;
+        Ok(session.revocation_outcome())
+    })
+}
+
+fn list_credentials(kind: CredentialKind, args: ListArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    list(args, connector, &["ID", "PRINCIPAL", "CREATED", "EXPIRES"], |policy| {
+        let rows = policy.credentials().filter(|(id, _)| CredentialKind::of_id(id) == kind).map(|(id, credential)| {
+            json!({
+                "id": id,
+                "principal": credential.principal,
+                "created": output::format_time(credential.created),
+                "expires": credential.expires().map(output::format_time),
+            })
+        });
+        rows.collect()
+    })
+}
+
+/// Prints the entries of the policy that `rows` selects. Each row has the lower-case `headers` as its fields.
+fn list(
+    ListArgs { principal, json, member }: ListArgs,
+    connector: &Connector,
+    headers: &[&'static str],
+    rows: impl FnOnce(&AccessPolicy) -> Vec<Json>,
+) -> anyhow::Result<CommandOutcome> {
+    let mut rows = session::run(member, connector, async |session| Ok(rows(session.policy())))?;
+    if let Some(principal) = principal {
+        rows.retain(|row| row["principal"] == principal.as_str() || row["principal"] == "*");
+    }
+    if rows.is_empty() {
+        output::print_stderr("found no entries");
+        return Ok(CommandOutcome::Success);
+    }
+    let lines = if json {
+        rows.iter().map(Json::to_string).collect()
+    } else {
+        let columns: Vec<_> = headers.iter().map(|header| TableColumn::text(header, 0)).collect();
+        let cell = |field: &Json| field.as_str().map_or_else(TableCell::none, TableCell::new);
+        let cells = rows.iter().map(|row| headers.iter().map(|header| cell(&row[header.to_lowercase()])).collect());
+        // Never truncated, because other commands take these fields as arguments.
+        TextTable::new(&columns, cells.collect()).render(None, Colors::for_stdout()).0
+    };
+    output::print((lines.join("\n") + "\n").as_bytes())?;
+    Ok(CommandOutcome::Success)
+}

@@ -1,0 +1,261 @@
+//! The parts of a grant (principal, resource pattern and level), and the resources that requests use.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{TableName, TableOwner};
+
+/// The principal that stands for all principals, and the suffix that makes a pattern match by prefix.
+pub(super) const WILDCARD: &str = "*";
+/// Maximum length in bytes of a name in a grant. It is the limit for table names and for names in certificates.
+const NAME_BYTES_MAX: usize = 64;
+
+/// An invalid principal, resource pattern or level. Nothing was changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum GrantSyntaxError {
+    /// The principal is not a valid name.
+    #[error("invalid principal; use 1 to {NAME_BYTES_MAX} characters from a-z 0-9 . _ -, or * for all principals")]
+    Principal,
+    /// The pattern has an unknown type or an invalid name.
+    #[error(
+        "invalid resource; use table:NAME or bucket:NAME, where NAME has 1 to {NAME_BYTES_MAX} characters from \
+         a-z 0-9 . - (in tables also _) and may end in *"
+    )]
+    Resource,
+    /// The pattern matches only internal tables.
+    #[error("the internal tables quorate.* cannot be granted; for objects, use bucket:NAME or bucket:*")]
+    InternalTable,
+    /// The level is unknown.
+    #[error("invalid access level; use read, write or admin")]
+    Level,
+}
+
+/// The extent of a grant. Each level includes the lower ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum AccessLevel {
+    /// Reading, listing and inspecting.
+    Read,
+    /// Writing and deleting.
+    Write,
+    /// Changing a table's settings, dropping it, and restoring items with their original write times.
+    Admin,
+}
+
+impl AccessLevel {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for AccessLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for AccessLevel {
+    type Err = GrantSyntaxError;
+
+    fn from_str(text: &str) -> Result<Self, GrantSyntaxError> {
+        [Self::Read, Self::Write, Self::Admin].into_iter().find(|it| it.as_str() == text).ok_or(GrantSyntaxError::Level)
+    }
+}
+
+/// The name under which a client holds grants, or `*` for all authenticated clients.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Principal(String);
+
+impl Principal {
+    /// Returns the principal `*`.
+    #[must_use]
+    pub fn wildcard() -> Self {
+        Self(WILDCARD.to_owned())
+    }
+
+    /// Returns whether this is the principal `*`.
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.0 == WILDCARD
+    }
+
+    /// Returns the name.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl FromStr for Principal {
+    type Err = GrantSyntaxError;
+
+    fn from_str(text: &str) -> Result<Self, GrantSyntaxError> {
+        if text == WILDCARD || is_name(text) { Ok(Self(text.to_owned())) } else { Err(GrantSyntaxError::Principal) }
+    }
+}
+
+impl TryFrom<String> for Principal {
+    type Error = GrantSyntaxError;
+
+    fn try_from(text: String) -> Result<Self, GrantSyntaxError> {
+        text.parse()
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+/// The type of resource that a pattern matches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ResourceKind {
+    Table,
+    Bucket,
+}
+
+/// The tables or buckets of a grant: `table:NAME` or `bucket:NAME`, where a trailing `*` matches any suffix.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ResourcePattern {
+    pub(super) kind: ResourceKind,
+    pub(super) name: String,
+    pub(super) is_prefix: bool,
+}
+
+impl ResourcePattern {
+    /// The patterns `table:*` and `bucket:*`.
+    pub const EVERYTHING: [Self; 2] = [Self::all(ResourceKind::Table), Self::all(ResourceKind::Bucket)];
+
+    const fn all(kind: ResourceKind) -> Self {
+        Self { kind, name: String::new(), is_prefix: true }
+    }
+
+    /// Returns whether some resource matches both patterns.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let covers = |a: &Self, b: &Self| a.name == b.name || a.is_prefix && b.name.starts_with(&a.name);
+        self.kind == other.kind && (covers(self, other) || covers(other, self))
+    }
+}
+
+impl fmt::Display for ResourcePattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.kind {
+            ResourceKind::Table => "table",
+            ResourceKind::Bucket => "bucket",
+        };
+        write!(f, "{kind}:{}{}", self.name, if self.is_prefix { WILDCARD } else { "" })
+    }
+}
+
+impl FromStr for ResourcePattern {
+    type Err = GrantSyntaxError;
+
+    fn from_str(text: &str) -> Result<Self, GrantSyntaxError> {
+        let (kind, pattern) = match text.split_once(':') {
+            Some(("table", name)) if TableOwner::of(name.as_bytes()) != TableOwner::Application => {
+                return Err(GrantSyntaxError::InternalTable);
+            }
+            Some(("table", name)) => (ResourceKind::Table, name),
+            Some(("bucket", name)) if !name.contains('_') => (ResourceKind::Bucket, name),
+            _ => return Err(GrantSyntaxError::Resource),
+        };
+        let name = pattern.strip_suffix(WILDCARD).unwrap_or(pattern);
+        if pattern != WILDCARD && !is_name(name) {
+            return Err(GrantSyntaxError::Resource);
+        }
+        Ok(Self { kind, name: name.to_owned(), is_prefix: name != pattern })
+    }
+}
+
+impl TryFrom<String> for ResourcePattern {
+    type Error = GrantSyntaxError;
+
+    fn try_from(text: String) -> Result<Self, GrantSyntaxError> {
+        text.parse()
+    }
+}
+
+impl From<ResourcePattern> for String {
+    fn from(pattern: ResourcePattern) -> Self {
+        pattern.to_string()
+    }
+}
+
+/// The data that a request reads or changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource<'a> {
+    /// One table, which may be an internal one. The name has not necessarily been validated.
+    Table(&'a [u8]),
+    /// One bucket.
+    Bucket(&'a str),
+    /// All tables and buckets, as in a scan that names no table.
+    Everything,
+}
+
+impl<'a> Resource<'a> {
+    /// Returns the resource for a table.
+    pub fn table(name: &'a TableName) -> Self {
+        Self::Table(name.as_bytes())
+    }
+
+    /// Returns the resource for a bucket.
+    #[must_use]
+    pub const fn bucket(name: &'a str) -> Self {
+        Self::Bucket(name)
+    }
+
+    /// Returns whether this is an internal table that only nodes write and only administrators read.
+    #[must_use]
+    pub fn is_node_table(self) -> bool {
+        matches!(self, Self::Table(name) if TableOwner::of(name) == TableOwner::Node)
+    }
+
+    /// Returns the error message for a `principal` that lacks `level`. It depends only on the request, so it reveals
+    /// nothing about the data.
+    #[must_use]
+    pub fn describe_denial(self, principal: &str, level: AccessLevel) -> String {
+        // The message is logged, and the name may be arbitrary bytes from the network.
+        let escape = |name: &[u8]| name.get(..NAME_BYTES_MAX).unwrap_or(name).escape_ascii().to_string();
+        let (resource, patterns) = match self {
+            Self::Table(name) => match (TableOwner::of(name), escape(name)) {
+                (TableOwner::Application, name) => (format!("table {name}"), format!("table:{name}")),
+                (TableOwner::ObjectStore, name) => (
+                    format!("table {name}, which all buckets share (grants on single buckets work only through S3)"),
+                    "'bucket:*'".to_owned(),
+                ),
+                (TableOwner::Node, name) => {
+                    return format!(
+                        "{principal} has no {level} access to table {name}: it is internal; only nodes write it, and \
+                         only administrator certificates can read it"
+                    );
+                }
+            },
+            Self::Bucket(name) => {
+                let name = escape(name.as_bytes());
+                (format!("bucket {name}"), format!("bucket:{name}"))
+            }
+            Self::Everything => (
+                "all tables and buckets, which a request without a table name needs".to_owned(),
+                "'table:*' 'bucket:*'".to_owned(),
+            ),
+        };
+        format!(
+            "{principal} has no {level} access to {resource}; an administrator can run: quorate access grant \
+             {principal} {level} {patterns}"
+        )
+    }
+}

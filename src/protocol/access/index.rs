@@ -1,0 +1,73 @@
+//! The access decision for a principal.
+
+use std::collections::BTreeMap;
+
+use super::grant::{AccessLevel, Resource, ResourceKind, WILDCARD};
+use super::policy::AccessPolicy;
+use crate::types::TableOwner;
+
+/// The grants of an [`AccessPolicy`], arranged for lookups that neither allocate nor visit revoked grants.
+#[derive(Debug, Default)]
+pub struct GrantIndex(BTreeMap<String, PrincipalGrants>);
+
+#[derive(Debug, Default)]
+struct PrincipalGrants {
+    tables: Patterns,
+    buckets: Patterns,
+}
+
+/// The grants of one principal on one type of resource.
+#[derive(Debug, Default)]
+struct Patterns {
+    names: BTreeMap<Vec<u8>, AccessLevel>,
+    prefixes: Vec<(Vec<u8>, AccessLevel)>,
+}
+
+impl GrantIndex {
+    /// Builds the index of a policy.
+    #[must_use]
+    pub fn new(policy: &AccessPolicy) -> Self {
+        let mut index = Self::default();
+        for (principal, pattern, level) in policy.grants() {
+            let grants = index.0.entry(principal.to_string()).or_default();
+            let patterns = match pattern.kind {
+                ResourceKind::Table => &mut grants.tables,
+                ResourceKind::Bucket => &mut grants.buckets,
+            };
+            let name = pattern.name.clone().into_bytes();
+            if pattern.is_prefix {
+                patterns.prefixes.push((name, level));
+            } else {
+                patterns.names.insert(name, level);
+            }
+        }
+        index
+    }
+
+    /// Returns whether a grant to `principal` or to `*` gives at least `level` on `resource`.
+    #[must_use]
+    pub fn allowed(&self, principal: &str, resource: Resource<'_>, level: AccessLevel) -> bool {
+        let matches = |kind, name: &[u8]| {
+            [principal, WILDCARD].into_iter().filter_map(|principal| self.0.get(principal)).any(|grants| {
+                let Patterns { names, prefixes } = match kind {
+                    ResourceKind::Table => &grants.tables,
+                    ResourceKind::Bucket => &grants.buckets,
+                };
+                names.get(name).is_some_and(|granted| *granted >= level)
+                    || prefixes.iter().any(|(prefix, granted)| *granted >= level && name.starts_with(prefix))
+            })
+        };
+        // Only the pattern `*` matches the empty name.
+        let matches_all = |kind| matches(kind, b"");
+        match resource {
+            Resource::Table(name) => match TableOwner::of(name) {
+                TableOwner::Application => matches(ResourceKind::Table, name),
+                // The keys of chunks do not name their bucket.
+                TableOwner::ObjectStore => matches_all(ResourceKind::Bucket),
+                TableOwner::Node => false,
+            },
+            Resource::Bucket(name) => matches(ResourceKind::Bucket, name.as_bytes()),
+            Resource::Everything => matches_all(ResourceKind::Table) && matches_all(ResourceKind::Bucket),
+        }
+    }
+}

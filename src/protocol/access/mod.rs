@@ -1,0 +1,23 @@
+//! Access control: principals, grants, credentials, and the access that each request needs.
+//!
+//! A client certificate, a bearer token and an S3 access key each resolve to a [`Principal`]. A grant gives a principal
+//! an [`AccessLevel`] on the tables or buckets that a [`ResourcePattern`] matches. The highest matching grant applies,
+//! and a request without one is denied. Administrator certificates need no grants.
+//!
+//! The [`AccessPolicy`] holds all grants, tokens and keys, and is replicated as part of the cluster metadata. Nodes
+//! check requests against a [`GrantIndex`] of it. `deploy/access-control.md` is the guide for operators.
+
+mod credential;
+mod grant;
+mod index;
+mod policy;
+mod request;
+
+pub use credential::{AccessSecret, Credential, CredentialKind, TokenHash};
+pub use grant::{AccessLevel, GrantSyntaxError, Principal, Resource, ResourcePattern};
+pub use index::GrantIndex;
+pub use policy::{AccessPolicy, PolicyFull};
+pub use request::TableOperation;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,181 @@
+//! The replicated set of grants, bearer tokens and S3 access keys.
+//!
+//! A change is itself a small policy, and [`AccessPolicy::join`] applies it. Members converge in any order:
+//!
+//! - Each pair of principal and pattern has one timestamped entry. A change gets a later timestamp than the entry that
+//!   it replaces, so clocks only order concurrent changes. On a tie, the entry that allows less wins.
+//! - A credential never changes, and its revocation is permanent.
+//!
+//! Revocations stay in the policy, so that a node that was down cannot bring back what they revoked.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::credential::{AccessSecret, Credential, TokenHash, Verifier};
+use super::grant::{AccessLevel, Principal, ResourcePattern};
+use crate::types::{Hlc, WallTime};
+
+/// The encoded size up to which a policy accepts additions: about 25,000 grants or 12,000 credentials. The cluster
+/// metadata must fit in a control frame of four times this size.
+const POLICY_BYTES_MAX: usize = 1024 * 1024;
+
+/// The error for an addition to a policy that has reached its size limit. Nothing was changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the access policy would exceed its limit of {POLICY_BYTES_MAX} bytes; nothing was changed; revoke unused keys \
+     and expired tokens, and use patterns that end in *"
+)]
+pub struct PolicyFull;
+
+/// The grants and credentials of a cluster, including revoked ones. The default policy allows nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct AccessPolicy {
+    grants: BTreeMap<(Principal, ResourcePattern), GrantEntry>,
+    /// The credentials by ID. `None` is a revocation.
+    credentials: BTreeMap<String, Option<Credential>>,
+}
+
+/// The latest change of one grant. The greater of two entries wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct GrantEntry {
+    stamp: Hlc,
+    /// `None` is a revocation.
+    level: Reverse<Option<AccessLevel>>,
+}
+
+impl AccessPolicy {
+    /// Returns a change that sets the level of `principal` on each pattern, or revokes the grants if `level` is `None`.
+    #[must_use]
+    pub fn grant_change(
+        &self,
+        principal: &Principal,
+        patterns: &[ResourcePattern],
+        level: Option<AccessLevel>,
+        now: WallTime,
+    ) -> Self {
+        let entries = patterns.iter().map(|pattern| {
+            let key = (principal.clone(), pattern.clone());
+            let stamp = self.grants.get(&key).map_or(Hlc::ZERO, |entry| entry.stamp).tick(now);
+            (key, GrantEntry { stamp, level: Reverse(level) })
+        });
+        Self { grants: entries.collect(), ..Self::default() }
+    }
+
+    /// Returns a change that grants `admin` on all tables and buckets. It has the earliest timestamp, so it never
+    /// overrides an administrator's change.
+    #[must_use]
+    pub fn full_access(principal: &Principal) -> Self {
+        let level = Some(AccessLevel::Admin);
+        Self::default().grant_change(principal, &ResourcePattern::EVERYTHING, level, WallTime::default())
+    }
+
+    /// Returns a change that adds a bearer token.
+    #[must_use]
+    pub fn new_token(principal: Principal, hash: TokenHash, created: WallTime, expires: Option<WallTime>) -> Self {
+        Self::single(hash.id(), Some(Credential { principal, created, verifier: Verifier::Token { hash, expires } }))
+    }
+
+    /// Returns a change that adds an S3 access key.
+    #[must_use]
+    pub fn new_access_key(principal: Principal, id: String, secret: AccessSecret, created: WallTime) -> Self {
+        Self::single(id, Some(Credential { principal, created, verifier: Verifier::Key(secret) }))
+    }
+
+    /// Returns a change that revokes a token or an access key, and erases everything but its ID.
+    #[must_use]
+    pub fn credential_revocation(id: String) -> Self {
+        Self::single(id, None)
+    }
+
+    fn single(id: String, credential: Option<Credential>) -> Self {
+        Self { credentials: [(id, credential)].into(), ..Self::default() }
+    }
+
+    /// Iterates over all grant entries. The level of a revoked grant is `None`.
+    pub fn grant_entries(&self) -> impl Iterator<Item = (&Principal, &ResourcePattern, Option<AccessLevel>)> {
+        self.grants.iter().map(|((principal, pattern), entry)| (principal, pattern, entry.level.0))
+    }
+
+    /// Iterates over the grants in effect, ordered by principal and pattern.
+    pub fn grants(&self) -> impl Iterator<Item = (&Principal, &ResourcePattern, AccessLevel)> {
+        self.grant_entries().filter_map(|(principal, pattern, level)| Some((principal, pattern, level?)))
+    }
+
+    /// Returns the level of the grant with exactly this principal and pattern.
+    #[must_use]
+    pub fn level(&self, principal: &Principal, pattern: &ResourcePattern) -> Option<AccessLevel> {
+        self.grants.get(&(principal.clone(), pattern.clone()))?.level.0
+    }
+
+    /// Iterates over all credential IDs. A revoked credential is `None`.
+    pub fn credential_entries(&self) -> impl Iterator<Item = (&str, Option<&Credential>)> {
+        self.credentials.iter().map(|(id, credential)| (id.as_str(), credential.as_ref()))
+    }
+
+    /// Iterates over the credentials that have not been revoked, with their IDs.
+    pub fn credentials(&self) -> impl Iterator<Item = (&str, &Credential)> {
+        self.credential_entries().filter_map(|(id, credential)| Some((id, credential?)))
+    }
+
+    /// Returns the principal of a bearer token, unless the token is unknown, revoked or expired.
+    #[must_use]
+    pub fn token(&self, presented: &TokenHash, now: WallTime) -> Option<&Principal> {
+        let credential = self.credentials.get(&presented.id())?.as_ref()?;
+        // The comparison need not take constant time, because knowing a hash does not help to find its token.
+        let is_match = matches!(&credential.verifier, Verifier::Token { hash, .. } if hash == presented);
+        (is_match && credential.expires().is_none_or(|end| now < end)).then_some(&credential.principal)
+    }
+
+    /// Returns the principal and the secret of an S3 access key, unless the key is unknown or revoked.
+    #[must_use]
+    pub fn access_key(&self, id: &str) -> Option<(&Principal, &AccessSecret)> {
+        let credential = self.credentials.get(id)?.as_ref()?;
+        match &credential.verifier {
+            Verifier::Key(secret) => Some((&credential.principal, secret)),
+            Verifier::Token { .. } => None,
+        }
+    }
+
+    /// Checks an administrator's change against the size limit. Merges between members are not checked.
+    ///
+    /// # Errors
+    /// Fails only if the change adds a grant or a credential, so access can always be reduced.
+    pub fn check_capacity(&self, change: &Self) -> Result<(), PolicyFull> {
+        let adds = change.grants.iter().any(|(key, entry)| entry.level.0.is_some() && !self.grants.contains_key(key))
+            || change.credentials().any(|(id, _)| !self.credentials.contains_key(id));
+        let is_full = adds && self.clone().join(change.clone()).to_record().len() > POLICY_BYTES_MAX;
+        if is_full { Err(PolicyFull) } else { Ok(()) }
+    }
+
+    /// Merges two policies.
+    #[must_use]
+    pub fn join(mut self, other: Self) -> Self {
+        for (key, theirs) in other.grants {
+            self.grants.entry(key).and_modify(|ours| *ours = theirs.max(*ours)).or_insert(theirs);
+        }
+        for (id, theirs) in other.credentials {
+            if self.credentials.get(&id).is_none_or(|ours| theirs < *ours) {
+                self.credentials.insert(id, theirs);
+            }
+        }
+        self
+    }
+
+    /// Returns whether this policy has every entry of `change`, or an entry that supersedes it.
+    #[must_use]
+    pub fn includes(&self, change: &Self) -> bool {
+        self.clone().join(change.clone()) == *self
+    }
+
+    /// Returns a hash of the policy, or 0 if it has no entries.
+    pub(crate) fn digest(&self) -> u64 {
+        if *self == Self::default() { 0 } else { xxh3_64(&self.to_record()) }
+    }
+
+    fn to_record(&self) -> Vec<u8> {
+        postcard::to_allocvec(self).expect("a policy is always serializable")
+    }
+}

@@ -1,0 +1,86 @@
+//! The resource and the access level that a request frame needs.
+//!
+//! The check runs for every request, so it reads borrowed bytes instead of calling the decoders in [`crate::wire`],
+//! which update reference counts. A test verifies that it agrees with them on every body that they accept.
+
+use bytes::Buf as _;
+
+use super::grant::{AccessLevel, Resource};
+use crate::types::TableOwner;
+
+/// An operation on the table that the body of a frame names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TableOperation {
+    /// A read whose body starts with an address.
+    Read,
+    /// A [`PutRequest`](crate::wire::PutRequest).
+    Put,
+    /// An [`UpdateRequest`](crate::wire::UpdateRequest).
+    Update,
+    /// A [`ScanRequest`](crate::wire::ScanRequest).
+    Scan,
+    /// A control message whose first field is the name of the table to administer.
+    Administer,
+}
+
+impl TableOperation {
+    /// Returns the access that a request with this body needs, or `None` if the body ends within the table name.
+    #[must_use]
+    pub fn required_access(self, mut body: &[u8]) -> Option<(Resource<'_>, AccessLevel)> {
+        let rest = &mut body;
+        let table = match self {
+            Self::Read | Self::Put | Self::Update => field::<1>(rest)?,
+            Self::Scan => {
+                // Partition and limit.
+                rest.split_off(..2 + 2)?;
+                field::<2>(rest)?
+            }
+            Self::Administer => postcard::take_from_bytes::<&[u8]>(rest).ok()?.0,
+        };
+        // The object store preserves write times in its ordinary operations.
+        let is_restore = |has_time| has_time == Some(true) && TableOwner::of(table) != TableOwner::ObjectStore;
+        let level = match self {
+            Self::Scan if table.is_empty() => return Some((Resource::Everything, AccessLevel::Read)),
+            Self::Read | Self::Scan => AccessLevel::Read,
+            Self::Put if !is_restore(put_has_preserved_time(rest)) => AccessLevel::Write,
+            Self::Update if !is_restore(update_has_preserved_time(rest)) => AccessLevel::Write,
+            Self::Put | Self::Update | Self::Administer => AccessLevel::Admin,
+        };
+        Some((Resource::Table(table), level))
+    }
+}
+
+/// Takes a field whose length is in its first `N` bytes.
+fn field<'a, const N: usize>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(rest.try_get_uint(N).ok()?).ok()?;
+    rest.split_off(..length)
+}
+
+/// Skips the key, the sort key and the write ID, which follow the table name in every write.
+fn skip_write_prefix(rest: &mut &[u8]) -> Option<()> {
+    field::<2>(rest)?;
+    field::<2>(rest)?;
+    rest.try_get_u128().ok().map(drop)
+}
+
+fn put_has_preserved_time(mut rest: &[u8]) -> Option<bool> {
+    skip_write_prefix(&mut rest)?;
+    let _mode_and_quorum = rest.split_off(..3)?;
+    let _context = field::<4>(&mut rest)?;
+    let _checksum = rest.try_get_u64().ok()?;
+    let _value = field::<4>(&mut rest)?;
+    // The optional expiry comes first.
+    Some(rest.len() > size_of::<u64>())
+}
+
+fn update_has_preserved_time(mut rest: &[u8]) -> Option<bool> {
+    const CONDITION_REVISION: u8 = 3;
+    const CHANGE_PUT: u8 = 0;
+    skip_write_prefix(&mut rest)?;
+    let _checksum = rest.try_get_u64().ok()?;
+    if rest.try_get_u8().ok()? == CONDITION_REVISION {
+        rest.try_get_u64().ok()?;
+    }
+    let (change, _expiry) = (rest.try_get_u8().ok()?, rest.try_get_u64().ok()?);
+    Some(change == CHANGE_PUT && rest.try_get_u64().ok()? != 0)
+}

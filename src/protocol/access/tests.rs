@@ -1,0 +1,213 @@
+//! Tests of grant matching, policy merges and the access that requests need.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::AccessLevel::{Admin, Read, Write};
+use super::*;
+use crate::register::{Change, Condition, Revision};
+use crate::types::{Address, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
+use crate::wire::{
+    AccessRule, Body, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanRequest, TableChange,
+    UpdateRequest, WriteMode, decode_control, encode_control,
+};
+
+fn shop() -> Principal {
+    "shop".parse().unwrap()
+}
+
+fn change(base: &AccessPolicy, pattern: &str, level: Option<AccessLevel>, now: u64) -> AccessPolicy {
+    base.grant_change(&shop(), &[pattern.parse().unwrap()], level, WallTime::from_millis(now))
+}
+
+fn index(grants: &[(&str, AccessLevel)]) -> GrantIndex {
+    let changes = grants.iter().map(|(pattern, level)| change(&AccessPolicy::default(), pattern, Some(*level), 1));
+    GrantIndex::new(&changes.fold(AccessPolicy::default(), AccessPolicy::join))
+}
+
+fn highest(index: &GrantIndex, resource: Resource<'_>) -> Option<AccessLevel> {
+    [Admin, Write, Read].into_iter().find(|level| index.allowed("shop", resource, *level))
+}
+
+#[test]
+fn highest_matching_grant_applies() {
+    let index = index(&[("table:a.*", Write), ("table:a.x", Read), ("table:a.y", Admin), ("bucket:b", Read)]);
+    let levels = ["a.x", "a.y", "a.yy", "a", "b"].map(|name| highest(&index, Resource::Table(name.as_bytes())));
+    assert_eq!(levels, [Some(Write), Some(Admin), Some(Write), None, None]);
+    assert_eq!(["b", "bb", "a.x"].map(|name| highest(&index, Resource::bucket(name))), [Some(Read), None, None]);
+    assert!(!index.allowed("shop2", Resource::bucket("b"), Read));
+}
+
+#[test]
+fn table_patterns_never_match_internal_tables() {
+    let levels = |index| {
+        [Resource::Table(b"quorate.object-chunks"), Resource::Table(b"quorate.audit"), Resource::Everything]
+            .map(|resource| highest(&index, resource))
+    };
+    assert_eq!(levels(index(&[("table:*", Admin), ("table:quorate*", Admin), ("bucket:q*", Admin)])), [None; 3]);
+    assert_eq!(levels(index(&[("bucket:*", Read)])), [Some(Read), None, None]);
+    let open = GrantIndex::new(&AccessPolicy::full_access(&Principal::wildcard()));
+    assert_eq!(levels(open), [Some(Admin), None, Some(Admin)]);
+}
+
+#[test]
+fn invalid_names_are_rejected_as_text_and_on_the_wire() {
+    for text in ["carts", "*", "table:", "table:**", "table:a*b", "table:A", "bucket:a_b", "table:quorate.*", "row:a"] {
+        assert!(text.parse::<ResourcePattern>().is_err(), "{text}");
+        assert!(decode_control::<ResourcePattern>(&encode_control(&text), "pattern").is_err(), "{text}");
+    }
+    for text in ["", "shop*", "a\n", &"a".repeat(65)] {
+        assert!(decode_control::<Principal>(&encode_control(&text), "principal").is_err(), "{text}");
+    }
+}
+
+#[test]
+fn revocation_wins_over_a_grant_from_a_fast_clock_and_on_a_tie() {
+    let empty = AccessPolicy::default();
+    for now in [1, 1 << 40, u64::MAX] {
+        let grant = change(&empty, "table:a", Some(Write), now);
+        for revocation in [change(&grant, "table:a", None, 1), change(&empty, "table:a", None, now)] {
+            assert_eq!(revocation.join(grant.clone()).grants().count(), 0);
+        }
+    }
+}
+
+#[test]
+fn credentials_are_valid_until_they_expire_or_are_revoked() {
+    let (hash, at) = (TokenHash::new([1; 32]), WallTime::from_millis);
+    let key = AccessPolicy::new_access_key(shop(), "Q1".to_owned(), AccessSecret::new("hidden".to_owned()), at(1));
+    let policy = AccessPolicy::new_token(shop(), hash, at(1), Some(at(10))).join(key);
+    assert_eq!([9, 10].map(|now| policy.token(&hash, at(now))), [Some(&shop()), None]);
+    let same_id = TokenHash::new(std::array::from_fn(|byte| u8::from(byte < 8)));
+    assert_eq!((same_id.id(), policy.token(&same_id, at(1))), (hash.id(), None));
+    assert!(policy.access_key("Q1").is_some() && policy.access_key(&hash.id()).is_none());
+    assert!(!format!("{policy:?}").contains("hidden"));
+    let [token, key] = [hash.id(), "Q1".to_owned()].map(AccessPolicy::credential_revocation);
+    let revoked = token.join(policy).join(key);
+    assert!(revoked.token(&hash, at(1)).is_none() && revoked.access_key("Q1").is_none());
+}
+
+#[test]
+fn full_policy_rejects_only_additions() {
+    let key = |id: &str| {
+        AccessPolicy::new_access_key(shop(), id.to_owned(), AccessSecret::new("s".repeat(1 << 20)), WallTime::default())
+    };
+    let full = key("Q1").join(key("Q2")).join(AccessPolicy::full_access(&shop()));
+    for addition in [key("Q3"), change(&full, "table:a", Some(Read), 1)] {
+        assert_eq!(full.check_capacity(&addition), Err(PolicyFull));
+    }
+    let reductions = [("table:*", Some(Read)), ("table:*", None), ("table:unseen", None)];
+    for (pattern, level) in reductions {
+        assert_eq!(full.check_capacity(&change(&full, pattern, level, 1)), Ok(()));
+    }
+    assert_eq!(full.check_capacity(&AccessPolicy::credential_revocation("Q1".to_owned())), Ok(()));
+}
+
+fn any_change() -> impl Strategy<Value = AccessPolicy> {
+    let level = prop::sample::select(vec![None, Some(Read), Some(Admin)]);
+    prop_oneof![
+        ("table:[ab]", level, 0..3_u64).prop_map(|(name, level, now)| change(
+            &AccessPolicy::default(),
+            &name,
+            level,
+            now
+        )),
+        ("Q[12]", "[xy]").prop_map(|(id, secret)| {
+            AccessPolicy::new_access_key(shop(), id, AccessSecret::new(secret), WallTime::default())
+        }),
+        "Q[12]".prop_map(AccessPolicy::credential_revocation),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn changes_converge_in_any_order(changes in prop::collection::vec(any_change(), 1..8)) {
+        let forward = changes.iter().cloned().fold(AccessPolicy::default(), AccessPolicy::join);
+        prop_assert!(changes.iter().all(|change| forward.includes(change)));
+        prop_assert_eq!(decode_control(&encode_control(&forward), "policy"), Ok(forward.clone()));
+        prop_assert_eq!(changes.into_iter().rev().reduce(AccessPolicy::join), Some(forward));
+    }
+}
+
+/// Returns the table and the level of a request according to the decoder that its handler uses.
+fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
+    let write = |is_restore| if is_restore { Admin } else { Write };
+    let (address, level) = match kind {
+        Kind::Get => (GetRequest::decode(body).ok()?.address, Read),
+        Kind::Inspect => (InspectRequest::decode(body).ok()?.address, Read),
+        Kind::Range => (RangeRequest::decode(body).ok()?.first, Read),
+        Kind::Put => PutRequest::decode(body).map(|put| (put.address, write(put.preserved_time.is_some()))).ok()?,
+        Kind::Update => {
+            let update = UpdateRequest::decode(body).ok()?;
+            (update.address, write(matches!(update.change, Change::Put { preserved_time: Some(_), .. })))
+        }
+        Kind::Scan => return Some((ScanRequest::decode(body).ok()?.table, Read)),
+        Kind::ChangeTable => return Some((decode_control::<TableChange>(&body, "").ok()?.name.into(), Admin)),
+        Kind::CheckTableAdmin => return Some((decode_control::<String>(&body, "").ok()?.into(), Admin)),
+        _ => panic!("add the decoder of {kind:?}"),
+    };
+    Some((address.table().as_bytes().clone(), level))
+}
+
+fn sample_bodies() -> Vec<Bytes> {
+    let address = || Address::new("tt".into(), "k".into(), "s".into()).unwrap();
+    let (strictness, write_id, checksum) = (Strictness::Strict, WriteId::new(1), 2);
+    let scan =
+        |table| ScanRequest { partition: PartitionId::new(1), limit: 1, table, after: "a".into(), use_quorum: true };
+    let mut bodies = vec![
+        GetRequest { address: address(), r: 1, strictness }.to_body(),
+        InspectRequest { address: address() }.to_body(),
+        RangeRequest::from(address()).to_body(),
+        scan("tt".into()).to_body(),
+        scan(Bytes::new()).to_body(),
+        encode_control(&TableChange { name: "tt".to_owned(), expected: None, settings: None }),
+        encode_control(&"tt"),
+    ];
+    let (never, later) = (Expiry::NEVER, Expiry::from_millis(9).unwrap());
+    for (expires_at, preserved_time) in [(never, None), (later, None), (never, Some(Hlc::from_bits(1)))] {
+        let (mode, token, value) = (WriteMode::Put, "c".into(), vec![0; 12].into());
+        let put = PutRequest {
+            address: address(),
+            write_id,
+            mode,
+            w: 1,
+            strictness,
+            token,
+            checksum,
+            value,
+            expires_at,
+            preserved_time,
+        };
+        bodies.push(put.to_body());
+        for condition in [Condition::None, Condition::Revision(Revision::new(1))] {
+            let change = Change::Put { value: put.value.clone(), expires_at, preserved_time };
+            bodies.push(UpdateRequest { address: address(), write_id, checksum, condition, change }.to_body());
+        }
+    }
+    bodies
+}
+
+/// A body that the check and a handler read differently would bypass access control.
+#[test]
+fn check_agrees_with_the_decoders_on_all_one_byte_changes() {
+    let mut bodies: Vec<Bytes> = Vec::new();
+    for body in sample_bodies() {
+        for at in 0..body.len() {
+            bodies.push(body.slice(..at));
+            bodies.extend((0..=u8::MAX).map(|byte| [&body[..at], &[byte], &body[at + 1..]].concat().into()));
+        }
+    }
+    for kind in Kind::ALL {
+        let AccessRule::Table(operation) = kind.access_rule() else { continue };
+        let mut accepted = 0;
+        for body in &bodies {
+            let required = operation.required_access(body);
+            let Some((table, level)) = decoded_access(*kind, body.clone()) else { continue };
+            let is_everything = *kind == Kind::Scan && table.is_empty();
+            let resource = if is_everything { Resource::Everything } else { Resource::Table(&table) };
+            assert_eq!(required, Some((resource, level)), "{kind:?} {body:?}");
+            accepted += 1;
+        }
+        assert!(accepted > 0, "add a sample body for {kind:?}");
+    }
+}

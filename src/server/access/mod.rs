@@ -1,0 +1,134 @@
+//! Enforcement of the access policy on the node that receives a request. Members trust each other's checks.
+//!
+//! Every request on every protocol passes through [`AccessControl::allows`], so a change of the policy applies to open
+//! connections. Each thread caches the current [`GrantIndex`]. A check costs one atomic load and a lookup,
+//! without a lock, an allocation or a write to shared memory.
+//!
+//! A node that has just started enforces the policy on its disk, which may lack recent grants. Until it has merged the
+//! policies of a majority of the members, its denials are retryable, so that clients try another node.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use quorate_http::RateLimitedLog;
+use quorate_pki::Role;
+use quorate_pki::secrets::hash_token;
+use quorate_protocol::access::{AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource};
+use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::{Failure, FailureCode};
+
+mod frames;
+
+/// The source of policy versions. They are unique in the process, because `quorate dev` runs several nodes in one.
+static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
+
+thread_local! {
+    /// The index that this thread used last, and its version. Version 0 is the empty policy.
+    static CACHED_INDEX: RefCell<(u64, Arc<GrantIndex>)> = RefCell::default();
+}
+
+/// The access policy in effect on a node, with the count and the log of its denials.
+#[derive(Debug, Default)]
+pub(crate) struct AccessControl {
+    current: RwLock<(Arc<AccessPolicy>, Arc<GrantIndex>)>,
+    /// A number that changes after each change of `current`.
+    version: AtomicU64,
+    synchronized: AtomicBool,
+    denials: AtomicU64,
+    denial_log: RateLimitedLog,
+}
+
+impl AccessControl {
+    /// Returns the policy in effect.
+    pub(crate) fn policy(&self) -> Arc<AccessPolicy> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).0.clone()
+    }
+
+    /// Puts a policy into effect on all threads. The caller must have persisted it.
+    pub(crate) fn set_policy(&self, policy: &AccessPolicy) {
+        let next = (Arc::new(policy.clone()), Arc::new(GrantIndex::new(policy)));
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = next;
+        self.version.store(NEXT_VERSION.fetch_add(1, Ordering::Relaxed), Ordering::Release);
+    }
+
+    /// Returns whether the node has caught up with the policy changes that were made before it started.
+    pub(crate) fn is_synchronized(&self) -> bool {
+        self.synchronized.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_synchronized(&self) {
+        self.synchronized.store(true, Ordering::Release);
+    }
+
+    /// Returns the number of requests that were denied.
+    pub(crate) fn denials(&self) -> u64 {
+        self.denials.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether `role` has at least `level` on `resource`, without counting a denial.
+    pub(crate) fn allows(&self, role: &Role, resource: Resource<'_>, level: AccessLevel) -> bool {
+        match role {
+            Role::Node(_) => true,
+            Role::Admin(_) => level == AccessLevel::Read || !resource.is_node_table(),
+            Role::Client(principal) => CACHED_INDEX.with_borrow_mut(|(cached_version, index)| {
+                let version = self.version.load(Ordering::Acquire);
+                if *cached_version != version {
+                    *index = self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone();
+                    *cached_version = version;
+                }
+                index.allowed(principal, resource, level)
+            }),
+        }
+    }
+
+    /// Checks that `role` has at least `level` on `resource`. A denial is counted and logged.
+    pub(crate) fn authorize(&self, role: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
+        let (Role::Client(name) | Role::Admin(name)) = role else { return Ok(()) };
+        self.check(|| {
+            self.allows(role, resource, level).then_some(()).ok_or_else(|| resource.describe_denial(name, level))
+        })
+    }
+
+    /// Returns the principal of a bearer token.
+    #[expect(dead_code, reason = "the HTTP API does not check tokens against the policy yet")]
+    pub(crate) fn authenticate_token(&self, token: &str, now: WallTime) -> Result<Role, Failure> {
+        self.check(|| match self.policy().token(&hash_token(token), now) {
+            Some(principal) => Ok(Role::Client(principal.to_string())),
+            None => Err("the token is unknown, expired or revoked; create one with `quorate access token add`".into()),
+        })
+    }
+
+    /// Returns the principal and the secret of an S3 access key.
+    pub(crate) fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
+        self.check(|| match self.policy().access_key(id) {
+            Some((principal, secret)) => Ok((Role::Client(principal.to_string()), secret.clone())),
+            None => Err("the access key does not exist or was revoked; see `quorate access key list`".into()),
+        })
+    }
+
+    /// Runs a lookup in the policy, and turns its error message into a denial.
+    fn check<T>(&self, lookup: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
+        // Read this first, so that a final denial is never based on the policy from before the synchronization.
+        let is_final = self.is_synchronized();
+        lookup().map_err(|reason| {
+            if is_final {
+                return self.deny(reason);
+            }
+            let text = format!(
+                "this node has not reached a majority of the members since it started, so its access policy may be \
+                 outdated; retry or use another node; by that policy, {reason}"
+            );
+            Failure { code: FailureCode::Unreadable, ..self.deny(text) }
+        })
+    }
+
+    #[cold]
+    fn deny(&self, reason: String) -> Failure {
+        self.denials.fetch_add(1, Ordering::Relaxed);
+        if let Some(count) = self.denial_log.record() {
+            tracing::warn!(count, latest = reason, "denied requests");
+        }
+        Failure::new(FailureCode::NotAllowed, reason)
+    }
+}

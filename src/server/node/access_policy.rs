@@ -1,0 +1,72 @@
+//! Changes to the access policy, and its synchronization after a start.
+//!
+//! The policy is part of the cluster metadata, so it is persisted before use and gossip repairs any difference. A node
+//! that starts does not wait for gossip: it exchanges metadata with each member that it reaches, until it has the
+//! policies of a majority.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::{Instant, NodeId};
+use quorate_protocol::wire::{Failure, FailureCode};
+
+use super::control_thread::ControlPlane;
+use crate::cluster::gossip::send_metadata;
+use crate::cluster::rpc::uninitialized;
+
+/// The time after which an unanswered request for a member's policy is repeated.
+const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The progress of a starting node in fetching the access policy of each other member.
+pub(super) type PolicyFetches = BTreeMap<NodeId, PolicyFetch>;
+
+/// The state of the request for one member's access policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PolicyFetch {
+    SentAt(Instant),
+    Merged,
+}
+
+impl ControlPlane {
+    /// Persists and applies an administrator's change, and sends it to all members. Returns the encoded metadata.
+    pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<Bytes, Failure> {
+        let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
+        let capacity = metadata.access().check_capacity(&change);
+        capacity.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
+        let next = ClusterMetadata::clone(&metadata).with_access(change);
+        let record = next.to_record();
+        self.merge_metadata(next).await.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
+        self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
+        Ok(record.into())
+    }
+
+    /// Requests the policies that this node still needs from the members that it reaches.
+    pub(super) fn poll_policy_sync(&mut self) {
+        let shared = &*self.shared;
+        if shared.access.is_synchronized() || shared.view().is_none() {
+            return;
+        }
+        let (links, now) = (shared.links(), shared.clock.instant());
+        let mut merged = 0;
+        for (member, link) in links.iter() {
+            match self.policy_fetches.get(member) {
+                Some(PolicyFetch::Merged) => merged += 1,
+                Some(PolicyFetch::SentAt(sent)) if now.since(*sent) < FETCH_RETRY_INTERVAL => {}
+                _ if link.is_up() => {
+                    send_metadata(shared, *member);
+                    self.policy_fetches.insert(*member, PolicyFetch::SentAt(now));
+                }
+                _ => {}
+            }
+        }
+        // Half of the other members and this node are a majority.
+        if merged * 2 >= links.len() {
+            shared.access.set_synchronized();
+        }
+        shared.merged_policies.store(merged, Ordering::Release);
+    }
+}

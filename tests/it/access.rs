@@ -1,0 +1,436 @@
+//! Access control over QUIC, replication of the access policy, and `quorate access`.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use quorate_client::{AdminClient, Client, ClientOptions};
+use quorate_protocol::access::{AccessLevel, AccessPolicy};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::replica::ItemKey;
+use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
+use quorate_protocol::version::checksum;
+use quorate_protocol::wire::{
+    Body, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanReply,
+    ScanRequest, TableChange, UpdateRequest, UsageRequest, WriteMode, decode_control, encode_control,
+};
+use tokio::runtime::Runtime;
+
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::command::{CliCommand, CommandOutput, shell};
+use crate::support::process::PROGRAM;
+use crate::support::raw_frames::{RawConnection, frame};
+use crate::{DEADLINE, wait_for};
+
+const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
+/// The exit code of a denied command.
+const DENIED: i32 = 8;
+/// The shortest `--timeout` that running members meet on a busy machine. A command waits that long for a stopped one.
+const TIMEOUT: &str = "--timeout 2s";
+
+/// Issues a certificate and writes a profile for the principal `carol`, which has no grants.
+fn add_carol(cluster: &TestCluster) {
+    CliCommand::new().current_dir(&cluster.path("")).args(["cert", "client", "carol"]).run().expect_code(0);
+    cluster.write_profile("carol.toml", "carol");
+}
+
+fn start(options: ClusterOptions) -> TestCluster {
+    let cluster = TestCluster::start(options);
+    add_carol(&cluster);
+    cluster
+}
+
+fn as_carol(cluster: &TestCluster, line: &str) -> CommandOutput {
+    cluster.command("carol.toml").args(line.split(' ')).run()
+}
+
+/// Runs a command that must succeed as `app`, which has full access.
+fn as_app(cluster: &TestCluster, line: &str) -> String {
+    cluster.quorate().args(line.split(' ')).run().expect_code(0).text()
+}
+
+fn address(table: &'static str) -> Address {
+    Address::new(table.into(), "key".into(), Bytes::new()).expect("the address is valid")
+}
+
+fn get(table: &'static str) -> Frame {
+    frame(Kind::Get, 1, GetRequest { address: address(table), r: 1, strictness: Strictness::Sloppy }.to_body())
+}
+
+fn put(table: &'static str, preserved_time: Option<Hlc>) -> Frame {
+    let (address, write_id, value) = (address(table), WriteId::new(1), Bytes::from("forged"));
+    let request = PutRequest {
+        checksum: checksum(&address, write_id, false, &value),
+        address,
+        write_id,
+        mode: WriteMode::Replace,
+        w: 0,
+        strictness: Strictness::Sloppy,
+        token: Bytes::new(),
+        value,
+        expires_at: Expiry::NEVER,
+        preserved_time,
+    };
+    frame(Kind::Put, 1, request.to_body())
+}
+
+fn scan(partition: PartitionId, table: &'static str, after: Bytes, use_quorum: bool) -> Frame {
+    frame(Kind::Scan, 1, ScanRequest { partition, limit: u16::MAX, table: table.into(), after, use_quorum }.to_body())
+}
+
+/// A blocking connection for handcrafted frames, which never reconnects.
+struct Connection(RawConnection, Runtime);
+
+impl Connection {
+    fn open(cluster: &TestCluster, identity: &str, address: SocketAddr) -> Self {
+        let runtime = runtime();
+        let raw = runtime.block_on(RawConnection::connect(&cluster.credentials(identity), address));
+        Self(raw.expect("a valid certificate is accepted"), runtime)
+    }
+
+    fn to_shard(cluster: &TestCluster, identity: &str, node: usize) -> Self {
+        let control = cluster.address(node);
+        Self::open(cluster, identity, (control.ip(), control.port() + 1).into())
+    }
+
+    fn call(&mut self, request: &Frame) -> Result<Bytes, Failure> {
+        self.1.block_on(self.0.send(request));
+        let reply = self.1.block_on(self.0.next()).expect("the node replies");
+        match reply.kind() {
+            Some(Kind::Error) => Err(decode_control(&reply.body, "error").expect("the error is well-formed")),
+            _ => Ok(reply.body),
+        }
+    }
+
+    /// Asserts that a request is denied for good, and returns the message.
+    fn expect_denied(&mut self, request: &Frame) -> String {
+        match self.call(request) {
+            Err(Failure { code: FailureCode::NotAllowed, message, .. }) => message,
+            other => panic!("{:?} was not denied: {other:?}\n{request:?}", request.kind()),
+        }
+    }
+}
+
+fn partitions(cluster: &TestCluster) -> Vec<PartitionId> {
+    let ring = runtime().block_on(async {
+        AdminClient::connect(&cluster.credentials("app"), cluster.address(0), DEADLINE).await?.ring().await
+    });
+    ring.expect("failed to fetch the layout").1.partitions().collect()
+}
+
+/// The requests that need no grant. This list does not come from `Kind::access_rule`, so a new kind must be denied
+/// unless it is added here.
+const OPEN_KINDS: [Kind; 7] =
+    [Kind::Ping, Kind::View, Kind::Status, Kind::Stats, Kind::Moves, Kind::Tables, Kind::Usage];
+
+/// Returns a request for the table `payroll` or `payroll.cas`, and the level that it needs, if the kind names a table.
+fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
+    Some(match kind {
+        Kind::Get => (get("payroll").body, AccessLevel::Read),
+        Kind::Range => (RangeRequest::from(address("payroll")).to_body(), AccessLevel::Read),
+        Kind::Inspect => (InspectRequest { address: address("payroll") }.to_body(), AccessLevel::Read),
+        Kind::Scan => (scan(PartitionId::new(0), "payroll", Bytes::new(), false).body, AccessLevel::Read),
+        Kind::Put => (put("payroll", None).body, AccessLevel::Write),
+        Kind::Update => {
+            // The reply to a failed condition contains the current value.
+            let (address, condition, change) = (address("payroll.cas"), Condition::Absent, Change::Delete);
+            (
+                UpdateRequest { address, write_id: WriteId::new(1), checksum: 0, condition, change }.to_body(),
+                AccessLevel::Write,
+            )
+        }
+        Kind::ChangeTable => (
+            encode_control(&TableChange { name: "payroll".to_owned(), expected: None, settings: None }),
+            AccessLevel::Admin,
+        ),
+        Kind::CheckTableAdmin => (encode_control(&"payroll"), AccessLevel::Admin),
+        _ => return None,
+    })
+}
+
+/// Sends every frame kind to both ports, without a grant and then with each level.
+fn assert_every_kind_needs_a_grant(cluster: &TestCluster) {
+    add_carol(cluster);
+    for granted in [None, Some(AccessLevel::Read), Some(AccessLevel::Write), Some(AccessLevel::Admin)] {
+        if let Some(level) = granted {
+            cluster.access(&format!("grant carol {level} table:payroll*")).expect_code(0);
+        }
+        let control = Connection::open(cluster, "carol", cluster.address(0));
+        for mut connection in [control, Connection::to_shard(cluster, "carol", 0)] {
+            // A second `Hello` closes the connection, and an `Error` gets no reply.
+            let requests = Kind::ALL.iter().filter(|kind| !matches!(kind, Kind::Hello | Kind::Error));
+            for &kind in requests.filter(|kind| !OPEN_KINDS.contains(kind)) {
+                match table_request(kind) {
+                    None => drop(connection.expect_denied(&frame(kind, 1, Bytes::new()))),
+                    Some((body, needed)) if Some(needed) > granted => {
+                        let message = connection.expect_denied(&frame(kind, 1, body));
+                        assert!(message.contains(&format!("access grant carol {needed} table:payroll")), "{message}");
+                    }
+                    Some((body, _)) => {
+                        let code = connection.call(&frame(kind, 1, body)).err().map(|failure| failure.code);
+                        assert_ne!(code, Some(FailureCode::NotAllowed), "{kind:?} with {granted:?}");
+                    }
+                }
+            }
+        }
+    }
+    cluster.access("revoke carol table:payroll*").expect_code(0);
+}
+
+#[test]
+fn every_kind_and_route_is_denied_without_a_grant() {
+    let cluster = TestCluster::start(ONE_NODE);
+    assert_every_kind_needs_a_grant(&cluster);
+}
+
+#[test]
+fn new_cluster_denies_until_the_printed_command_is_run() {
+    let mut cluster = TestCluster::prepare(ONE_NODE);
+    cluster.start_node(0);
+    let report = cluster.create_without_grants(1, &[]).expect_code(0).text();
+    cluster.wait_all_ready();
+    let denial = "app has no write access to table default; an administrator can run: quorate access grant app write \
+        table:default";
+    for _ in 0..3 {
+        cluster.quorate().args(["put", "k", "v"]).run().expect_code(DENIED).expect_stderr(&[denial]);
+    }
+    wait_for("the denials are counted", || match cluster.http(0).metric("quorate_access_denied_total") {
+        3.0.. => Ok(()),
+        count => Err(count.to_string()),
+    });
+    cluster.nodes[0].wait_for_log(denial);
+    assert!(cluster.nodes[0].log().matches(denial).count() < 3, "the log of denials is rate-limited");
+    let arguments = report.lines().find_map(|line| line.strip_prefix("  quorate ")).expect("a command is printed");
+    shell(&format!("{PROGRAM} {arguments}"), &cluster.path("")).expect_code(0);
+    as_app(&cluster, "put k v");
+}
+
+#[test]
+fn open_ended_scan_stays_in_its_table() {
+    let (cluster, runtime) = (start(ONE_NODE), runtime());
+    cluster.access("grant carol read table:shop").expect_code(0);
+    let (client, tables) = (cluster.client(&runtime), ["sho", "shop", "shop-", "shop.x", "shoq"]);
+    for (table, key) in tables.into_iter().flat_map(|table| (0..64).map(move |key| (table, key.to_string()))) {
+        let address = Address::new(table.into(), key.into(), table.into()).expect("the address is valid");
+        runtime.block_on(client.put(address, table).send()).expect("failed to write");
+    }
+    let [mut app, mut carol] = ["app", "carol"].map(|identity| Connection::to_shard(&cluster, identity, 0));
+    let keys = |reply: Result<Bytes, Failure>| {
+        ScanReply::decode(reply.expect("the scan is allowed")).expect("invalid reply").keys
+    };
+    let mut listed = 0;
+    for (partition, use_quorum) in partitions(&cluster).into_iter().zip([true, false].into_iter().cycle()) {
+        let everything = scan(partition, "", Bytes::new(), use_quorum);
+        carol.expect_denied(&everything);
+        carol.expect_denied(&scan(partition, "sho", Bytes::new(), use_quorum));
+        // The cursors are in the table itself and in the tables before and after it.
+        for cursor in keys(app.call(&everything)).into_iter().chain([Bytes::new()]) {
+            for key in keys(carol.call(&scan(partition, "shop", cursor.clone(), use_quorum))) {
+                let (_, address) = ItemKey::parse(&key).expect("invalid key");
+                assert_eq!(address.table().as_str(), "shop");
+                listed += usize::from(cursor.is_empty());
+            }
+        }
+    }
+    assert_eq!(listed, 64);
+    for order in ["", " --reverse"] {
+        let items = as_carol(&cluster, &format!("range 1 --table shop --json{order}")).expect_code(0).text();
+        assert_eq!(items.matches("\"sort").count(), 1, "{items}");
+    }
+}
+
+#[test]
+fn no_reply_leaks_key_names() {
+    let cluster = start(ONE_NODE);
+    cluster.access("grant carol admin table:own").expect_code(0);
+    let mut shard = Connection::to_shard(&cluster, "carol", 0);
+    let mut denials = || -> Vec<String> {
+        let requests = Kind::ALL.iter().filter_map(|kind| Some(frame(*kind, 1, table_request(*kind)?.0)));
+        requests.map(|request| shard.expect_denied(&request)).collect()
+    };
+    let without_data = denials();
+    for line in [
+        "table create payroll",
+        "put key hidden --table payroll",
+        "put key hidden --table payroll.cas",
+        "put hidden v",
+        "object put hidden/hidden carol.toml",
+        "put key v --table own",
+    ] {
+        as_app(&cluster, line);
+    }
+    assert_eq!(denials(), without_data);
+
+    let mut control = Connection::open(&cluster, "carol", cluster.address(0));
+    let change = TableChange { name: "own".to_owned(), expected: None, settings: None };
+    let mut replies = vec![control.call(&frame(Kind::ChangeTable, 1, encode_control(&change)))];
+    let on_control_port = OPEN_KINDS.into_iter().filter(|kind| *kind != Kind::Usage);
+    replies.extend(on_control_port.map(|kind| control.call(&frame(kind, 1, Bytes::new()))));
+    for partition in partitions(&cluster) {
+        let request = frame(Kind::Usage, 1, UsageRequest { partition }.to_body());
+        replies.push(Ok(wait_for("the items are counted", || shard.call(&request).map_err(|failure| failure.message))));
+    }
+    for reply in replies {
+        let text = reply.expect("the request is allowed").escape_ascii().to_string();
+        assert!(!["payroll", "hidden", "default", "quorate."].iter().any(|name| text.contains(name)), "{text}");
+    }
+    assert_eq!(as_carol(&cluster, "table list --json").expect_code(0).json()["tables"]["own"]["items"], 1);
+    assert!(as_app(&cluster, "table list").contains("payroll.cas"));
+}
+
+#[test]
+fn forged_flags_grant_nothing() {
+    let cluster = start(ONE_NODE);
+    cluster.access("grant carol write table:own* table:q* bucket:photos").expect_code(0);
+    let [mut carol, mut admin] = ["carol", "ops"].map(|identity| Connection::to_shard(&cluster, identity, 0));
+    // A preserved write time is for restores, and raises the limits on the size of an item.
+    let restore = put("own", Some(Hlc::from_bits(1)));
+    let tables = ["payroll", "quorate.object-chunks", "quorate.audit"];
+    let requests: Vec<_> =
+        tables.into_iter().flat_map(|table| [get(table), put(table, None)]).chain([restore]).collect();
+    for flags in 0..=0xff {
+        let with_flags = |mut request: Frame| {
+            request.header.flags = flags;
+            request
+        };
+        for request in &requests {
+            carol.expect_denied(&with_flags(request.clone()));
+        }
+        admin.expect_denied(&with_flags(put("quorate.audit", None)));
+    }
+    let own = put("own", None);
+    carol.expect_denied(&Frame::new(own.header.as_forwarded(), own.body.clone()));
+    carol.call(&own).expect("the same request is allowed without the flag");
+}
+
+#[test]
+fn admin_grant_covers_settings_and_drop_of_its_table_only() {
+    let cluster = start(ONE_NODE);
+    cluster.access("grant carol admin table:own").expect_code(0);
+    cluster.access("grant carol write table:shared").expect_code(0);
+    as_carol(&cluster, "put key kept --table shared").expect_code(0);
+    for line in ["table create TABLE --ttl 1h", "table set TABLE --conflicts lww", "table drop TABLE --yes"] {
+        as_carol(&cluster, &line.replace("TABLE", "own")).expect_code(0);
+        as_carol(&cluster, &line.replace("TABLE", "shared")).expect_code(DENIED).expect_stderr(&["admin table:shared"]);
+    }
+    assert!(as_app(&cluster, "get key --table shared").contains("kept"));
+    as_carol(&cluster, "access grant carol admin table:* --admin carol").expect_code(DENIED);
+}
+
+#[test]
+fn objects_over_quic_need_a_grant_on_all_buckets() {
+    let cluster = start(ONE_NODE);
+    as_app(&cluster, "object put photos/cat carol.toml");
+    cluster.access("grant carol admin table:* bucket:photos").expect_code(0);
+    as_carol(&cluster, "object get photos/cat").expect_code(DENIED).expect_stderr(&["through S3", "read 'bucket:*'"]);
+    as_carol(&cluster, "export").expect_code(DENIED);
+    cluster.access("grant carol read bucket:*").expect_code(0);
+    as_carol(&cluster, "object get photos/cat").expect_code(0);
+    as_carol(&cluster, "object rm photos/cat").expect_code(DENIED);
+    cluster.access("grant carol write bucket:*").expect_code(0);
+    for line in ["object put photos/cat client.toml", "object rm photos/cat", "object rm photos"] {
+        as_carol(&cluster, line).expect_code(0);
+    }
+}
+
+#[test]
+fn commands_report_missing_entries_and_remaining_access() {
+    let cluster = TestCluster::start(ONE_NODE);
+    cluster.access("grant shop write table:a table:b").expect_code(0);
+    cluster.access("grant * read table:a*").expect_code(0);
+    cluster.access("revoke shop table:b table:c").expect_code(4).expect_stderr(&["no grant on table:c"]);
+    let remaining = ["shop still has read access through the grant `* read table:a*`"];
+    cluster.access("revoke shop table:a").expect_code(0).expect_stderr(&remaining);
+    cluster.access("revoke shop table:a").expect_code(4).expect_stderr(&remaining);
+    let listed = cluster.access("list shop").expect_code(0).text();
+    let words: Vec<_> = listed.split_whitespace().skip(3).collect();
+    assert_eq!(words, ["*", "read", "table:a*", "shop", "write", "table:b"]);
+    for line in
+        ["grant shop read table:quorate.audit", "grant shop all table:a", "key add *", "token add a --expires 0s"]
+    {
+        cluster.access(line).expect_code(2);
+    }
+    for (kind, other, fields) in [("key", "token", ["access_key", "secret_key"]), ("token", "key", ["id", "token"])] {
+        let added = cluster.access(&format!("{kind} add shop --json")).expect_code(0).json();
+        let [id, secret] = fields.map(|field| added[field].as_str().expect("expected a string"));
+        let listed = cluster.access(&format!("{kind} list shop --json")).expect_code(0).text();
+        assert!(listed.contains(id) && !listed.contains(secret) && !cluster.nodes[0].log().contains(secret));
+        for (kind, code) in [(other, 4), (kind, 0), (kind, 4)] {
+            cluster.access(&format!("{kind} revoke {id}")).expect_code(code);
+        }
+    }
+}
+
+#[test]
+fn revoke_reaches_open_connections() {
+    let cluster = start(ClusterOptions::MULTI_SHARD);
+    // The grant comes from an administrator whose clock is centuries ahead.
+    let (carol, carts) = ("carol".parse().unwrap(), "table:carts".parse().unwrap());
+    let grant =
+        AccessPolicy::default().grant_change(&carol, &[carts], Some(AccessLevel::Read), WallTime::from_millis(1 << 44));
+    cluster.change_access(2, &grant);
+    let mut connections = [0, 1, 2].map(|node| Connection::to_shard(&cluster, "carol", node));
+    for connection in &mut connections {
+        wait_for("the grant spreads", || connection.call(&get("carts")).map_err(|failure| failure.message));
+    }
+    cluster.access("revoke carol table:carts").expect_code(0);
+    for connection in &mut connections {
+        connection.expect_denied(&get("carts"));
+    }
+    cluster.access("grant carol read table:carts").expect_code(0);
+    for connection in &mut connections {
+        connection.call(&get("carts")).expect("a confirmed grant is in effect");
+    }
+}
+
+#[test]
+fn grants_survive_restart() {
+    let mut cluster = start(ONE_NODE);
+    for line in ["grant carol write table:carts table:payroll", "key add carol", "revoke carol table:payroll"] {
+        cluster.access(line).expect_code(0);
+    }
+    let lists = |cluster: &TestCluster| {
+        ["list", "key list", "token list"].map(|line| cluster.access(line).expect_code(0).text())
+    };
+    let before = lists(&cluster);
+    cluster.nodes[0].kill();
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    assert_eq!(lists(&cluster), before);
+    as_carol(&cluster, "put k v --table carts").expect_code(0);
+    as_carol(&cluster, "get k --table payroll").expect_code(DENIED);
+}
+
+#[test]
+fn returning_node_does_not_undo_a_revoke() {
+    let mut cluster = start(ClusterOptions::SMALL);
+    cluster.access("grant carol read table:old").expect_code(0);
+    cluster.nodes[2].kill();
+    let warning = ["n3 has not confirmed"];
+    cluster.access(&format!("revoke carol table:old {TIMEOUT}")).expect_code(5).expect_stderr(&warning);
+    cluster.access(&format!("grant carol read table:new {TIMEOUT}")).expect_code(0).expect_stderr(&warning);
+
+    // Alone, the node cannot know of the new grant. It must neither serve the request nor deny it for good.
+    (0..2).for_each(|node| cluster.nodes[node].kill());
+    cluster.start_node(2);
+    let failure = Connection::to_shard(&cluster, "carol", 2).call(&get("new")).expect_err("the grant is unknown");
+    assert!(failure.code.is_retryable() && failure.message.contains("policy may be outdated"), "{failure}");
+
+    (0..2).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_ready();
+    for node in 0..3 {
+        let mut connection = Connection::to_shard(&cluster, "carol", node);
+        connection.expect_denied(&get("old"));
+        connection.call(&get("new")).expect("a ready node knows the grant");
+    }
+}
+
+#[test]
+fn denied_write_to_a_linearizable_item_has_a_known_outcome() {
+    let cluster = start(ONE_NODE);
+    let error = runtime().block_on(async {
+        let client = Client::connect(ClientOptions::new(cluster.addresses(), cluster.credentials("carol"))).await?;
+        client.put(address("locks.cas"), "v").if_absent().send().await
+    });
+    assert!(error.as_ref().is_err_and(quorate_client::ClientError::is_access_denied), "{error:?}");
+    as_carol(&cluster, "lock job --table locks.cas -- true").expect_code(DENIED);
+}
