@@ -13,6 +13,7 @@ use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanReply,
     ScanRequest, TableChange, UpdateRequest, UsageRequest, WriteMode, decode_control, encode_control,
 };
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
@@ -422,6 +423,42 @@ fn returning_node_does_not_undo_a_revoke() {
         connection.expect_denied(&get("old"));
         connection.call(&get("new")).expect("a ready node knows the grant");
     }
+}
+
+#[test]
+fn node_with_an_empty_disk_receives_the_policy() {
+    let mut cluster = start(ClusterOptions::SMALL);
+    cluster.access("grant carol read table:carts").expect_code(0);
+    cluster.nodes[2].kill();
+    std::fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    let seed = cluster.address(0).to_string();
+    cluster.nodes[2].set_env("QUORATE_SEEDS", seed);
+    cluster.start_node(2);
+    cluster.nodes[2].wait_for_log("serving as a cluster member");
+    let mut connection = Connection::to_shard(&cluster, "carol", 2);
+    wait_for("the node serves the granted table", || {
+        connection.call(&get("payroll")).expect_err("the table was never granted");
+        let reply = connection.call(&get("carts"));
+        reply
+            .inspect_err(|failure| assert!(failure.code.is_retryable(), "{failure}"))
+            .map_err(|failure| failure.message)
+    });
+}
+
+/// Regression test: only the control connections of a removed member were closed.
+#[test]
+fn removed_member_loses_its_shard_connections() {
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
+    cluster.nodes[3].signal(Signal::TERM);
+    cluster.nodes[3].wait();
+    let mut connection = Connection::to_shard(&cluster, "n4", 0);
+    connection.call(&get("payroll")).expect("a member needs no grant");
+    let command = format!("cluster change --remove n4 --dead --admin ops {TIMEOUT}");
+    let plan = as_app(&cluster, &command);
+    let layout = plan.split_whitespace().skip_while(|word| *word != "--commit").nth(1).expect("the plan has an ID");
+    as_app(&cluster, &format!("{command} --commit {layout}"));
+    let reason = connection.1.block_on(connection.0.closed());
+    assert!(reason.contains("no longer a member"), "{reason}");
 }
 
 #[test]

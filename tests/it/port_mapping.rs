@@ -3,7 +3,8 @@
 use std::fs;
 use std::net::SocketAddr;
 
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, wall_clock_now};
+use quorate_protocol::access::{AccessPolicy, ResourcePattern};
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
@@ -51,4 +52,14 @@ fn client_behind_a_port_mapping() {
     // The client moves to its second seed.
     cluster.nodes[0].kill();
     write_and_read(2);
+
+    // Relayed requests need grants too.
+    let revocation = AccessPolicy::default().grant_change(
+        &"app".parse().unwrap(),
+        &ResourcePattern::EVERYTHING,
+        None,
+        wall_clock_now(),
+    );
+    cluster.change_access(1, &revocation);
+    assert!(runtime.block_on(client.get(address("t", "k7")).send()).is_err_and(|error| error.is_access_denied()));
 }

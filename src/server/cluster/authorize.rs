@@ -66,6 +66,22 @@ struct AuthorizerState {
     /// All current and removed members.
     registry: MemberRegistry,
     processes: BTreeMap<NodeId, PeerProcess>,
+    /// The incoming connections of each member, on all ports.
+    connections: BTreeMap<NodeId, Vec<quinn::Connection>>,
+}
+
+impl AuthorizerState {
+    /// Closes the connections of `node` if it was forcibly removed, because a member's requests need no grants.
+    fn disconnect_if_removed(&mut self, node: NodeId) {
+        let has_left = self.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself);
+        if has_left || self.roster.as_ref().is_some_and(|roster| roster.member(node).is_some()) {
+            return;
+        }
+        self.processes.remove(&node);
+        for connection in self.connections.remove(&node).unwrap_or_default() {
+            close(&connection, CloseCode::Unauthorized, "this node is no longer a member");
+        }
+    }
 }
 
 /// The connection authorization policy that all QUIC endpoints of a node share.
@@ -84,16 +100,21 @@ impl RosterAuthorizer {
     /// that left gracefully closes its own connections once its departure is acknowledged.
     pub(crate) fn set_roster(&self, roster: Roster, registry: MemberRegistry) {
         let mut state = self.lock();
-        state.processes.retain(|node, process| {
-            let has_left = registry.removal(*node).is_some_and(|removal| removal.by == RemovedBy::Itself);
-            let keep = has_left || roster.member(*node).is_some();
-            if !keep {
-                let connections = process.open_connections();
-                connections.for_each(|it| close(it, CloseCode::Unauthorized, "this node is no longer a member"));
-            }
-            keep
-        });
         (state.roster, state.registry) = (Some(roster), registry);
+        for node in state.connections.keys().copied().collect::<Vec<_>>() {
+            state.disconnect_if_removed(node);
+        }
+    }
+
+    /// Arranges for a connection on any port to be closed if its peer is a member that is later removed.
+    pub(crate) fn close_on_removal(&self, peer: &Peer) {
+        let Some(node) = peer.node() else { return };
+        let mut state = self.lock();
+        let connections = state.connections.entry(node).or_default();
+        connections.retain(|connection| connection.close_reason().is_none());
+        connections.push(peer.connection().clone());
+        // The member may have been removed during the handshake.
+        state.disconnect_if_removed(node);
     }
 
     /// Records an accepted connection, so that a second process claiming to be the same member can be detected.
