@@ -88,11 +88,13 @@ pub enum SimBug {
     HideRecoveredPeers,
     /// Object GC deletes chunks without bumping the manifest's revision, so a delayed manifest can still apply.
     SkipRevisionBump,
+    /// A process announces its address only once, even if the members know a higher generation that its disk lacks.
+    AnnounceAddressOnce,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 32] = [
+    const HARNESS_BUGS: [Self; 33] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -125,6 +127,7 @@ impl SimBug {
         Self::RepeatGossip,
         Self::HideRecoveredPeers,
         Self::SkipRevisionBump,
+        Self::AnnounceAddressOnce,
     ];
 
     /// Returns all bugs that can be injected.

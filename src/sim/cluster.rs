@@ -16,6 +16,7 @@ use quorate_protocol::version::{ConflictPolicy, TokenKey, TokenKeys};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Frame, Header, Kind, PutRequest, TableRecord};
 
+use crate::addresses::{NodeAddress, nth_address};
 use crate::bugs::SimBug;
 use crate::checkers::black_box::ClientHistory;
 use crate::checkers::history::{ClockRange, ItemHistory};
@@ -63,6 +64,8 @@ pub(crate) struct SimCluster {
     pub(crate) now: u64,
     pub(crate) events: EventQueue<SimEvent>,
     pub(crate) nodes: Vec<SimNode>,
+    /// The network address of each node. A clone has no entry.
+    pub(crate) addresses: Vec<NodeAddress>,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
     pub(crate) register_requests: RegisterRequests,
@@ -80,6 +83,7 @@ pub(crate) struct SimCluster {
     pub(crate) turn_rng: SimRng,
     pub(crate) nemesis_rng: SimRng,
     pub(crate) bug_rng: SimRng,
+    pub(crate) address_rng: SimRng,
     /// The random stream for the expiry times of values.
     pub(crate) ttl_rng: SimRng,
     /// The node that an administrator has declared dead.
@@ -130,6 +134,7 @@ impl SimCluster {
         Self {
             now: 0,
             events: EventQueue::new(),
+            addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), seed),
             workload: Workload::new(&options.load, options.nodes, seed),
@@ -147,6 +152,7 @@ impl SimCluster {
             turn_rng: SimRng::new(seed, "turns"),
             nemesis_rng: SimRng::new(seed, "nemesis"),
             bug_rng: SimRng::new(seed, "mutants"),
+            address_rng: SimRng::new(seed, "addresses"),
             ttl_rng: SimRng::new(seed, "ends"),
             declared_dead: None,
             metadata_changed_at: 0,
@@ -298,7 +304,7 @@ impl SimCluster {
         self.send_control(&ControlMessage { from, to, is_response: false, is_datagram: false, epoch, bytes });
     }
 
-    /// Returns the index of a member in `nodes`, which is also its address in the simulated network.
+    /// Returns the index of a member in `nodes`.
     pub(crate) fn index_of(&self, node: NodeId) -> u16 {
         let peer = self.nodes[0].view.peer_of(node).expect("the node is in the roster");
         u16::try_from(peer.as_index()).expect("at most 50 nodes")
@@ -353,9 +359,9 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
         name: format!("n{}", node_idx + 1),
         zone: String::new(),
         weight: 1,
-        address: ([127, 0, 0, 1], 7000 + node_idx).into(),
+        address: nth_address(node_idx),
     };
-    let roster = Roster::new((0..options.nodes).map(member).collect()).expect("IDs, names and addresses are unique");
+    let roster = Roster::new((0..options.nodes).map(member).collect()).expect("IDs and names are unique");
     let parameters = RingParameters { partitions: options.partitions, replicas: options.n, hash_seed: options.seed };
     let initial_nodes =
         Roster::new((0..options.initial_nodes).map(member).collect()).expect("a subset of a valid roster is valid");

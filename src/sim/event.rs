@@ -38,6 +38,8 @@ pub(crate) enum SimEvent {
     Gossip { node: u16, incarnation: u32 },
     /// All nodes poll their shards for progress in the current tombstone GC round.
     PurgeTick,
+    /// All nodes check their own addresses and look for members that have moved.
+    AddressTick,
     /// A client session starts its next operation.
     SessionStep { session: usize },
     /// A client of the linearizable table sends its next request.
@@ -105,6 +107,7 @@ impl SimEvent {
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),
             Self::Stutter { node, .. } => (21, u64::from(*node), 0, &[]),
+            Self::AddressTick => (23, 0, 0, &[]),
             Self::PurgeTick => (20, 0, 0, &[]),
             Self::NextPhase => (16, 0, 0, &[]),
             Self::Control(control_msg) => {

@@ -223,7 +223,9 @@ fn handle_output(sim: &mut SimCluster, node_idx: u16, output: GossipOutput) {
             sim.send_control_request(node_idx, from, Kind::Members, Bytes::new());
         }
         GossipOutput::Fetch { from, topic: SyncTopic::Roster | SyncTopic::Layout }
-            if sim.options.has_rebalancing() || sim.options.has_table_changes() =>
+            if sim.options.has_rebalancing()
+                || sim.options.has_table_changes()
+                || sim.options.has_address_changes() =>
         {
             let metadata = Arc::new(sim.nodes[usize::from(sim.index_of(from))].metadata.clone());
             let after = sim.gossip_rng.between(1, FETCH_MS_MAX) * 1_000_000;

@@ -35,6 +35,7 @@
 //! |---|---|
 //! | `run` | The phases of a run, and event dispatch |
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
+//! | `addresses` | Nodes that restart on other addresses, and their discovery |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
@@ -49,6 +50,7 @@
 //! | [`detector`] | A separate simulation of failure detectors only, with thousands of nodes |
 //! | [`scale`] | Measurement of the cost of a layout change in a large cluster |
 
+mod addresses;
 mod boot_record;
 mod bugs;
 pub mod checkers;

@@ -16,7 +16,7 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, LinkKind, NOTICE_NS_MAX, parse_frame};
 use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
-use crate::{recheck_script, trace};
+use crate::{addresses, recheck_script, trace};
 
 /// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
 const REPLAYED_FRAMES_MAX: usize = 20;
@@ -31,7 +31,7 @@ fn respond_to_client(sim: &mut SimCluster, operation: u64, attempt: u32, bytes: 
 }
 
 /// Returns whether two nodes may connect, which requires that neither considers the other removed from the cluster.
-fn are_members(sim: &SimCluster, route: LinkId) -> bool {
+pub(crate) fn are_members(sim: &SimCluster, route: LinkId) -> bool {
     let knows = |node_idx: u16, of: u16| {
         let node = &sim.nodes[usize::from(node_idx)];
         node.metadata.registry().removal(node_id(sim.identity(of))).is_none()
@@ -222,6 +222,7 @@ pub(crate) fn dial(sim: &mut SimCluster, route: LinkId) {
     if responder >= sim.options.nodes
         || !running(requester)
         || !running(responder)
+        || !addresses::is_known(sim, route)
         || !sim.network.is_connected(requester, responder)
     {
         return;

@@ -322,11 +322,13 @@ pub enum Fault {
     LosePurgeGossip,
     /// A node is restored from a backup in every tombstone GC round, each time with the same old data.
     RestoreLoop,
+    /// A node restarts on another address, or swaps addresses with another node. It may forget earlier changes.
+    ChangeAddress,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -357,6 +359,7 @@ impl Fault {
         Self::AcceptLoss,
         Self::LosePurgeGossip,
         Self::RestoreLoop,
+        Self::ChangeAddress,
     ];
 }
 
@@ -461,6 +464,8 @@ impl SimOptions {
             nemesis: random_nemesis(&mut rng, seed, durability),
             bug: overrides.bug,
         };
+        // Injected bugs are detected without address changes, unless their scenario adds them.
+        options.nemesis.kinds.retain(|kind| *kind != Fault::ChangeAddress || overrides.bug.is_none());
         delayed_attempts::adjust_options(&mut options);
         if nodes <= OBJECT_NODES_MAX && options.bug.is_none() && SimRng::new(seed, "purging").chance(300_000) {
             options.purge_under_load();
@@ -574,6 +579,11 @@ impl SimOptions {
     #[must_use]
     pub fn has_table_changes(&self) -> bool {
         self.nemesis.kinds.contains(&Fault::ChangeTable)
+    }
+
+    /// Returns whether nodes may restart on other addresses.
+    pub(crate) fn has_address_changes(&self) -> bool {
+        self.nemesis.kinds.contains(&Fault::ChangeAddress)
     }
 
     /// Returns how many replicas of a partition may lose their data at the same time. The durability guarantee allows
@@ -717,6 +727,8 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         Fault::RestoreLoop => later_rng.chance(30_000),
         Fault::ChangeLayout => changes,
         Fault::ChangeTable => tables,
+        // This residue includes no older regression seed, so those runs are unchanged.
+        Fault::ChangeAddress => seed % 11 == 2,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

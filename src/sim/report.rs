@@ -73,6 +73,8 @@ pub struct SimStats {
     pub key_hints_dropped_max: u64,
     /// The highest number of exchanges that any shard deferred.
     pub exchanges_deferred_max: u64,
+    /// The number of times that a node restarted on a newly chosen address.
+    pub address_changes: u64,
     /// The number of node clones that ran concurrently with their original.
     pub clones: u64,
     /// The number of connections from node clones that a peer accepted.
@@ -142,6 +144,7 @@ impl SimStats {
         self.key_hints_delivered_max = self.key_hints_delivered_max.max(run.key_hints_delivered_max);
         self.key_hints_dropped_max = self.key_hints_dropped_max.max(run.key_hints_dropped_max);
         self.exchanges_deferred_max = self.exchanges_deferred_max.max(run.exchanges_deferred_max);
+        self.address_changes += run.address_changes;
         self.clones += run.clones;
         self.clones_admitted += run.clones_admitted;
         self.clones_rejected += run.clones_rejected;

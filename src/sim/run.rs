@@ -20,7 +20,7 @@ use crate::workload::objects::{ItemResponse, ObjectWorkload};
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{gossip, links, nemesis, process, purge};
+use crate::{addresses, gossip, links, nemesis, process, purge};
 
 /// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
 /// this limit.
@@ -73,6 +73,9 @@ impl Simulation {
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
+        if self.sim.options.has_address_changes() {
+            self.sim.events.push(100 * MS, SimEvent::AddressTick);
+        }
         while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
         if self.sim.violation.is_none() {
             self.register_workload.check_histories(&mut self.sim);
@@ -168,6 +171,7 @@ impl Simulation {
                     layout_changes::receive_metadata(sim, node, &metadata);
                 }
             }
+            SimEvent::AddressTick => addresses::tick(sim),
             SimEvent::PurgeTick => purge::tick(sim),
             SimEvent::NextPhase => self.next_phase(),
         }

@@ -85,7 +85,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0xd7c0_7390_8f40_4f6c;
+const OPTIONS_HASH: u64 = 0x112f_1127_695b_5d37;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -184,6 +184,17 @@ fn layout_changes_with_one_fault_kind_cause_no_violation() {
         for report in runs {
             assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
         }
+    }
+}
+
+#[test]
+fn members_find_each_other_after_address_changes() {
+    let faults = Some(FaultSet::of(&[Fault::ChangeAddress, Fault::Partition, Fault::LoseDisk]));
+    let overrides = Overrides { nodes: Some(5), faults, ..Overrides::default() };
+    let runs = parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides));
+    assert!(runs.iter().map(|report| report.stats.address_changes).sum::<u64>() > 200);
+    for report in runs {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
     }
 }
 
@@ -420,6 +431,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 1, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),
+    (SimBug::AnnounceAddressOnce, &[Checker::Detector], 0, 100),
     (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
     (SimBug::HideRecoveredPeers, &[Checker::Convergence, Checker::Termination], 13, 200),
     (SimBug::IgnoreWalCorruption, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 12, 400),

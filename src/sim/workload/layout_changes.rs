@@ -25,7 +25,7 @@ use crate::network::LinkId;
 use crate::node::{SimShard, node_id, owners_of};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
-use crate::{degraded, gossip, links, process};
+use crate::{addresses, degraded, gossip, links, process};
 
 /// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
@@ -278,11 +278,12 @@ pub(crate) fn receive_metadata(sim: &mut SimCluster, node_idx: u16, metadata: &A
     if next == node.metadata {
         return;
     }
-    node.metadata = next;
+    let before = std::mem::replace(&mut node.metadata, next);
     sim.metadata_changed_at = sim.now;
     let view = Arc::new(node.view.with_metadata(&node.metadata));
     node.view = view.clone();
     gossip::update_metadata(sim, node_idx);
+    addresses::dial_moved(sim, node_idx, &before);
     for route in declared_dead
         .into_iter()
         .flat_map(|dead_node| LinkId::both(node_idx, dead_node).into_iter().chain(LinkId::both(dead_node, node_idx)))
