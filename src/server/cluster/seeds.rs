@@ -4,8 +4,8 @@
 //! this module exchanges the metadata where they are missing:
 //!
 //! - A member that this node reaches, but that has not connected back, may not know this node's address.
-//! - A member that this node does not reach may have moved. This node then contacts its seeds, and accepts any node of
-//!   the cluster there. If it reaches no member at all, it also tries the addresses that the members had when it
+//! - A member that this node does not reach may have moved. This node then contacts its seeds, and accepts any other
+//!   member there. If it reaches no member at all, it also tries the addresses that the members had when it
 //!   started, because they may have swapped them.
 
 use std::collections::BTreeSet;
@@ -114,8 +114,9 @@ async fn exchange_metadata(
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let client = dial_seed(cx, &seed.into(), HANDSHAKE_TIMEOUT).await?;
     let (Some(node), Some(ours)) = (client.peer().node(), cx.shared.metadata()) else { return Ok(()) };
-    if ours.registry().removal(node).is_some() {
-        return Err("the seed is no longer a member".into());
+    // A node certificate alone gives no right to read or change the metadata, and only members have links.
+    if cx.shared.links().get(&node).ok_or("the seed is not a member")?.is_up() {
+        return Ok(());
     }
     let reply = client.call(Kind::Metadata, ours.to_record().into(), HANDSHAKE_TIMEOUT).await?;
     let theirs = ClusterMetadata::from_record(&reply.body)?;
