@@ -391,7 +391,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ),
             (
                 "quorate cluster change --address n2=10.0.0.9:7400",
-                "Plan to change a node's address, which moves no data",
+                "Plan to set the address of a node that has moved and reaches no member or seed",
             ),
         ],
     ),

@@ -84,6 +84,13 @@ impl Network {
         self.run(a, &format!("cluster create --admin ops --partitions 4 n1={a}:7400 n2={b}:7400 n3={c}:7400"))
     }
 
+    /// Plans a cluster change, and returns the command that commits it.
+    fn plan(&self, host: &str, arguments: &str) -> String {
+        let plan = self.run(host, &format!("cluster change {arguments}")).expect_code(0).text();
+        let layout = plan.split_whitespace().last().expect("a plan ends with its layout ID");
+        format!("cluster change {arguments} --commit {layout}")
+    }
+
     /// Starts three nodes on `IPS` and creates a cluster of them.
     fn launch(&mut self, hosts: [&str; 3]) {
         self.start_all(IPS, hosts);
@@ -143,6 +150,17 @@ fn all_nodes_return_with_new_addresses() {
     net.wait_writable(&net.client(NEW_IPS[2]));
 }
 
+#[test]
+fn administrator_connects_nodes_that_all_moved_without_seeds() {
+    let Some(mut net) = Network::isolate() else { return };
+    net.launch(IPS);
+    net.stop_all();
+    net.start_all(NEW_IPS, NEW_IPS);
+    let commit = net.plan(NEW_IPS[0], "--address n2=127.0.2.2:7400 --address n3=127.0.2.3:7400");
+    net.run(NEW_IPS[0], &commit).expect_code(0);
+    net.wait_writable(&net.client(NEW_IPS[1]));
+}
+
 /// There are no seeds, and the only member that keeps its address is down during the swap.
 #[test]
 fn two_nodes_swap_addresses() {
@@ -175,13 +193,13 @@ fn restored_node_takes_back_its_address_and_clients_follow() {
     net.launch(IPS);
     let client = net.client(IPS[0]);
     for (disk_change, ip) in [("cp -a n3 backup", NEW_IPS[2]), ("rm -r n3; mv backup n3", IPS[2])] {
+        // The client connects only to the nodes that it needs, and an inspection needs all of them.
+        let item = Address::new("t".into(), "k".into(), "".into()).unwrap();
+        drop(net.runtime.block_on(client.inspect(&item, None)));
         net.stop(2);
         shell(disk_change, &net.cluster.path("")).expect_code(0);
         net.start(2, ip, ip);
         net.wait_writable(&client);
-        // The client connects only to the nodes that it needs, and an inspection needs all of them.
-        let item = Address::new("t".into(), "k".into(), "".into()).unwrap();
-        drop(net.runtime.block_on(client.inspect(&item, None)));
         wait_for("the client learns the address", || {
             let roster = client.view().roster;
             roster.members().iter().any(|it| it.address.host() == ip).then_some(()).ok_or(format!("{roster:?}"))
@@ -270,9 +288,7 @@ fn create_and_change_require_that_running_nodes_reach_each_other() {
     // n3 is down, which must not prevent the change.
     net.stop(2);
     net.start(3, "kv4", "kv4");
-    let add = "cluster change --timeout 2s --add n4=kv4:7400";
-    let plan = net.run(IPS[0], add).expect_code(0).text();
-    let commit = format!("{add} --commit {}", plan.split_whitespace().last().unwrap());
+    let commit = net.plan(IPS[0], "--timeout 2s --add n4=kv4:7400");
     rule("add pref 1 from 127.0.1.2 to 127.0.1.4 prohibit");
     net.run(IPS[0], &commit).expect_code(1).expect_stderr(&["n2 cannot reach n4 (kv4:7400)", "nothing was changed"]);
     rule("del pref 1");
