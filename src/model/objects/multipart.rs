@@ -153,7 +153,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
-            Err(ObjectError::NoSuchUpload) => None,
+            Err(ObjectError::NoSuchUpload) => {
+                // Parts are stored under the upload ID alone. Without this check, the errors below would reveal the
+                // size and checksums of an upload to another bucket.
+                self.find_completed((bucket, name, upload), None).await?;
+                None
+            }
             found => Some(found?),
         };
         let attempts: Vec<ListedPart> =
@@ -169,13 +174,13 @@ impl<I: RegisterStore> ObjectStore<I> {
         let listed = encode_extents(&extents);
         let list_hash = xxh3_128(&listed);
         let content = ManifestContent::Multipart { upload, list_hash };
-        let Some(record) = record else { return self.find_completed((bucket, name, upload), &etag).await };
+        let Some(record) = record else { return self.find_completed((bucket, name, upload), Some(&etag)).await };
         self.create_register(part_list_address(upload, list_hash), listed).await?;
         let labels = record.multipart.unwrap_or_default();
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
         let info = match self.commit((bucket, name), condition, Some(&manifest)).await {
             Ok(_) => ObjectInfo::new(name, manifest, self.items.now()),
-            Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), &manifest.etag).await?,
+            Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),
         };
         // The object is stored, so ignore a failure. Object GC removes a leftover record and keeps the chunks.
@@ -183,16 +188,16 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(info)
     }
 
-    /// Returns the object if this upload was already completed with the same ETag.
+    /// Returns the object if this upload was already completed, and has `etag` if one is given.
     async fn find_completed(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
-        etag: &str,
+        etag: Option<&str>,
     ) -> Result<ObjectInfo, StoreError<I>> {
         let found = self.read(manifest_address(bucket, name)).await?;
         if let Some(version) = found.versions.first() {
             let manifest = Manifest::decode(&version.value)?;
-            if manifest.upload() == Some(upload) && manifest.etag == etag {
+            if manifest.upload() == Some(upload) && etag.is_none_or(|etag| manifest.etag == etag) {
                 return Ok(ObjectInfo::new(name, manifest, version.write_time().wall_time()));
             }
         }
