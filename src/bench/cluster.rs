@@ -67,8 +67,6 @@ pub struct LocalClusterOptions {
     pub write_quorum: u8,
     /// Whether each node serves the S3 API, on the TCP port with the same number as its UDP control port.
     pub s3: bool,
-    /// Whether each node serves items over HTTP to clients that present [`LocalCluster::http_token`].
-    pub http_data: bool,
     /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
     pub storage: Vec<(&'static str, &'static str)>,
     /// The offset from a node's real ports to its advertised ports, on which the caller runs a proxy. Zero without one.
@@ -96,7 +94,6 @@ impl Default for LocalClusterOptions {
             read_quorum: 2,
             write_quorum: 2,
             s3: false,
-            http_data: false,
             storage: Vec::new(),
             proxy_port_offset: 0,
         }
@@ -166,7 +163,7 @@ impl LocalCluster {
         (0..self.servers.len()).map(|node| self.ports.http(node)).collect()
     }
 
-    /// Returns the bearer token for the HTTP API. It is accepted only if [`LocalClusterOptions::http_data`] is set.
+    /// Returns the bearer token for the HTTP API.
     #[must_use]
     pub fn http_token(&self) -> &str {
         &self.http_token
@@ -250,7 +247,6 @@ impl LocalCluster {
         let admin = issue_credentials(&ca, &dir, "admin", Role::Admin("bench".to_owned()))?;
         profile(&dir, &addresses).write(&dir.0.join(PROFILE_FILE))?;
         let http_token = generate_token()?.expose().to_owned();
-        dir.write(TOKEN_FILE, &http_token)?;
         Ok(Self { servers, dir, addresses, client, admin, http_token, ports })
     }
 
@@ -328,7 +324,6 @@ impl LocalCluster {
 }
 
 const PROFILE_FILE: &str = "client.toml";
-const TOKEN_FILE: &str = "http.token";
 
 /// Returns the principal of the client certificate, the token and the access keys.
 fn principal() -> Principal {
@@ -359,10 +354,6 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
     let LocalClusterOptions { durability, shards, read_quorum, write_quorum, .. } = options;
     let advertise = options.advertised(control);
     let s3 = if options.s3 { format!("[s3]\nlisten = \"{advertise}\"\ntls = \"off\"\n") } else { String::new() };
-    let http_data = match options.http_data {
-        true => format!("[http.data]\nmode = \"loopback\"\ntoken_file = \"{TOKEN_FILE}\"\n"),
-        false => String::new(),
-    };
     // The cache sizes are fixed, so that results do not depend on the memory of the machine.
     let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
     let storage: BTreeMap<_, _> = caches.iter().chain(&options.storage).copied().collect();
@@ -373,7 +364,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
          shards = {shards}\n\
          durability = \"{durability}\"\nread_quorum = {read_quorum}\nwrite_quorum = {write_quorum}\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
-         [http]\nlisten = \"{http}\"\n{http_data}[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
+         [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
          [log]\nlevel = \"error\"\n{s3}"
     )
 }

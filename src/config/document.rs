@@ -1,7 +1,7 @@
 //! A TOML file, with source positions for errors.
 //!
 //! serde reports an error as a byte range and describes the expected value in Rust terms. `ConfigDocument` converts
-//! this to what the user sees in an editor: the line number, the full field name (such as `http.data.mode`) and the
+//! this to what the user sees in an editor: the line number, the full field name (such as `http.data.listen`) and the
 //! offending text.
 
 use std::fs::File;

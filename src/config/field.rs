@@ -55,7 +55,7 @@ pub(crate) struct SectionSpec {
 }
 
 impl FieldSpec {
-    /// Returns the full name of the field, such as `http.data.mode`.
+    /// Returns the full name of the field, such as `http.data.listen`.
     pub(crate) fn path(&self) -> String {
         match self.section {
             "" => self.name.to_owned(),
@@ -63,7 +63,7 @@ impl FieldSpec {
         }
     }
 
-    /// Returns the environment variable that overrides the field, such as `QUORATE_HTTP_DATA_MODE`.
+    /// Returns the environment variable that overrides the field, such as `QUORATE_HTTP_DATA_LISTEN`.
     pub(crate) fn variable(&self) -> String {
         variable_name(&self.path())
     }

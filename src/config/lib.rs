@@ -1,7 +1,7 @@
 //! Parsing and validation of the server configuration and the client profile.
 //!
 //! Both are TOML files, and unknown keys are rejected. A key that has no effect given the other settings is also
-//! rejected, because it is probably a mistake. An example is a bearer token file combined with `mode = "off"`.
+//! rejected, because it is probably a mistake. An example is an S3 certificate combined with `tls = "off"`.
 //!
 //! Every error names the source of the value, so that two similar lines cannot be confused:
 //!

@@ -1,12 +1,12 @@
-//! Startup configuration of the HTTP listeners: addresses, data access and client timeouts.
+//! Startup configuration of the HTTP listeners: addresses and client timeouts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_config::server::{HttpConfig, HttpData};
-use quorate_pki::{Credentials, TlsError};
+use quorate_config::server::HttpConfig;
+use quorate_pki::{Credentials, Role, TlsError};
 use tokio::sync::watch;
 
 use crate::limits::{CONNECTIONS_MAX, LISTENERS_MAX};
@@ -14,26 +14,28 @@ use crate::limits::{CONNECTIONS_MAX, LISTENERS_MAX};
 /// A channel with the current TLS configuration. Sending a new one renews the certificate for later connections.
 pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
 
-/// Builds the HTTP API's TLS configuration from a node's credentials. It offers HTTP/1.1 and requires a client
-/// certificate issued by the cluster CA.
+/// Builds the HTTP API's TLS configuration from a node's credentials. It offers HTTP/1.1 and verifies the client
+/// certificate, if there is one.
 ///
 /// # Errors
 /// Returns [`TlsError::Role`] if the credentials do not belong to a node.
 pub fn tls_config(credentials: &Credentials) -> Result<Arc<rustls::ServerConfig>, TlsError> {
-    quorate_pki::tls::server_config(credentials, quorate_pki::tls::ALPN_HTTP).map(Arc::new)
+    quorate_pki::tls::optional_client_auth_server_config(credentials).map(Arc::new)
 }
 
 /// The startup configuration of a node's HTTP and S3 listeners.
 #[derive(Debug, Clone)]
 pub struct ListenerConfig {
-    /// The TCP address that serves health, status and metrics. It also serves data if data access is configured for
-    /// loopback. This listener does not identify clients, so it must use a loopback address unless data is served over
-    /// TLS.
+    /// The TCP address that serves health, status and metrics. It also serves data to clients on loopback.
     pub listen: SocketAddr,
     /// The names accepted in the `Host` header in addition to the loopback names, in lower case and without a port.
     pub hosts: Vec<String>,
-    /// The access mode for reading and writing items.
-    pub data: DataAccess,
+    /// The principal of the requests on [`Self::listen`] that have no bearer token. Only `quorate dev` has one.
+    pub default_principal: Option<Role>,
+    /// The address and TLS configuration of the TLS listener, if it is enabled.
+    pub tls: Option<(SocketAddr, TlsSource)>,
+    /// The path of the Unix socket, if it is enabled.
+    pub socket: Option<PathBuf>,
     /// The timeout of a request that does not specify `timeout_ms`.
     pub request_timeout: Duration,
     /// The timeouts for slow or idle clients.
@@ -49,58 +51,18 @@ impl ListenerConfig {
     /// Builds the listener configuration from the `[http]` section of a `quorate server` configuration.
     #[must_use]
     pub fn from_config(http: &HttpConfig, request_timeout: Duration, tls: &TlsSource) -> Self {
-        let data = match &http.data {
-            HttpData::Off => DataAccess::Off,
-            HttpData::Loopback { token_file } => DataAccess::Loopback { token_file: token_file.clone() },
-            HttpData::Unix { socket } => DataAccess::Unix { socket: socket.clone() },
-            HttpData::Tls { listen } => DataAccess::Tls { listen: *listen, tls: tls.clone() },
-        };
-        let (listen, hosts) = (http.listen, http.hosts.clone());
         Self {
-            listen,
-            hosts,
-            data,
+            listen: http.listen,
+            hosts: http.hosts.clone(),
+            default_principal: None,
+            tls: http.data.listen.map(|listen| (listen, tls.clone())),
+            socket: http.data.socket.clone(),
             request_timeout,
             timeouts: HttpTimeouts::default(),
             s3: None,
             connections_max: LISTENERS_MAX * CONNECTIONS_MAX,
         }
     }
-
-    /// Returns the HTTP listener configuration for `quorate dev`, which serves every route on loopback without a bearer
-    /// token.
-    #[must_use]
-    pub fn open_loopback(listen: SocketAddr, request_timeout: Duration) -> Self {
-        let (hosts, data, timeouts) = (Vec::new(), DataAccess::OpenLoopback, HttpTimeouts::default());
-        let (s3, connections_max) = (None, CONNECTIONS_MAX);
-        Self { listen, hosts, data, request_timeout, timeouts, s3, connections_max }
-    }
-}
-
-/// The access mode that decides which clients may read and write items over HTTP.
-#[derive(Debug, Clone)]
-pub enum DataAccess {
-    /// The data routes are disabled.
-    Off,
-    /// Any process on this machine may access data. Only for `quorate dev`.
-    OpenLoopback,
-    /// Processes on this machine may access data if they present the bearer token.
-    Loopback {
-        /// The file that contains the token on a single line. Its mode must be 0600.
-        token_file: PathBuf,
-    },
-    /// Data is served on a Unix socket, which its owner and group may open.
-    Unix {
-        /// The path at which the socket is created.
-        socket: PathBuf,
-    },
-    /// Data is served over mutual TLS to holders of a client, administrator or node certificate of the cluster.
-    Tls {
-        /// The TCP address of the TLS listener. It must differ from [`ListenerConfig::listen`].
-        listen: SocketAddr,
-        /// The node's certificate and key, and the trusted CA.
-        tls: TlsSource,
-    },
 }
 
 /// The time limits for each phase of an HTTP connection. A client that exceeds one is disconnected.

@@ -3,19 +3,44 @@
 //! A client can open many connections, so shared resources are divided among client identities rather than among
 //! connections (see [`quorate_transport::client_quota`]).
 //!
-//! Programs behind the same address or proxy share one identity.
+//! An authenticated request counts toward its principal. Until then, a connection without a certificate counts toward
+//! its address or Unix user.
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use quorate_pki::Role;
 
-/// The identity of the client behind an HTTP connection, to which quotas apply.
+use crate::listener::activity::ConnectionActivity;
+
+/// The remote end of a connection. The listener attaches it to each request as an extension.
+#[derive(Debug, Clone)]
+pub struct HttpPeer {
+    pub(crate) identity: ClientIdentity,
+    pub(crate) activity: Arc<ConnectionActivity>,
+}
+
+impl HttpPeer {
+    /// Returns the principal of the connection's certificate, or else its address or Unix user.
+    #[must_use]
+    pub const fn identity(&self) -> &ClientIdentity {
+        &self.identity
+    }
+
+    /// Records that a request had valid credentials, which protects its connection from a flood of new connections.
+    pub fn set_authenticated(&self) {
+        self.activity.set_authenticated();
+    }
+}
+
+/// The identity of the client behind an HTTP connection or request, to which quotas apply.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientIdentity {
-    /// The name in the client certificate, regardless of the source address.
-    Certificate(Role),
-    /// The source IP address, on a listener that does not require certificates.
+    /// The principal of a certificate, bearer token or S3 access key, regardless of the source address. Tokens and keys
+    /// have the role of the client certificate with the same name.
+    Principal(Role),
+    /// The source IP address of a connection without a certificate.
     Address(IpAddr),
     /// The user ID of a process that connected to the Unix socket.
     UnixUser(u32),
@@ -33,21 +58,12 @@ impl ClientIdentity {
             other => other,
         })
     }
-
-    /// Returns whether the client is known to be on this machine, and thus not behind a slow network.
-    pub(crate) fn is_local(&self) -> bool {
-        match self {
-            Self::Certificate(_) => false,
-            Self::Address(address) => address.is_loopback(),
-            Self::UnixUser(_) => true,
-        }
-    }
 }
 
 impl fmt::Display for ClientIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Certificate(role) => role.fmt(f),
+            Self::Principal(role) => role.fmt(f),
             Self::Address(address) => address.fmt(f),
             Self::UnixUser(user) => write!(f, "user {user}"),
         }
@@ -64,6 +80,5 @@ mod tests {
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));
         assert_eq!(at("::ffff:10.0.0.1"), at("10.0.0.1"));
-        assert!(at("::1").is_local() && at("127.0.0.2").is_local() && !at("10.0.0.1").is_local());
     }
 }

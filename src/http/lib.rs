@@ -19,7 +19,7 @@
 //! would send, passes the message to a [`Backend`], and converts the result into an HTTP response:
 //!
 //! ```text
-//!   listener -> router -> auth (Host, Origin, token) -> path, parameters, body -> routes -> Backend::request
+//!   listener -> router -> origin -> access -> path, parameters, body -> routes -> Backend::request
 //!                                                                         reply or error <-
 //! ```
 //!
@@ -27,7 +27,7 @@
 //!
 //! - The `Host` header must be a configured name. This prevents DNS rebinding attacks.
 //! - Cross-site requests from browsers are rejected.
-//! - The data routes are disabled unless one of the four modes of [`DataAccess`] enables them.
+//! - A request for data needs a bearer token or a client certificate whose principal has a grant on the table.
 //! - No route changes the configuration of the cluster.
 //! - A TLS connection is closed when the client certificate expires and when the listener's credentials are renewed.
 //!
@@ -50,7 +50,7 @@
 //! | `listener` | Sockets, connections, and their memory budgets and timeouts |
 //! | `router`, `routes` | Request dispatch, the route table and the handlers |
 //! | `state` | The [`Backend`] trait and the state that handlers share |
-//! | `auth`, `token`, `identity` | Access checks, the bearer token, and [`ClientIdentity`] |
+//! | `origin`, `access`, `identity` | Host and origin checks, credentials and grants, and [`ClientIdentity`] |
 //! | `path`, `body` | Parsing of item addresses, and reading of bodies within size and time limits |
 //! | `parameter_names`, `parameters` | Names and values of query parameters and custom headers |
 //! | `preconditions` | `If-Match` and `If-None-Match` |
@@ -60,7 +60,7 @@
 //! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
 //! | `system` | The wall clock and operating system entropy |
 
-mod auth;
+mod access;
 mod body;
 mod config;
 mod error;
@@ -70,6 +70,7 @@ mod limits;
 mod listener;
 mod log_limit;
 pub mod openapi;
+mod origin;
 mod parameter_names;
 mod parameters;
 mod path;
@@ -81,10 +82,9 @@ mod routes;
 mod state;
 mod stats;
 mod system;
-mod token;
 
-pub use config::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource, tls_config};
-pub use identity::ClientIdentity;
+pub use config::{HttpTimeouts, ListenerConfig, TlsSource, tls_config};
+pub use identity::{ClientIdentity, HttpPeer};
 pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, LISTENERS_MAX};
 pub use listener::bind_error::BindError;
 pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
@@ -95,7 +95,6 @@ pub use log_limit::RateLimitedLog;
 pub use routes::status::{BlockingMember, NodeCondition, PurgeCondition};
 pub use state::Backend;
 pub use stats::{HttpCounters, HttpStats, RouteStats};
-pub use token::TokenError;
 
 #[cfg(test)]
 mod tests;

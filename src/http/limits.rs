@@ -28,5 +28,5 @@ pub(crate) const HEADERS_MAX: usize = 100;
 /// [`ListenerConfig::connections_max`]: crate::ListenerConfig::connections_max
 pub const CONNECTIONS_MAX: usize = 1024;
 
-/// The maximum number of listeners of a node: `http.listen`, a separate data listener, and the S3 listener.
-pub const LISTENERS_MAX: usize = 3;
+/// The maximum number of listeners of a node: `http.listen`, the TLS listener, the Unix socket and the S3 listener.
+pub const LISTENERS_MAX: usize = 4;

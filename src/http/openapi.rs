@@ -17,6 +17,7 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
+use crate::access::AccessRule;
 use crate::error::{ErrorBody, ErrorCode};
 use crate::parameter_names;
 use crate::parameter_names::{ParamSpec, ParamType, QuerySpec};
@@ -37,8 +38,9 @@ const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an opt
     causal context. A write that passes this context replaces exactly the versions that the read returned. A write \
     without a context replaces the versions that a quorum read finds. Concurrent writes are kept as siblings, unless \
     the table uses last-writer-wins.\n\nPath segments are percent-encoded bytes: write a slash within a key as %2F. \
-    Unknown query parameters are rejected. Depending on the node's configuration ([http.data]), data requests need a \
-    bearer token, a client certificate of the cluster, or only local access.\n\nA table whose name ends in .cas is \
+    Unknown query parameters are rejected. Data requests need a bearer token or, over TLS, a client certificate of \
+    the cluster. Its principal needs a grant on the table: read for GET and HEAD, and otherwise write. Each \
+    operation of a batch is checked separately.\n\nA table whose name ends in .cas is \
     linearizable. Its items have a revision, which is their ETag, and support If-Match, If-None-Match and counters. A \
     write to it is applied (200), fails its condition (412), has an unknown outcome (504), or is not applied (any \
     other error). Such a table rejects sets, records, rows, r, w, quorum=sloppy and sibling=true. Any other request \
@@ -74,7 +76,7 @@ impl OpenApiDocument {
                 let operation = |method: &str| {
                     (
                         method.to_ascii_lowercase(),
-                        OperationSpec::for_route(route, path, method, &mut schemas).into_json(path, method),
+                        OperationSpec::for_route(route, path, method, &mut schemas).into_json(route, path, method),
                     )
                 };
                 paths.insert(*path, route.methods().split(", ").map(operation).collect());
@@ -97,7 +99,10 @@ impl OpenApiDocument {
                     "headers": {ETAG: {"schema": header_schema(ETAG)}, WRITE_ID: {"schema": header_schema(WRITE_ID)}},
                     "content": {JSON: {"schema": {"$ref": "#/components/schemas/Error"}}},
                 }},
-                "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+                "securitySchemes": {
+                    "token": {"type": "http", "scheme": "bearer", "description": "From `quorate access token add`."},
+                    "certificate": {"type": "mutualTLS", "description": "From `quorate cert client`."},
+                },
             }),
         }
     }
@@ -147,8 +152,6 @@ struct OperationSpec {
     body: Option<Json>,
     successes: Vec<ResponseSpec>,
     errors: Vec<ErrorCode>,
-    /// Whether the operation accesses data and is therefore subject to authentication.
-    is_data: bool,
 }
 
 /// The `OpenAPI` description of one successful response of an operation.
@@ -311,7 +314,7 @@ impl OperationSpec {
 
     /// Describes a data operation with a JSON response.
     fn json_operation(description: &'static str, content: Vec<(&'static str, Json)>, errors: Vec<ErrorCode>) -> Self {
-        Self { successes: vec![ResponseSpec::ok(description, content, &[])], errors, is_data: true, ..Self::default() }
+        Self { successes: vec![ResponseSpec::ok(description, content, &[])], errors, ..Self::default() }
     }
 
     fn info_operation(summary: &'static str, content: Vec<(&'static str, Json)>) -> Self {
@@ -351,7 +354,6 @@ impl OperationSpec {
                 },
             ],
             errors: data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::NotFound, ErrorCode::ConditionFailed]),
-            is_data: true,
             ..Self::default()
         }
     }
@@ -387,12 +389,20 @@ impl OperationSpec {
                 &[CONTEXT, WRITE_ID],
             )],
             errors: data_errors(&[], &[ErrorCode::BodyTimedOut]),
-            is_data: true,
             ..Self::default()
         }
     }
 
-    fn into_json(self, path: &str, method: &str) -> Json {
+    fn into_json(mut self, route: Route, path: &str, method: &str) -> Json {
+        let security = match AccessRule::for_route(route) {
+            AccessRule::Public => json!([]),
+            AccessRule::Monitoring => {
+                self.errors.extend([FailureCode::Uninitialized, FailureCode::Unreadable].map(ErrorCode::Failed));
+                self.errors.push(ErrorCode::NotAuthenticated(""));
+                json!([{}, {"token": []}, {"certificate": []}])
+            }
+            AccessRule::Table | AccessRule::EachOperation => json!([{"token": []}, {"certificate": []}]),
+        };
         let segments = path.split(['/', '.']).filter(|segment| !matches!(*segment, "" | "v1"));
         let name = segments.map(|segment| segment.trim_matches(['{', '}'])).collect::<Vec<_>>().join("_");
         let query_params = self.query.iter().flat_map(|query| query.params).map(|name| parameter(name, "query"));
@@ -400,15 +410,13 @@ impl OperationSpec {
         let mut json = json!({
             "operationId": format!("{}_{name}", method.to_ascii_lowercase()),
             "summary": self.summary,
+            "security": security,
             "parameters": path_parameters(path).into_iter().chain(query_params).chain(headers).collect::<Vec<_>>(),
             "responses": responses(&self.successes, &self.errors, method == "HEAD"),
         });
         if let Some(content) = self.body {
             // An empty value is valid, and HTTP cannot distinguish it from a missing body.
             json["requestBody"] = json!({"required": content.get(OCTET_STREAM).is_none(), "content": content});
-        }
-        if self.is_data {
-            json["security"] = json!([{}, {"token": []}]);
         }
         json
     }

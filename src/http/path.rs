@@ -13,6 +13,7 @@ use quorate_protocol::types::{Address, AddressError, TableName};
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::ApiError;
+use crate::routes::Route;
 
 /// The URL path prefix for reading and writing single items.
 pub(crate) const ITEMS: &str = "/v1/kv";
@@ -22,6 +23,14 @@ const TABLES: &str = "/v1/keys";
 const CELLS: &str = "/v1/cell";
 /// The URL path prefix for items that hold a map of named attributes.
 pub(crate) const RECORDS: &str = "/v1/record";
+
+/// Parses the table name, which follows the prefix of `route` in every path that addresses data.
+pub(crate) fn table_of(route: Route, path: &str) -> Result<TableName, ApiError> {
+    match path.strip_prefix(route.name()).and_then(|rest| rest.split('/').nth(1)) {
+        None | Some("") => Err(bad_input(format!("the table name is empty; use {}", route.paths().join(" or ")))),
+        Some(table) => TableName::new(decode(table, "table")?).map_err(address_error),
+    }
+}
 
 /// Parses an item address from a path under `/v1/kv`.
 pub(crate) fn parse_address(path: &str) -> Result<Address, ApiError> {

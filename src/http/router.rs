@@ -15,7 +15,7 @@ use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
 use crate::routes::{Route, batch, keys, kv, range, record, row, set};
 use crate::state::AppState;
-use crate::{Backend, openapi, response};
+use crate::{Backend, access, openapi, response};
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of the Prometheus text format.
@@ -27,9 +27,9 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
     let (parts, body) = request.into_parts();
     let (route, started) = (Route::from_path(parts.uri.path()), Instant::now());
     let is_head = parts.method == Method::HEAD;
-    let mut response = match check_header_size(&parts).and_then(|()| state.auth.check_origin(&parts)) {
+    let mut response = match check_header_size(&parts).and_then(|()| state.origin.check(&parts)) {
         Ok(()) => match check_unsupported_headers(&parts) {
-            Ok(()) => dispatch(state.clone(), route, Request::from_parts(parts, body)).await,
+            Ok(()) => dispatch(state.clone(), route, parts, body).await,
             Err(error) => error.into_response(None),
         },
         Err(error) => {
@@ -52,25 +52,30 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
     response
 }
 
-/// Calls the handler of `route`. A `match` needs none of the allocations that `axum::Router` makes for each request.
+/// Authorizes a request and calls the handler of `route`.
+///
+/// A `match` needs none of the allocations that `axum::Router` makes for each request.
 /// The less frequent handlers are boxed, so that their large futures are not copied for every get and put.
-async fn dispatch<D: Backend>(state: Arc<AppState<D>>, route: Option<Route>, request: Request<Body>) -> Response {
+async fn dispatch<D: Backend>(state: Arc<AppState<D>>, route: Option<Route>, mut parts: Parts, body: Body) -> Response {
     let Some(route) = route else {
         let text = format!("unknown path; valid paths are {}", Route::all_paths());
         return ApiError::new(ErrorCode::NoSuchPath, text).into_response(None);
     };
-    if !route.is_data() && !matches!(*request.method(), Method::GET | Method::HEAD) {
+    if !route.is_data() && !matches!(parts.method, Method::GET | Method::HEAD) {
         return ApiError::no_such_method(route, "this path").into_response(None);
     }
+    if let Err(error) = access::authorize(&state, route, &mut parts) {
+        return error.into_response(None);
+    }
     match route {
-        Route::Items => kv::serve(state, request).await,
-        Route::Range => Box::pin(range::serve(state, request)).await,
-        Route::Keys => Box::pin(keys::serve(state, request)).await,
-        Route::Values => Box::pin(set::serve(state, request)).await,
-        Route::Record => Box::pin(record::serve(state, request)).await,
-        Route::Row => Box::pin(row::serve(state, request)).await,
-        Route::Cell => Box::pin(row::serve_cell(state, request)).await,
-        Route::Batch => Box::pin(batch::serve(state, request)).await,
+        Route::Items => kv::serve(state, parts, body).await,
+        Route::Range => Box::pin(range::serve(state, parts)).await,
+        Route::Keys => Box::pin(keys::serve(state, parts)).await,
+        Route::Values => Box::pin(set::serve(state, parts, body)).await,
+        Route::Record => Box::pin(record::serve(state, parts, body)).await,
+        Route::Row => Box::pin(row::serve(state, parts)).await,
+        Route::Cell => Box::pin(row::serve_cell(state, parts, body)).await,
+        Route::Batch => Box::pin(batch::serve(state, parts, body)).await,
         Route::Status => {
             response::json(StatusCode::OK, &StatusJson::new(state.backend.status(), state.backend.view().as_deref()))
         }
@@ -82,7 +87,7 @@ async fn dispatch<D: Backend>(state: Arc<AppState<D>>, route: Option<Route>, req
                 ApiError::new(ErrorCode::NotReady, format!("this node is not ready: {reason}")).into_response(None)
             }
         },
-        Route::Metrics => response::text(PROMETHEUS_TEXT, state.backend.metrics()),
+        Route::Metrics => response::text(PROMETHEUS_TEXT, access::visible_metrics(&state, &parts)),
     }
 }
 

@@ -7,13 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::RegisterSession;
+use quorate_pki::Role;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::TableName;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 
-use crate::auth::Authorizer;
+use crate::access::ListenerKind;
 use crate::identity::ClientIdentity;
 use crate::listener::body_budget::BodyBudget;
 use crate::listener::memory_budget::HttpMemoryBudget;
+use crate::origin::OriginCheck;
 use crate::stats::HttpCounters;
 
 /// The interface through which HTTP handlers send requests to the node and read its status.
@@ -29,6 +33,22 @@ pub trait Backend: Clone + Send + Sync + 'static {
         attempt: Attempt,
         timeout: Duration,
     ) -> impl Future<Output = Result<Frame, Failure>> + Send;
+
+    /// Returns the principal of a bearer token.
+    ///
+    /// # Errors
+    /// Fails with `NotAllowed` if the token is unknown, expired or revoked, and with a retryable code if the node does
+    /// not know the access policy yet.
+    fn authenticate(&self, token: &str) -> Result<Role, Failure>;
+
+    /// Checks that `principal` has at least `level` on `table`.
+    ///
+    /// # Errors
+    /// Counts the denial, and returns a failure that names the principal, the table and the missing grant.
+    fn authorize(&self, principal: &Role, table: &TableName, level: AccessLevel) -> Result<(), Failure>;
+
+    /// Returns whether `principal` may read `table`, without counting a denial.
+    fn may_read(&self, principal: &Role, table: &TableName) -> bool;
 
     /// Returns the node's current status.
     fn status(&self) -> NodeStatus;
@@ -58,7 +78,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
 #[derive(Debug)]
 pub(crate) struct AppState<D> {
     pub(crate) backend: D,
-    pub(crate) auth: Authorizer,
+    pub(crate) origin: OriginCheck,
+    pub(crate) kind: ListenerKind,
     pub(crate) request_timeout: Duration,
     pub(crate) body_budget: BodyBudget,
     pub(crate) reply_memory: HttpMemoryBudget,

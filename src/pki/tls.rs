@@ -63,12 +63,29 @@ pub enum TlsError {
 /// # Errors
 /// Returns [`TlsError::Role`] if `credentials` do not belong to a node.
 pub fn server_config(credentials: &Credentials, alpn: &[u8]) -> Result<ServerConfig, TlsError> {
+    verifying_server_config(credentials, alpn, RoleVerifier::new(credentials.trust()))
+}
+
+/// Builds the server configuration of the HTTP API, whose clients may present a bearer token instead of a certificate.
+/// A certificate that is presented must be valid, as in [`server_config`].
+///
+/// # Errors
+/// Returns [`TlsError::Role`] if `credentials` do not belong to a node.
+pub fn optional_client_auth_server_config(credentials: &Credentials) -> Result<ServerConfig, TlsError> {
+    verifying_server_config(credentials, ALPN_HTTP, RoleVerifier::optional(credentials.trust()))
+}
+
+fn verifying_server_config(
+    credentials: &Credentials,
+    alpn: &[u8],
+    verifier: RoleVerifier,
+) -> Result<ServerConfig, TlsError> {
     let Role::Node(_) = credentials.identity().role else {
         return Err(TlsError::Role(credentials.identity().role.clone()));
     };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(Arc::new(RoleVerifier::new(credentials.trust())))
+        .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.key().clone())));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.ignore_client_order = true;

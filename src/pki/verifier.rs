@@ -213,15 +213,25 @@ impl ServerCertVerifier for NodeVerifier {
 #[derive(Debug)]
 pub(crate) struct RoleVerifier {
     trust: TrustStore,
+    is_mandatory: bool,
 }
 
 impl RoleVerifier {
     pub(crate) fn new(trust: TrustStore) -> Self {
-        Self { trust }
+        Self { trust, is_mandatory: true }
+    }
+
+    /// Creates a verifier that also accepts clients that present no certificate.
+    pub(crate) fn optional(trust: TrustStore) -> Self {
+        Self { trust, is_mandatory: false }
     }
 }
 
 impl ClientCertVerifier for RoleVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_mandatory
+    }
+
     // Send no hints: a client has only one certificate, and they would reveal the CA's name to unauthenticated peers.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]

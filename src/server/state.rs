@@ -314,6 +314,14 @@ impl NodeShared {
         }
     }
 
+    /// Returns the view, or the failure for a request to a node without a cluster.
+    pub(crate) fn require_view(&self) -> Result<Arc<View>, Failure> {
+        self.view().ok_or_else(|| {
+            let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
+            Failure::new(FailureCode::Uninitialized, text)
+        })
+    }
+
     /// Admits a client request, passes it to a local shard as if it had arrived over QUIC, and returns the reply.
     pub(crate) async fn call(
         &self,
@@ -346,10 +354,7 @@ impl NodeShared {
         timeout: Duration,
         validate_write: fn(&TableName) -> Result<(), TableKindError>,
     ) -> Result<Frame, Failure> {
-        let view = self.view().ok_or_else(|| {
-            let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            Failure::new(FailureCode::Uninitialized, text)
-        })?;
+        let view = self.require_view()?;
         let address = address_of(kind, &body);
         if kind.is_write()
             && let Some(address) = &address

@@ -22,7 +22,7 @@ use crate::support::process::PROGRAM;
 use crate::support::raw_frames::{RawConnection, frame};
 use crate::{DEADLINE, wait_for};
 
-const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
+pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
 /// The exit code of a denied command.
 const DENIED: i32 = 8;
 /// The shortest `--timeout` that running members meet on a busy machine. A command waits that long for a stopped one.
@@ -179,8 +179,9 @@ fn assert_every_kind_needs_a_grant(cluster: &TestCluster) {
 
 #[test]
 fn every_kind_and_route_is_denied_without_a_grant() {
-    let cluster = TestCluster::start(ONE_NODE);
+    let cluster = crate::access_web::start_cluster();
     assert_every_kind_needs_a_grant(&cluster);
+    crate::access_web::assert_every_route_needs_a_grant(&cluster);
 }
 
 #[test]

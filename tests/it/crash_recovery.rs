@@ -11,7 +11,7 @@ use quorate_protocol::types::Address;
 use quorate_transport::settings::IDLE_TIMEOUT;
 use tokio::task::JoinSet;
 
-use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, runtime};
+use crate::support::cluster::{ClusterOptions, NAMES, TOKEN, TestCluster, runtime};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
 use crate::wait_for;
@@ -225,7 +225,7 @@ fn sigterm_completes_in_flight_requests_and_exits_cleanly() {
             .map(|writer| {
                 scope.spawn({
                     let http = &http;
-                    move || put_until_closed(&HttpClient::new(http.address), writer)
+                    move || put_until_closed(&HttpClient::new(http.address).with_token(Some(TOKEN)), writer)
                 })
             })
             .collect();

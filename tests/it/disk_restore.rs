@@ -154,7 +154,7 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     let mut clone = Process::new(arguments, &directory, &cluster.path("clone.log"));
     clone.start();
     clone.wait_for_log(" listening on ");
-    let http_client = HttpClient::new(cluster.ports.http(5));
+    let http_client = cluster.http(5);
     let generation = |status: &serde_json::Value| status["node"]["generation"].as_u64();
     wait_for("the clone reports why both peers rejected it", || {
         let status = http_client.try_request("GET", "/v1/cluster/status", &[], &[])?;

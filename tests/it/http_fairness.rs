@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind::WouldBlock;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use quorate_bench::cluster::PortBlock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use socket2::{Domain, Socket, Type};
 
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, path_string};
 use crate::support::command::{CliCommand, shell};
@@ -42,32 +41,37 @@ fn open_idle_connections(address: SocketAddr) -> Vec<TcpStream> {
 
 /// Writes a value over a new HTTP connection. Fails unless status 200 arrives within [`PUT_TIMEOUT`].
 fn put_with_timeout(address: SocketAddr, target: &str, value: &[u8]) -> Result<String, String> {
+    put_with_token(Some(TOKEN), address, target, value)
+}
+
+fn put_with_token(token: Option<&str>, address: SocketAddr, target: &str, value: &[u8]) -> Result<String, String> {
     let failed = |error: std::io::Error| format!("PUT {target}: {error}");
     let mut stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).map_err(failed)?;
     stream.set_read_timeout(Some(PUT_TIMEOUT)).map_err(failed)?;
-    stream.write_all(&put_request(target, value.len(), value)).map_err(failed)?;
+    stream.write_all(&put_request(token, target, value.len(), value)).map_err(failed)?;
     let mut response = String::new();
     stream.read_to_string(&mut response).map_err(failed)?;
     if response.starts_with("HTTP/1.1 200") { Ok(response) } else { Err(response) }
 }
 
 /// Encodes a PUT request with a `Content-Length` of `length`. The body `value` may be shorter.
-fn put_request(target: &str, length: usize, value: &[u8]) -> Vec<u8> {
+fn put_request(token: Option<&str>, target: &str, length: usize, value: &[u8]) -> Vec<u8> {
+    let authorization = token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
     let header = format!(
-        "PUT {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close\r\n\
+        "PUT {target} HTTP/1.1\r\nHost: localhost\r\n{authorization}Connection: close\r\n\
          Content-Length: {length}\r\n\r\n"
     );
     [header.as_bytes(), value].concat()
 }
 
 /// Forces every node to flush a table file, by writing 24 MB to one partition whose memtable holds 16 MB.
-fn make_table_files(process: &mut Process, address: SocketAddr) {
+fn make_table_files(process: &mut Process, token: Option<&str>, address: SocketAddr) {
     let value = vec![7; 1_000_000];
     for part in 0..24 {
         let target = format!("{}/{part}?quorum=strict&w=3", item_path("flood", "large"));
         let response = wait_for_within(PUT_TIMEOUT * 2, "all nodes store the value", || {
             assert!(process.is_running(), "the process exited:\n{}", process.log());
-            put_with_timeout(address, &target, &value)
+            put_with_token(token, address, &target, &value)
         });
         drop(response);
     }
@@ -82,7 +86,7 @@ fn idle_connections_do_not_exhaust_the_open_file_limit() {
     cluster.wait_all_ready();
     let connections = open_idle_connections(cluster.ports.http(0));
     let elsewhere = cluster.ports.http(1);
-    make_table_files(&mut cluster.nodes[0], elsewhere);
+    make_table_files(&mut cluster.nodes[0], Some(TOKEN), elsewhere);
     put_with_timeout(cluster.ports.http(0), &item_path("flood", "after"), b"after").expect("the node still serves");
     cluster.assert_running(&[0, 1, 2]);
     drop(connections);
@@ -98,8 +102,8 @@ fn idle_connections_do_not_crash_a_dev_cluster() {
     process.start();
     process.wait_for_log("press Ctrl-C to stop");
     let connections = open_idle_connections(ports.http(0));
-    make_table_files(&mut process, ports.http(1));
-    put_with_timeout(ports.http(0), &item_path("flood", "after"), b"after").expect("the node still serves");
+    make_table_files(&mut process, None, ports.http(1));
+    put_with_token(None, ports.http(0), &item_path("flood", "after"), b"after").expect("the node still serves");
     process.signal(Signal::INT);
     assert_eq!(process.wait().code(), Some(0), "{}", process.log());
     drop(connections);
@@ -133,8 +137,7 @@ fn put_succeeds_despite_a_thousand_idle_connections() {
 fn tls_put_succeeds_despite_a_thousand_stalled_handshakes() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let listen = cluster.ports.http(5);
-    let config = cluster.config(0).replace("mode = \"loopback\"\ntoken_file = \"token\"", "mode = \"tls\"\nlisten = ");
-    let config = config.replace("listen = \n", &format!("listen = \"{listen}\"\n"));
+    let config = format!("{}[http.data]\nlisten = \"{listen}\"\n", cluster.config(0));
     std::fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
@@ -168,7 +171,9 @@ fn stalled_uploads_do_not_block_other_writes() {
         let mut stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).expect("connect as a client");
         stream.set_write_timeout(Some(PUT_TIMEOUT)).expect("set the write timeout");
         // The server rejects some uploads and closes their connections before the write completes.
-        stream.write_all(&put_request(&item_path("flood", &upload.to_string()), BYTES, &value)).unwrap_or_default();
+        stream
+            .write_all(&put_request(Some(TOKEN), &item_path("flood", &upload.to_string()), BYTES, &value))
+            .unwrap_or_default();
         stream
     });
     let stopped: Vec<TcpStream> = stopped.collect();
@@ -243,13 +248,10 @@ impl Drop for ConnectionFlood {
     }
 }
 
-/// Opens a nonblocking connection from the loopback address `source`.
-fn connect_from(source: [u8; 4], address: SocketAddr) -> Option<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::from(source), 0)).into()).ok()?;
-    socket.connect_timeout(&address.into(), PUT_TIMEOUT).ok()?;
-    socket.set_nonblocking(true).ok()?;
-    Some(socket.into())
+fn connect_nonblocking(address: SocketAddr) -> Option<TcpStream> {
+    let stream = TcpStream::connect_timeout(&address, PUT_TIMEOUT).ok()?;
+    stream.set_nonblocking(true).ok()?;
+    Some(stream)
 }
 
 /// Discards all available bytes and returns their count, or `None` if the connection is open and has no data.
@@ -275,7 +277,7 @@ fn node_stays_reachable_during_a_flood_of_metrics_requests() {
     let connections = ConnectionFlood::start(200, Duration::from_millis(100), move |connection| {
         let stream = match connection {
             Some(stream) => stream,
-            None => match connect_from([127, 0, 0, 1], address) {
+            None => match connect_nonblocking(address) {
                 Some(mut stream) => {
                     let sent = stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n");
                     sent.expect("the request fits the send buffer");
@@ -318,12 +320,16 @@ fn slow_uploads_of_one_client_do_not_block_other_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let address = cluster.ports.http(0);
     let before = cluster.http(0).metric("quorate_requests_rejected_total");
+    // Both clients have the same address, so only their principals distinguish them.
+    cluster.access("grant slow write table:flood").expect_code(0);
+    let added = cluster.access("token add slow --json").expect_code(0).json();
+    let token = added["token"].as_str().expect("expected a string").to_owned();
     // 16 KiB every 210 ms is 78 kB/s.
     let connections = ConnectionFlood::start(400, Duration::from_millis(210), move |connection| {
         let Some(stream) = connection else {
-            *connection = connect_from([127, 0, 0, 2], address);
+            *connection = connect_nonblocking(address);
             if let Some(stream) = connection {
-                let start = stream.write_all(&put_request(&item_path("flood", "slow"), BYTES, &[]));
+                let start = stream.write_all(&put_request(Some(&token), &item_path("flood", "slow"), BYTES, &[]));
                 start.expect("the headers fit the send buffer");
             }
             return false;
@@ -366,9 +372,8 @@ fn incomplete_headers_on_many_connections_use_bounded_memory() {
     raise_open_files_limit();
     let before = cluster.nodes[0].resident_bytes();
     let header = [b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Filler: ".to_vec(), vec![b'x'; BYTES]].concat();
-    let mut unauthenticated: Vec<(TcpStream, usize)> = (0..UNAUTHENTICATED_CLIENTS)
-        .map(|_| (connect_from([127, 0, 0, 1], address).expect("connect as a client"), 0))
-        .collect();
+    let mut unauthenticated: Vec<(TcpStream, usize)> =
+        (0..UNAUTHENTICATED_CLIENTS).map(|_| (connect_nonblocking(address).expect("connect as a client"), 0)).collect();
     let (mut rejected, mut peak) = (0, 0);
     wait_for("every client has sent its headers or was rejected", || {
         unauthenticated.retain_mut(|(stream, received)| {

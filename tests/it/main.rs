@@ -11,6 +11,7 @@
 //! | `support` | Fixtures: clusters, processes, clients, workloads and a fault proxy |
 //! | `kv` | Agreement between the command line, the HTTP API and the Rust client |
 //! | `access` | Access control over QUIC, and `quorate access` |
+//! | `access_web` | Access control over HTTP and S3 |
 //! | `cas` | Linearizable tables through the command line, the HTTP API and the Rust client |
 //! | `batch` | Batch requests while some nodes are down |
 //! | `range` | Paginated reads of the items of one key |
@@ -62,6 +63,7 @@ mod http_fairness;
 mod support;
 
 mod access;
+mod access_web;
 mod addresses;
 mod bad_peers;
 mod bad_requests;

@@ -39,10 +39,10 @@ fn configuration_errors_name_the_field_and_the_remedy() {
         "durabilty",
         "durability",
     ]);
-    expect_startup_failure(&cluster, &config_with(&cluster, "token_file", "tokenfile")).expect_stderr(&[
-        "http.data",
-        "tokenfile",
-        "token_file",
+    expect_startup_failure(&cluster, &config_with(&cluster, "block_cache", "blockcache")).expect_stderr(&[
+        "storage",
+        "blockcache",
+        "block_cache",
     ]);
     expect_startup_failure(&cluster, &config_with(&cluster, "shards = 1", "shards = 65"))
         .expect_stderr(&["shards = 65", "between 1 and 64"]);
@@ -62,14 +62,11 @@ fn configuration_errors_name_the_field_and_the_remedy() {
 }
 
 #[test]
-fn key_or_token_readable_by_others_prevents_startup() {
+fn key_readable_by_others_prevents_startup() {
     let cluster = TestCluster::prepare(ClusterOptions::SMALL);
     let key = cluster.path("certs/n1.key");
     change_mode(&key, 0o644);
     expect_startup_failure(&cluster, &cluster.config(0)).expect_stderr(&["n1.key", "0644", "chmod 600"]);
-    change_mode(&key, 0o600);
-    change_mode(&cluster.path("token"), 0o640);
-    expect_startup_failure(&cluster, &cluster.config(0)).expect_stderr(&["token", "0640", "chmod 600"]);
 }
 
 #[test]

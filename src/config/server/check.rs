@@ -309,60 +309,14 @@ fn host_name(document: &ConfigDocument, host: &Spanned<String>) -> Result<String
 }
 
 fn http_data(document: &ConfigDocument, data: &raw::Data, http_listen: SocketAddr) -> Result<HttpData, ConfigError> {
-    let mode = data.mode.as_ref().map_or("off", |mode| mode.get_ref().as_str());
-    reject_unused_fields(document, data, mode)?;
-    match (mode, &data.mode) {
-        ("off", _) | (_, None) => Ok(HttpData::Off),
-        ("loopback", Some(origin)) => {
-            match &data.token_file {
-                Some(file) => Ok(HttpData::Loopback { token_file: path(document, file)? }),
-                None => Err(document
-                    .reject(origin.span(), "this mode requires a bearer token; add token_file = \"http.token\"")),
-            }
+    let listen = data.listen.as_ref().map(|text| match address(document, text)? {
+        listen if listen == http_listen => {
+            Err(document.reject(text.span(), "http.listen already uses this address; choose another port"))
         }
-        ("unix", Some(origin)) => match &data.socket {
-            Some(socket) => Ok(HttpData::Unix { socket: path(document, socket)? }),
-            None => Err(document
-                .reject(origin.span(), "this mode requires a socket path; add socket = \"/run/quorate/http.sock\"")),
-        },
-        ("tls", Some(origin)) => {
-            match &data.listen {
-                Some(text) => data_listen(document, text, http_listen),
-                None => Err(document
-                    .reject(origin.span(), "this mode requires a listen address; add listen = \"10.0.0.1:7443\"")),
-            }
-        }
-        (word, Some(origin)) => {
-            Err(document
-                .reject(origin.span(), suggest::unknown_value_message(word, &["off", "loopback", "unix", "tls"])))
-        }
-    }
-}
-
-fn data_listen(document: &ConfigDocument, text: &Spanned<String>, taken: SocketAddr) -> Result<HttpData, ConfigError> {
-    let listen = address(document, text)?;
-    if listen == taken {
-        let reason = "http.listen already uses this address; choose another port";
-        return Err(document.reject(text.span(), reason));
-    }
-    Ok(HttpData::Tls { listen })
-}
-
-/// Rejects `[http.data]` fields that belong to another mode, because the operator may wrongly rely on them for
-/// security.
-fn reject_unused_fields(document: &ConfigDocument, data: &raw::Data, mode: &str) -> Result<(), ConfigError> {
-    let fields = [("loopback", &data.token_file), ("unix", &data.socket), ("tls", &data.listen)];
-    for (field_mode, field) in fields {
-        if let Some(field) = field
-            && field_mode != mode
-            && matches!(mode, "off" | "loopback" | "unix" | "tls")
-        {
-            let reason =
-                format!("this field has no effect with mode = \"{mode}\"; remove it or set mode = \"{field_mode}\"");
-            return Err(document.reject(field.span(), reason));
-        }
-    }
-    Ok(())
+        listen => Ok(listen),
+    });
+    let socket = data.socket.as_ref().map(|socket| path(document, socket));
+    Ok(HttpData { listen: listen.transpose()?, socket: socket.transpose()? })
 }
 
 fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError> {

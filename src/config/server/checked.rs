@@ -99,30 +99,17 @@ pub struct HttpConfig {
     /// `hosts`: names, without a port, accepted in the `Host` header like `localhost` and IP addresses. Empty by
     /// default. Keep the list short, because a web page could try to reach the API under any listed name.
     pub hosts: Vec<String>,
-    /// `[http.data]`: whether items can be read and written over HTTP.
+    /// `[http.data]`: further listeners, which require credentials.
     pub data: HttpData,
 }
 
-/// The access mode for reading and writing items over HTTP (`http.data.mode`). Default `"off"`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HttpData {
-    /// `"off"`: the HTTP data API is disabled.
-    Off,
-    /// `"loopback"`: serves data on `http.listen` to local clients that present the bearer token.
-    Loopback {
-        /// `token_file`: a file that holds the bearer token on a single line and that only its owner can read.
-        token_file: PathBuf,
-    },
-    /// `"unix"`: serves data on a Unix socket that its owner and group can access (mode 0660).
-    Unix {
-        /// `socket`: the path at which the Unix socket is created.
-        socket: PathBuf,
-    },
-    /// `"tls"`: serves data to clients with a certificate signed by the cluster CA.
-    Tls {
-        /// `listen`: the TCP address of the TLS listener, which must differ from `http.listen`.
-        listen: SocketAddr,
-    },
+/// The `[http.data]` section: the listeners that serve items to clients that cannot reach `http.listen` over loopback.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HttpData {
+    /// `listen`: the TCP address of a TLS listener, which must differ from `http.listen`. Unset by default.
+    pub listen: Option<SocketAddr>,
+    /// `socket`: the path of a Unix socket that its owner and group can open (mode 0660). Unset by default.
+    pub socket: Option<PathBuf>,
 }
 
 /// The `[s3]` section, which configures the S3 API.

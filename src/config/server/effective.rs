@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::types::Durability;
 
-use super::checked::{HttpData, S3Tls, ServerConfig};
+use super::checked::{S3Tls, ServerConfig};
 
 /// The full name of a configuration field and its effective value as TOML.
 pub type EffectiveField = (&'static str, String);
@@ -15,12 +15,6 @@ impl ServerConfig {
     #[must_use]
     pub fn effective(&self) -> Vec<EffectiveField> {
         let interval = (self.durability == Durability::Interval).then(|| time(self.interval));
-        let (mode, token_file, socket, listen) = match &self.http.data {
-            HttpData::Off => ("off", None, None, None),
-            HttpData::Loopback { token_file } => ("loopback", Some(path(token_file)), None, None),
-            HttpData::Unix { socket } => ("unix", None, Some(path(socket)), None),
-            HttpData::Tls { listen } => ("tls", None, None, Some(text(listen))),
-        };
         let (s3_tls, s3_certificate, s3_key) = match self.s3.as_ref().map(|s3| &s3.tls) {
             None => (None, None, None),
             Some(S3Tls::Off) => (Some("off"), None, None),
@@ -50,10 +44,8 @@ impl ServerConfig {
             ("http.listen", Some(text(&self.http.listen))),
             ("http.expose", Some(self.http.expose.to_string())),
             ("http.hosts", Some(format!("[{}]", hosts.join(", ")))),
-            ("http.data.mode", Some(text(&mode))),
-            ("http.data.token_file", token_file),
-            ("http.data.socket", socket),
-            ("http.data.listen", listen),
+            ("http.data.listen", self.http.data.listen.as_ref().map(text)),
+            ("http.data.socket", self.http.data.socket.as_deref().map(path)),
             ("s3.listen", self.s3.as_ref().map(|s3| text(&s3.listen))),
             ("s3.tls", s3_tls.map(|word| text(&word))),
             ("s3.certificate", s3_certificate),

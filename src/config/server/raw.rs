@@ -72,7 +72,7 @@ section! {
     ///
     /// Commented-out settings show the default, or an example if there is no fixed default. Unknown fields are an
     /// error. Relative paths are resolved against the directory of this file. Environment variables override the file:
-    /// for example, QUORATE_SHARDS sets shards, and QUORATE_HTTP_DATA_MODE sets mode under [http.data].
+    /// for example, QUORATE_SHARDS sets shards, and QUORATE_HTTP_DATA_LISTEN sets listen under [http.data].
     ///
     /// Without --config, a node reads only the environment. Unknown QUORATE_* variables are an error.
     ///
@@ -180,20 +180,15 @@ section! {
 }
 
 section! {
-    /// HTTP API for reading and writing items (/v1/kv/...). Set only the field that belongs to the chosen mode.
+    /// HTTP API for reading and writing items (/v1/kv/...). Local clients can use listen under [http] with a bearer
+    /// token from `quorate access token add`. This section adds listeners for other clients.
     Data "http.data" {
-        /// Access mode: "off", "loopback" (local clients with a bearer token), "unix" (a Unix socket with mode 0660) or
-        /// "tls" (client certificates).
-        mode: Text = Default "\"off\"",
-
-        /// Required with mode = "loopback": a file with permissions 0600 that holds the bearer token on a single line.
-        token_file: Text = Example "\"/etc/quorate/http.token\"",
-
-        /// Required with mode = "unix": the path of the socket to create.
-        socket: Text = Example "\"/run/quorate/http.sock\"",
-
-        /// Required with mode = "tls": the TCP address of the TLS listener. It must differ from listen under [http].
+        /// TCP address of a TLS listener for clients with a bearer token or a client certificate. It must differ from
+        /// listen under [http].
         listen: Text = Example "\"10.0.0.1:7443\"",
+
+        /// Path of a Unix socket to create, with mode 0660, for clients with a bearer token.
+        socket: Text = Example "\"/run/quorate/http.sock\"",
     }
 }
 

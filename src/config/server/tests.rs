@@ -50,7 +50,7 @@ expose = true
 hosts = ["KV2.example.org", "[fd00::2]"]
 
 [http.data]
-mode = "tls"
+socket = "/run/q.sock"
 listen = "10.0.0.2:7443"
 
 [s3]
@@ -127,7 +127,7 @@ fn minimal_file_uses_all_defaults() {
             listen: "127.0.0.1:7480".parse().unwrap(),
             expose: false,
             hosts: vec![],
-            data: HttpData::Off,
+            data: HttpData::default(),
         },
         s3: None,
         storage: StorageConfig {
@@ -174,7 +174,7 @@ fn full_file_sets_every_field() {
             listen: "10.0.0.2:7480".parse().unwrap(),
             expose: true,
             hosts: vec!["kv2.example.org".to_owned(), "[fd00::2]".to_owned()],
-            data: HttpData::Tls { listen: "10.0.0.2:7443".parse().unwrap() },
+            data: HttpData { listen: "10.0.0.2:7443".parse().ok(), socket: Some("/run/q.sock".into()) },
         },
         s3: Some(S3Config {
             listen: "10.0.0.2:7490".parse().unwrap(),
@@ -200,16 +200,6 @@ fn shards_listen_on_the_ports_after_the_control_port() {
     assert_eq!(config.shard_address(0), Some("0.0.0.0:7401".parse().unwrap()));
     assert_eq!(config.shard_advertise(3), Some("[fd00::2]:7404".parse().unwrap()));
     assert_eq!(config.shard_address(4), None);
-}
-
-#[test]
-fn loopback_unix_and_off_data_modes_parse() {
-    let token = with_section("[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"");
-    assert_eq!(parse(&token).unwrap().http.data, HttpData::Loopback { token_file: "/etc/quorate/token".into() });
-    let unix = with_section("[http.data]\nmode = \"unix\"\nsocket = \"/run/q.sock\"");
-    assert_eq!(parse(&unix).unwrap().http.data, HttpData::Unix { socket: "/run/q.sock".into() });
-    let off = with_section("[http.data]\nmode = \"off\"");
-    assert_eq!(parse(&off).unwrap().http.data, HttpData::Off);
 }
 
 #[test]
@@ -253,8 +243,8 @@ fn missing_field_error_suggests_the_line_to_add() {
 fn unknown_field_error_suggests_a_similar_name() {
     assert_rejected(&with_line("durabilty = \"os\""), "1: unknown field \"durabilty\"; did you mean \"durability\"?");
     assert_rejected(
-        &with_section("[http.data]\nmod = \"off\""),
-        "11: unknown field \"mod\" in [http.data]; did you mean \"mode\"?",
+        &with_section("[http.data]\nsoket = \"s\""),
+        "11: unknown field \"soket\" in [http.data]; did you mean \"socket\"?",
     );
     assert_rejected(
         &with_section("[log]\nzookeeper = 1"),
@@ -351,10 +341,6 @@ fn unknown_value_errors_list_the_valid_values() {
         &with_section("[log]\nformat = \"jsn\""),
         "11: log.format = \"jsn\": did you mean \"json\"? expected one of \"auto\", \"text\", \"json\", \"journal\"",
     );
-    assert_rejected(
-        &with_section("[http.data]\nmode = \"tsl\""),
-        "11: http.data.mode = \"tsl\": did you mean \"tls\"? expected one of \"off\", \"loopback\", \"unix\", \"tls\"",
-    );
 }
 
 #[test]
@@ -445,27 +431,10 @@ fn hosts_with_scheme_port_or_path_are_rejected() {
 }
 
 #[test]
-fn data_mode_requires_its_own_field_and_rejects_others() {
-    let needs = |mode: &str, expected: &str| {
-        let text = with_section(&format!("[http.data]\nmode = \"{mode}\""));
-        assert_rejected(&text, &format!("11: http.data.mode = \"{mode}\": {expected}"));
-    };
-    needs("loopback", "this mode requires a bearer token; add token_file = \"http.token\"");
-    needs("unix", "this mode requires a socket path; add socket = \"/run/quorate/http.sock\"");
-    needs("tls", "this mode requires a listen address; add listen = \"10.0.0.1:7443\"");
-
+fn tls_listener_cannot_share_the_address_of_the_plain_one() {
     assert_rejected(
-        &with_section("[http.data]\ntoken_file = \"t\""),
-        "11: http.data.token_file = \"t\": this field has no effect with mode = \"off\"; remove it or set mode = \
-         \"loopback\"",
-    );
-    assert_rejected(
-        &with_section("[http.data]\nmode = \"tls\"\nsocket = \"s\"\nlisten = \"10.0.0.1:1\""),
-        "12: http.data.socket = \"s\": this field has no effect with mode = \"tls\"; remove it or set mode = \"unix\"",
-    );
-    assert_rejected(
-        &with_section("[http.data]\nmode = \"tls\"\nlisten = \"127.0.0.1:7480\""),
-        "12: http.data.listen = \"127.0.0.1:7480\": http.listen already uses this address; choose another port",
+        &with_section("[http.data]\nlisten = \"127.0.0.1:7480\""),
+        "11: http.data.listen = \"127.0.0.1:7480\": http.listen already uses this address; choose another port",
     );
 }
 

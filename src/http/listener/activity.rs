@@ -32,6 +32,8 @@ pub(crate) struct ConnectionActivity {
     is_busy: AtomicBool,
     /// Whether the connection has delivered the headers of at least one request.
     has_request: AtomicBool,
+    /// Whether at least one request of this connection had valid credentials.
+    is_authenticated: AtomicBool,
     /// The number of header bytes received so far for the current HTTP request. Once the headers are complete, it holds
     /// [`HEADER_COMPLETE`] until the response.
     header_bytes: AtomicUsize,
@@ -54,6 +56,7 @@ impl ConnectionActivity {
             clock,
             is_busy: AtomicBool::new(false),
             has_request: AtomicBool::new(false),
+            is_authenticated: AtomicBool::new(false),
             header_bytes: AtomicUsize::new(0),
             close_after_response: AtomicBool::new(false),
             evicted: Notify::new(),
@@ -66,6 +69,14 @@ impl ConnectionActivity {
     /// Returns the logical time of the connection's last I/O, or `None` while the node is processing its request.
     pub(crate) fn idle_since(&self) -> Option<u64> {
         (!self.is_busy.load(Ordering::Relaxed)).then(|| self.last_active.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
     /// Records that the connection has just read or written data.

@@ -4,8 +4,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::token::TokenError;
-
 /// An error binding the HTTP listeners, which the operator must fix. No socket or file is left behind.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
@@ -22,15 +20,6 @@ pub enum BindError {
          of this machine and a port of at least 1024"
     )]
     Listen { address: SocketAddr, field: &'static str, source: io::Error },
-    /// The listen address is not a loopback address, but data is not served over TLS.
-    #[error(
-        "cannot start the HTTP listener: {0} ([http] listen) is not loopback, and this listener does not \
-         authenticate remote clients; use 127.0.0.1, or mode = \"tls\" under [http.data]"
-    )]
-    NotLoopback(SocketAddr),
-    /// The bearer token file cannot be used.
-    #[error("cannot start the HTTP listener: {0}")]
-    Token(#[from] TokenError),
     /// Another process is listening on the Unix socket.
     #[error(
         "cannot start the HTTP listener: socket {0} is in use; stop the other process or change http.data.socket",

@@ -28,10 +28,7 @@ use crate::identity::ClientIdentity;
 
 /// The minimum rate at which a client must send an HTTP request body: half the upstream bandwidth of the slowest
 /// network connections. At this rate 1 MiB may take 16 s, plus [`crate::HttpTimeouts::body`].
-pub(super) const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
-/// The minimum upload rate of HTTP clients on this machine, which are not behind a slow network. All programs on
-/// loopback share one memory quota, so only their rate distinguishes them.
-const LOCAL_BYTES_PER_SECOND_MIN: u32 = 512 * 1024;
+const BYTES_PER_SECOND_MIN: u32 = 64 * 1024;
 /// The longest pause in an HTTP request body before the request may be aborted to free its memory. It allows for
 /// retransmitting a lost packet.
 const STALL_GRACE: Duration = Duration::from_millis(500);
@@ -165,7 +162,7 @@ impl BodyBudget {
             // Retry even without a notification, because another upload may have become overdue.
             drop(timeout(POLL_INTERVAL, reservation.signals.admitted.notified()).await);
         }
-        Ok(Upload { reservation, deadline: Instant::now() + self.timeout + transfer_time(bytes, BYTES_PER_SECOND_MIN) })
+        Ok(Upload { reservation, deadline: Instant::now() + self.timeout + transfer_time(bytes) })
     }
 
     fn enqueue(&self, client: &ClientIdentity, bytes: usize) -> Reservation {
@@ -206,8 +203,8 @@ impl Upload {
             biased;
             output = future => Ok(output),
             () = self.reservation.signals.evicted.notified() => timed_out(format!(
-                "arrived at less than {} bytes per second while other requests waited for its memory",
-                self.reservation.min_rate()
+                "arrived at less than {BYTES_PER_SECOND_MIN} bytes per second while other requests waited for its \
+                 memory"
             )),
             () = sleep_until(self.deadline) => timed_out(format!(
                 "was not complete within {} plus one second per {BYTES_PER_SECOND_MIN} bytes",
@@ -220,7 +217,7 @@ impl Upload {
     /// upload counts as stalled. The extension is the time needed to send that many bytes at the minimum upload rate,
     /// but the deadline is never more than `STALL_GRACE` away.
     pub(crate) fn on_received(&self, bytes: usize) {
-        let (credit, latest) = (transfer_time(bytes, self.reservation.min_rate()), Instant::now() + STALL_GRACE);
+        let (credit, latest) = (transfer_time(bytes), Instant::now() + STALL_GRACE);
         if let Some(active) = self.reservation.budget.lock().active.get_mut(&self.reservation.id) {
             active.due = active.due.map(|due| (due + credit).min(latest));
         }
@@ -233,13 +230,6 @@ impl Upload {
             active.charge.shrink(bytes);
         }
         self.reservation
-    }
-}
-
-impl Reservation {
-    /// Returns the rate in bytes per second that this upload must sustain while others wait for memory.
-    fn min_rate(&self) -> u32 {
-        if self.client.is_local() { LOCAL_BYTES_PER_SECOND_MIN } else { BYTES_PER_SECOND_MIN }
     }
 }
 
@@ -256,8 +246,8 @@ impl Drop for Reservation {
     }
 }
 
-pub(super) fn transfer_time(bytes: usize, rate: u32) -> Duration {
-    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / rate
+pub(super) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs(u64::try_from(bytes).unwrap_or(u64::MAX)) / BYTES_PER_SECOND_MIN
 }
 
 #[cfg(test)]

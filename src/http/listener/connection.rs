@@ -50,7 +50,7 @@ use tokio_rustls::server::TlsStream;
 use tower::{Service, ServiceExt};
 
 use super::activity::{ConnectionActivity, TrackedRequestBody};
-use super::body_budget::{BYTES_PER_SECOND_MIN, BodyBudget, transfer_time};
+use super::body_budget::{BodyBudget, transfer_time};
 use super::connection_limit::ConnectionLimit;
 use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
 use super::memory_budget::{HttpMemoryBudget, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
@@ -63,7 +63,7 @@ use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
 use crate::log_limit::RateLimitedLog;
 use crate::router;
 use crate::state::AppState;
-use crate::{Backend, ClientIdentity, HttpTimeouts, TlsSource};
+use crate::{Backend, ClientIdentity, HttpPeer, HttpTimeouts, TlsSource};
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -89,11 +89,12 @@ impl Listeners {
         let listener_count = self.http.len() + usize::from(self.s3.is_some());
         let connections_max = (self.connections_max / listener_count.max(1)).clamp(1, CONNECTIONS_MAX);
         let mut loops = JoinSet::new();
-        for BoundListener { socket, auth } in self.http {
+        for BoundListener { socket, origin, kind } in self.http {
             let state = AppState {
                 register_session: RegisterSession::default(),
                 backend: backend.clone(),
-                auth,
+                origin,
+                kind,
                 request_timeout: self.request_timeout,
                 body_budget: body_budget.clone(),
                 reply_memory: reply_memory.clone(),
@@ -146,7 +147,6 @@ enum Acceptor {
     Tcp(TcpListener),
     Unix { listener: UnixListener, _file: SocketFile },
     Tls(TcpListener, TlsSource),
-    ServerOnlyTls(TcpListener, TlsSource),
 }
 
 impl Acceptor {
@@ -157,7 +157,6 @@ impl Acceptor {
                 Self::Unix { listener: UnixListener::from_std(listener)?, _file: file }
             }
             BoundSocket::Tls(listener, tls) => Self::Tls(TcpListener::from_std(listener)?, tls),
-            BoundSocket::ServerOnlyTls(listener, tls) => Self::ServerOnlyTls(TcpListener::from_std(listener)?, tls),
         })
     }
 
@@ -168,15 +167,11 @@ impl Acceptor {
             }
             Self::Unix { listener, .. } => listener.accept().await.map(|(stream, _)| AcceptedStream::Unix(stream)),
             Self::Tls(listener, tls) => {
-                let (stream, _) = listener.accept().await?;
+                let (stream, remote) = listener.accept().await?;
                 // Use the latest configuration, so that a renewed certificate applies from the next connection on.
                 let mut reloads = tls.clone();
                 let acceptor = TlsAcceptor::from(reloads.borrow_and_update().clone());
-                Ok(AcceptedStream::Tls(stream, acceptor, reloads))
-            }
-            Self::ServerOnlyTls(listener, tls) => {
-                let (stream, remote) = listener.accept().await?;
-                Ok(AcceptedStream::ServerOnlyTls(stream, remote.ip(), TlsAcceptor::from(tls.borrow().clone())))
+                Ok(AcceptedStream::Tls(stream, remote.ip(), acceptor, reloads))
             }
         }
     }
@@ -186,8 +181,7 @@ impl Acceptor {
 enum AcceptedStream {
     Tcp(tokio::net::TcpStream, IpAddr),
     Unix(tokio::net::UnixStream),
-    Tls(tokio::net::TcpStream, TlsAcceptor, TlsSource),
-    ServerOnlyTls(tokio::net::TcpStream, IpAddr, TlsAcceptor),
+    Tls(tokio::net::TcpStream, IpAddr, TlsAcceptor, TlsSource),
 }
 
 /// The limit on how long an HTTP connection may stay open.
@@ -325,30 +319,20 @@ where
                 }
                 Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
-            AcceptedStream::ServerOnlyTls(stream, remote, acceptor) => {
-                drop(stream.set_nodelay(true));
-                match timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, self.format)).await {
-                    Ok(Ok(stream)) => {
-                        self.serve_http(
-                            stream,
-                            (ClientIdentity::from_ip(remote), activity),
-                            ConnectionLifetime::Unbounded,
-                        )
-                        .await;
-                    }
-                    failed => tracing::debug!(timed_out = failed.is_err(), "TLS handshake failed on the S3 listener"),
-                }
-            }
-            AcceptedStream::Tls(stream, acceptor, reloads) => {
+            AcceptedStream::Tls(stream, remote, acceptor, reloads) => {
                 drop(stream.set_nodelay(true));
                 let handshake =
                     timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, self.format)).await;
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                    Ok(stream) if stream.get_ref().1.peer_certificates().is_none() => {
+                        let client = ClientIdentity::from_ip(remote);
+                        self.serve_http(stream, (client, activity), ConnectionLifetime::Unbounded).await;
+                    }
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
                         Ok(identity) => {
                             tracing::debug!(%identity, "HTTP client authenticated");
                             let expires_at = connection_deadline(stream.get_ref().1.peer_certificates());
-                            let client = ClientIdentity::Certificate(identity.role);
+                            let client = ClientIdentity::Principal(identity.role);
                             self.serve_http(
                                 stream,
                                 (client, activity),
@@ -360,7 +344,7 @@ where
                     },
                     Err(error) => {
                         if let Some(times) = self.logs.handshake_failed.record() {
-                            tracing::info!(%error, times, "TLS handshake failed on the HTTP listener");
+                            tracing::info!(%error, times, "TLS handshake failed on an HTTP or S3 listener");
                         }
                     }
                 }
@@ -382,7 +366,7 @@ where
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             let (router, activity) = (router.clone(), service_activity.clone());
             let mut request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone())));
-            request.extensions_mut().insert(service_client.clone());
+            request.extensions_mut().insert(HttpPeer { identity: service_client.clone(), activity: activity.clone() });
             let is_draining = self.draining.load(Ordering::Relaxed);
             Box::pin(async move {
                 router.oneshot(request).await.map(|mut response| {
@@ -462,7 +446,7 @@ where
     }
     let (mut input, mut discarded) = (stream.take(LINGER_BYTES_MAX), [0; 8192]);
     while let Ok(Ok(bytes @ 1..)) = timeout_at(deadline, input.read(&mut discarded)).await {
-        deadline = (deadline + transfer_time(bytes, BYTES_PER_SECOND_MIN)).min(Instant::now() + LINGER);
+        deadline = (deadline + transfer_time(bytes)).min(Instant::now() + LINGER);
     }
 }
 

@@ -7,6 +7,9 @@
 //! A connection is *idle* whenever it waits for its client: for a handshake, a request, the rest of a body, or for the
 //! response to be read. Connections that send little or nothing therefore cannot lock others out, because a new
 //! connection is the last to be evicted. A client whose keep-alive connection was evicted reconnects.
+//!
+//! While connections that never presented valid credentials hold more than half of the permits, they are evicted first.
+//! Always evicting them first would make new connections evict each other on a listener that is full of idle clients.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -87,8 +90,12 @@ impl ConnectionLimit {
     /// Evicts the connection that has been idle the longest. Returns `false` if none is idle.
     pub(crate) fn evict_idlest(&self) -> bool {
         let mut table = self.lock();
-        let idle = table.entries.iter().filter_map(|(id, activity)| Some((activity.idle_since()?, *id)));
-        let Some((_, id)) = idle.min() else { return false };
+        let is_flooded = table.entries.values().filter(|activity| !activity.is_authenticated()).count() > self.max / 2;
+        let idle = table.entries.iter().filter_map(|(id, activity)| {
+            let is_protected = is_flooded && activity.is_authenticated();
+            Some((is_protected, activity.idle_since()?, *id))
+        });
+        let Some((.., id)) = idle.min() else { return false };
         if let Some(activity) = table.entries.remove(&id) {
             activity.evict();
         }
@@ -143,6 +150,19 @@ mod tests {
         let new_permit = limit.acquire().await;
         assert!(is_evicted(&permits[2]).await);
         assert!(!is_evicted(&permits[0]).await && !is_evicted(&permits[1]).await && !is_evicted(&new_permit).await);
+    }
+
+    #[tokio::test]
+    async fn unauthenticated_flood_leaves_almost_half_of_the_permits_to_principals() {
+        let limit = ConnectionLimit::new(5);
+        let mut permits = Vec::new();
+        for number in 0..50 {
+            permits.push(limit.acquire().await);
+            if number < 5 {
+                permits[number].activity.set_authenticated();
+            }
+        }
+        assert_eq!(limit.lock().entries.keys().copied().collect::<Vec<_>>(), [3, 4, 47, 48, 49]);
     }
 
     #[tokio::test]

@@ -1,15 +1,13 @@
 //! The HTTP listeners, which are bound when the node starts and served later.
 //!
-//! Binding is separate from serving so that a port in use, an insecure token file or an occupied socket path fails
-//! startup with a clear message before the node has done anything else.
+//! Binding is separate from serving so that a port in use or an occupied socket path fails startup with a clear message
+//! before the node has done anything else.
 //!
 //! ```text
-//!   DataAccess     http.listen serves                      second listener (all routes)
-//!   Off            health, status, metrics                 -
-//!   OpenLoopback   all routes                              -
-//!   Loopback       all routes; data requires the token     -
-//!   Unix           health, status, metrics                 Unix socket, mode 0660
-//!   Tls            health, status, metrics                 TCP with client certificates
+//!   listener            credentials                      status and metrics
+//!   http.listen         token, only over loopback        need no credentials
+//!   http.data.listen    token or client certificate      need credentials
+//!   http.data.socket    token                            need credentials
 //! ```
 
 pub(crate) mod activity;
@@ -33,12 +31,12 @@ use std::time::Duration;
 
 use axum::Router;
 
-use crate::auth::{AccessMode, Authorizer};
+use crate::access::ListenerKind;
 use crate::listener::bind_error::BindError;
 use crate::listener::rejection::{ErrorFormat, S3ErrorEncoder};
 use crate::listener::unix_socket::SocketFile;
-use crate::token::BearerToken;
-use crate::{DataAccess, HttpTimeouts, ListenerConfig, TlsSource};
+use crate::origin::OriginCheck;
+use crate::{HttpTimeouts, ListenerConfig, TlsSource};
 
 /// A bound TCP, Unix or TLS listening socket that is not yet registered with the runtime.
 #[derive(Debug)]
@@ -47,17 +45,16 @@ pub(crate) enum BoundSocket {
     Tcp(TcpListener),
     /// A Unix socket, with the guard that removes its file.
     Unix(UnixListener, SocketFile),
-    /// TCP with mutual TLS. Clients need a certificate of the cluster.
+    /// TCP with TLS. The configuration determines whether clients can present a certificate.
     Tls(TcpListener, TlsSource),
-    /// TCP with TLS but without client certificates. Used for the S3 API, whose requests are signed.
-    ServerOnlyTls(TcpListener, TlsSource),
 }
 
 /// A bound socket of the HTTP API, with the access checks to apply to the requests that arrive on it.
 #[derive(Debug)]
 pub(crate) struct BoundListener {
     pub(crate) socket: BoundSocket,
-    pub(crate) auth: Authorizer,
+    pub(crate) origin: OriginCheck,
+    pub(crate) kind: ListenerKind,
 }
 
 /// A node's HTTP and S3 listeners, bound but not yet served. Until then, connections wait in the kernel's backlog.
@@ -94,7 +91,7 @@ impl Listeners {
     pub fn address(&self) -> Option<SocketAddr> {
         self.http.iter().find_map(|bound| match &bound.socket {
             BoundSocket::Tcp(listener) => listener.local_addr().ok(),
-            BoundSocket::Unix(..) | BoundSocket::Tls(..) | BoundSocket::ServerOnlyTls(..) => None,
+            BoundSocket::Unix(..) | BoundSocket::Tls(..) => None,
         })
     }
 
@@ -103,7 +100,7 @@ impl Listeners {
     pub fn tls_address(&self) -> Option<SocketAddr> {
         self.http.iter().find_map(|bound| match &bound.socket {
             BoundSocket::Tls(listener, _) => listener.local_addr().ok(),
-            BoundSocket::Tcp(_) | BoundSocket::Unix(..) | BoundSocket::ServerOnlyTls(..) => None,
+            BoundSocket::Tcp(_) | BoundSocket::Unix(..) => None,
         })
     }
 }
@@ -112,34 +109,25 @@ const LISTEN_FIELD: &str = "[http] listen";
 const DATA_FIELD: &str = "[http.data] listen";
 const S3_FIELD: &str = "[s3] listen";
 
-/// Binds the configured ports and Unix socket, and loads the bearer token. Needs no runtime and spawns no tasks.
+/// Binds the configured ports and Unix socket. Needs no runtime and spawns no tasks.
 ///
 /// # Errors
-/// Returns a [`BindError`] if an address, the socket path or the token file cannot be used.
+/// Returns a [`BindError`] if an address or the socket path cannot be used.
 pub fn bind(config: &ListenerConfig) -> Result<Listeners, BindError> {
-    let needs_loopback = matches!(config.data, DataAccess::Loopback { .. });
-    if needs_loopback && !config.listen.ip().is_loopback() {
-        return Err(BindError::NotLoopback(config.listen));
-    }
-    let (access, second) = match &config.data {
-        DataAccess::Off => (AccessMode::Closed(data_off_message()), None),
-        DataAccess::OpenLoopback => (AccessMode::Open, None),
-        DataAccess::Loopback { token_file } => (AccessMode::Token(BearerToken::read(token_file)?), None),
-        DataAccess::Unix { socket } => {
-            (AccessMode::Closed(data_elsewhere_message(&unix_location(socket))), Some(bind_unix(config, socket)?))
-        }
-        DataAccess::Tls { listen, tls } => {
-            (AccessMode::Closed(data_elsewhere_message(&tls_location(*listen))), Some(bind_tls(config, *listen, tls)?))
-        }
-    };
     let listener = listen_tcp(config.listen, LISTEN_FIELD)?;
-    let auth = Authorizer::new(&config.hosts, "http", access);
-    let first = BoundListener { socket: BoundSocket::Tcp(listener), auth };
-    let http = [first].into_iter().chain(second).collect();
+    let origin = OriginCheck::new(&config.hosts, "http");
+    let kind = ListenerKind::Plain { default_principal: config.default_principal.clone() };
+    let mut http = vec![BoundListener { socket: BoundSocket::Tcp(listener), origin, kind }];
+    if let Some((listen, tls)) = &config.tls {
+        http.push(bind_tls(config, *listen, tls)?);
+    }
+    if let Some(socket) = &config.socket {
+        http.push(bind_unix(config, socket)?);
+    }
     let s3 = match &config.s3 {
         None => None,
         Some((address, None)) => Some(BoundSocket::Tcp(listen_tcp(*address, S3_FIELD)?)),
-        Some((address, Some(tls))) => Some(BoundSocket::ServerOnlyTls(listen_tcp(*address, S3_FIELD)?, tls.clone())),
+        Some((address, Some(tls))) => Some(BoundSocket::Tls(listen_tcp(*address, S3_FIELD)?, tls.clone())),
     };
     let ListenerConfig { request_timeout, timeouts, connections_max, .. } = *config;
     let (s3_router, s3_error_format) = (Router::new(), ErrorFormat::Json);
@@ -159,15 +147,14 @@ fn bind_unix(config: &ListenerConfig, path: &Path) -> Result<BoundListener, Bind
     let (listener, file) = SocketFile::bind(path)?;
     let failed = |source| BindError::Socket { path: path.to_owned(), source };
     listener.set_nonblocking(true).map_err(failed)?;
-    let auth = Authorizer::new(&config.hosts, "http", AccessMode::Open);
-    Ok(BoundListener { socket: BoundSocket::Unix(listener, file), auth })
+    let origin = OriginCheck::new(&config.hosts, "http");
+    Ok(BoundListener { socket: BoundSocket::Unix(listener, file), origin, kind: ListenerKind::Data })
 }
 
 fn bind_tls(config: &ListenerConfig, listen: SocketAddr, tls: &TlsSource) -> Result<BoundListener, BindError> {
     let listener = listen_tcp(listen, DATA_FIELD)?;
-    // The handshake already requires a certificate of this cluster, and every role may access data.
-    let auth = Authorizer::new(&config.hosts, "https", AccessMode::Open);
-    Ok(BoundListener { socket: BoundSocket::Tls(listener, tls.clone()), auth })
+    let origin = OriginCheck::new(&config.hosts, "https");
+    Ok(BoundListener { socket: BoundSocket::Tls(listener, tls.clone()), origin, kind: ListenerKind::Data })
 }
 
 fn listen_tcp(address: SocketAddr, field: &'static str) -> Result<TcpListener, BindError> {
@@ -179,22 +166,4 @@ fn listen_tcp(address: SocketAddr, field: &'static str) -> Result<TcpListener, B
         io::ErrorKind::AddrInUse => BindError::PortInUse { address, field },
         _ => BindError::Listen { address, field, source },
     })
-}
-
-fn data_off_message() -> String {
-    "data over HTTP is off; to enable it, set mode under [http.data] in the node's configuration to \"loopback\" \
-     (with a token_file), \"unix\" or \"tls\", or use the command line or the Rust client"
-        .to_owned()
-}
-
-fn data_elsewhere_message(location: &str) -> String {
-    format!("data is not served at this address; it is available {location}")
-}
-
-fn unix_location(path: &Path) -> String {
-    format!("at the unix socket {0}: curl --unix-socket {0} http://localhost/v1/kv/..", path.display())
-}
-
-fn tls_location(listen: SocketAddr) -> String {
-    format!("at https://{listen}, with a client certificate of the cluster")
 }

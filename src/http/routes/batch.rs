@@ -27,14 +27,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, Request};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_model::item_store::Attempt;
+use quorate_protocol::access::AccessLevel;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::version::checksum;
@@ -44,8 +45,9 @@ use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
 
 use super::Route;
-use super::kv::{client_identity, expiry_from_ttl, get, new_write_id, put, write_mode};
+use super::kv::{expiry_from_ttl, get, new_write_id, put, write_mode};
 use super::register::{self, ResolutionJson};
+use crate::access::{check_table, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
 use crate::item_store::HttpItemStore;
 use crate::listener::memory_budget::MemoryCharge;
@@ -208,12 +210,10 @@ pub(crate) enum BatchResultJson {
 }
 
 /// Handles HTTP requests to `/v1/batch`, which runs several reads and writes in one call.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, body) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &Method::POST) => run_batch(&state, &parts, body).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Batch, "a batch")),
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+    let result = match parts.method {
+        Method::POST => run_batch(&state, &parts, body).await,
+        _ => Err(ApiError::no_such_method(Route::Batch, "a batch")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -221,14 +221,12 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<
 async fn run_batch<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let client = client_identity(parts)?;
     let timeout = parse_query_timeout(parts.uri.query(), state.request_timeout)?;
-    let buffered = body::read(body, BODY_BYTES_MAX, &state.body_budget, client).await.map_err(|api_error| {
-        match api_error.code {
-            ErrorCode::Failed(FailureCode::TooLarge) => {
-                let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; split it into several batches");
-                ApiError::failed(FailureCode::TooLarge, text)
-            }
-            _ => api_error,
+    let buffered = read_body(state, parts, body, BODY_BYTES_MAX).await.map_err(|api_error| match api_error.code {
+        ErrorCode::Failed(FailureCode::TooLarge) => {
+            let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; split it into several batches");
+            ApiError::failed(FailureCode::TooLarge, text)
         }
+        _ => api_error,
     })?;
     let Operations(operations) = parse_operations(&buffered.value)?;
     let result = join_all(operations.iter().map(|operation| operation.execute(state, client, timeout))).await;
@@ -284,6 +282,11 @@ impl Operation<'_> {
     ) -> Result<OperationResult, ApiError> {
         let fields = self.fields();
         let (address, condition) = (fields.address()?, fields.condition()?);
+        let level = match self {
+            Self::Get(_) => AccessLevel::Read,
+            Self::Put(_) | Self::Delete(_) | Self::Add(_) | Self::Resolve(_) => AccessLevel::Write,
+        };
+        check_table(state, client, address.table(), level)?;
         self.check_options(&address)?;
         let is_ordinary = !address.table().is_linearizable() && condition == Condition::None;
         let is_delete = match self {

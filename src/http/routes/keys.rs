@@ -14,9 +14,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::body::Body;
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, Request};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -31,7 +30,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Route;
-use super::kv::{call_backend, client_identity, malformed_reply};
+use super::kv::{call_backend, malformed_reply};
+use crate::access::client_identity;
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::decode;
@@ -75,12 +75,10 @@ impl KeyJson {
 }
 
 /// Handles HTTP requests to `/v1/keys/..`, which lists the keys of a table.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, _) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &(Method::GET | Method::HEAD)) => list(&state, &parts).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Keys, "a key listing")),
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => list(&state, &parts).await,
+        _ => Err(ApiError::no_such_method(Route::Keys, "a key listing")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_RANGE;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request};
+use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
@@ -31,29 +31,26 @@ use quorate_protocol::wire::{
 };
 
 use super::{Route, register};
+use crate::access::{client_identity, read_body};
 use crate::body::BufferedBody;
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::{QueryParams, RequestKind, context_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
 use crate::state::AppState;
 use crate::system::{random, wall_clock};
-use crate::{Backend, ClientIdentity, body, path, reply};
+use crate::{Backend, ClientIdentity, path, reply};
 
 /// The extra time beyond a request's timeout after which the HTTP layer stops waiting. The node normally reports a
 /// timeout itself before then.
 const REPLY_GRACE: Duration = Duration::from_secs(1);
 
 /// Handles HTTP requests to `/v1/kv/..`, which reads, writes or deletes a single item.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, body) = request.into_parts();
-    let result = match state.auth.check_data(&parts.headers) {
-        Err(error) => Err(error),
-        Ok(()) => match parts.method {
-            Method::GET | Method::HEAD => read(&state, &parts).await,
-            Method::PUT | Method::DELETE => write(&state, &parts, body).await,
-            Method::POST => Box::pin(register::post(&state, &parts, body)).await,
-            _ => Err(ApiError::no_such_method(Route::Items, "an item")),
-        },
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => read(&state, &parts).await,
+        Method::PUT | Method::DELETE => write(&state, &parts, body).await,
+        Method::POST => Box::pin(register::post(&state, &parts, body)).await,
+        _ => Err(ApiError::no_such_method(Route::Items, "an item")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -159,7 +156,7 @@ pub(super) async fn read_value<D: Backend>(
         Method::DELETE => return Err(bad_input("a delete cannot have a body; use PUT to write a value")),
         _ => return Err(bad_input("a POST to an item cannot have a body; use PUT to write a value")),
     };
-    body::read(body, limit, &state.body_budget, client_identity(parts)?).await
+    read_body(state, parts, body, limit).await
 }
 
 /// Converts the `ttl_ms` parameter into a write's expiry. The expiry is a duration instead of an absolute time, because
@@ -200,12 +197,6 @@ pub(crate) async fn put<D: Backend>(
     let message = request.to_body();
     let reply = call_backend(state, client, (Kind::Put, Kind::PutReply), message, attempt, timeout).await?;
     PutReply::decode(reply).map_err(malformed_reply)
-}
-
-/// Returns the client identity that the connection attached to the request.
-pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError> {
-    let unknown = || ApiError::new(ErrorCode::Internal, "the request has no client identity; please report this bug");
-    parts.extensions.get().ok_or_else(unknown)
 }
 
 /// Sends a request to the node and returns the body of the reply, which must be of the `expected` kind.

@@ -12,9 +12,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, Request};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -26,7 +25,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Route;
-use super::kv::client_identity;
+use crate::access::client_identity;
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::decode;
@@ -58,12 +57,10 @@ struct ItemJson {
 }
 
 /// Handles HTTP requests to `/v1/range/..`, which reads the items of one key in sort-key order.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, _) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Range, "a range")),
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => read(&state, &parts).await,
+        _ => Err(ApiError::no_such_method(Route::Range, "a range")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }

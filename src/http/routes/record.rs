@@ -13,8 +13,8 @@
 use std::sync::Arc;
 
 use axum::body::Body;
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, Request};
 use axum::response::Response;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::json;
@@ -26,13 +26,14 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{attempt_of, client_identity, get, write_id_or_new};
+use super::kv::{attempt_of, get, write_id_or_new};
+use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, ErrorCode};
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::truncate;
 use crate::parameters::{QueryParams, RequestKind};
 use crate::state::AppState;
-use crate::{Backend, body, path, reply};
+use crate::{Backend, path, reply};
 
 /// The JSON response to a read of `/v1/record`, with the item's named attributes and expiry time.
 #[derive(Serialize, JsonSchema)]
@@ -52,13 +53,11 @@ impl RecordJson {
 }
 
 /// Handles HTTP requests to `/v1/record/..`, which reads or updates the named attributes of an item.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, body) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
-        (Ok(()), &(Method::PUT | Method::PATCH)) => write(&state, &parts, body).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Record, "a record")),
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => read(&state, &parts).await,
+        Method::PUT | Method::PATCH => write(&state, &parts, body).await,
+        _ => Err(ApiError::no_such_method(Route::Record, "a record")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -94,7 +93,7 @@ async fn write_with_id<D: Backend>(
     let client = client_identity(parts)?;
     // Allow for base64, which makes a value a third longer.
     let limit = 2 * state.backend.value_bytes_max();
-    let buffered = body::read(body, limit, &state.body_budget, client).await.map_err(|error| match error.code {
+    let buffered = read_body(state, parts, body, limit).await.map_err(|error| match error.code {
         ErrorCode::Failed(FailureCode::TooLarge) => {
             let text =
                 format!("the record's JSON has more than {limit} bytes (twice value_bytes_max); split the record");

@@ -25,7 +25,8 @@ use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, Update
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::kv::{client_identity, expiry_from_ttl, item_response, read_value};
+use super::kv::{expiry_from_ttl, item_response, read_value};
+use crate::access::client_identity;
 use crate::error::{ApiError, ErrorBody, ErrorJson};
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::{ITEM_POST, decode, truncate};

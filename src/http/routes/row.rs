@@ -16,7 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{Method, Request, StatusCode};
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, RowBuilder, RowStore, Timestamp};
@@ -27,13 +27,14 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{client_identity, write_id_or_new};
+use super::kv::write_id_or_new;
+use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::{decode, truncate};
 use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl, write_id_header};
 use crate::state::AppState;
-use crate::{Backend, body, parameter_names, path, reply, response};
+use crate::{Backend, parameter_names, path, reply, response};
 
 /// The default number of columns per page.
 const COLUMNS_DEFAULT: u16 = 1_000;
@@ -72,26 +73,22 @@ struct RowParams {
 }
 
 /// Handles HTTP requests for wide-column rows, under `/v1/row/..`.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, _) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts, &parameter_names::FAMILY).await,
-        (Ok(()), &Method::DELETE) => delete(&state, &parts).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Row, "a row")),
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => read(&state, &parts, &parameter_names::FAMILY).await,
+        Method::DELETE => delete(&state, &parts).await,
+        _ => Err(ApiError::no_such_method(Route::Row, "a row")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
 /// Handles HTTP requests for single cells of wide-column rows, under `/v1/cell/..`.
-pub(crate) async fn serve_cell<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, body) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts, &parameter_names::CELL).await,
-        (Ok(()), &Method::PUT) => write(&state, &parts, body).await,
-        (Ok(()), &Method::DELETE) => delete(&state, &parts).await,
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Cell, "a cell")),
+pub(crate) async fn serve_cell<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => read(&state, &parts, &parameter_names::CELL).await,
+        Method::PUT => write(&state, &parts, body).await,
+        Method::DELETE => delete(&state, &parts).await,
+        _ => Err(ApiError::no_such_method(Route::Cell, "a cell")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -131,7 +128,7 @@ async fn write_with_id<D: Backend>(
     };
     let family = ColumnFamily::new(family, versions)?;
     let family = if let Some(ttl) = params.ttl { family.with_ttl(ttl) } else { family };
-    let buffered = body::read(body, state.backend.value_bytes_max(), &state.body_budget, client).await?;
+    let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let (times, value) = ((params.time, SystemTime::now().into()), buffered.value.clone());
     let reply = params
         .cells(HttpItemStore::new(state, client, params.timeout).with_supplied_id(write_id_header(&parts.headers)?))

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::http::Method;
 use axum::http::request::Parts;
-use axum::http::{Method, Request};
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_model::item_store::QuorumOptions;
@@ -26,13 +26,14 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{attempt_of, client_identity, put, write_id_or_new};
+use super::kv::{attempt_of, put, write_id_or_new};
+use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::item_store::HttpItemStore;
 use crate::parameter_names::{QuerySpec, decode};
 use crate::parameters::{RequestKind, parse_bool, parse_limit, parse_quorum, parse_strictness, parse_timeout};
 use crate::state::AppState;
-use crate::{Backend, body, parameter_names, path, reply};
+use crate::{Backend, parameter_names, path, reply};
 
 /// The default number of set values per page.
 const VALUES_DEFAULT: u16 = 100;
@@ -58,16 +59,14 @@ struct SetParams {
 }
 
 /// Handles HTTP requests to `/v1/values/..`, which reads or updates a sorted set of values.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
-    let (parts, body) = request.into_parts();
-    let result = match (state.auth.check_data(&parts.headers), &parts.method) {
-        (Err(error), _) => Err(error),
-        (Ok(()), &(Method::GET | Method::HEAD)) => read(&state, &parts).await,
-        (Ok(()), &Method::POST) => match write_id_or_new(&parts.headers) {
+pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+    let result = match parts.method {
+        Method::GET | Method::HEAD => read(&state, &parts).await,
+        Method::POST => match write_id_or_new(&parts.headers) {
             Ok(write_id) => write(&state, &parts, body, write_id).await.map_err(|error| error.with_write_id(write_id)),
             Err(error) => Err(error),
         },
-        (Ok(()), _) => Err(ApiError::no_such_method(Route::Values, "a set")),
+        _ => Err(ApiError::no_such_method(Route::Values, "a set")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
@@ -88,7 +87,7 @@ async fn write<D: Backend>(
 ) -> Result<Response, ApiError> {
     let (client, params) =
         (client_identity(parts)?, SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?);
-    let buffered = body::read(body, state.backend.value_bytes_max(), &state.body_budget, client).await?;
+    let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let (address, content) = set::item(&params.key, buffered.value.clone());
     let (mode, content) =
         if params.remove { (WriteMode::DeleteCurrent, Bytes::new()) } else { (WriteMode::Replace, content) };

@@ -1,28 +1,26 @@
 //! Tests of access control (Host, Origin, bearer token, Unix socket) and of bind errors.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 
-use quorate_config::server::{HttpConfig, HttpData};
+use axum::body::Body;
+use axum::http::Request;
+use quorate_model::registers::RegisterSession;
 
 use super::client::{call, connect, exchange, get, put};
+use super::fake_node::{FakeBackend, TOKEN};
 use super::{ANY_PORT, REQUEST_TIMEOUT, TestServer, bind, open_config};
-use crate::{BindError, DataAccess, ListenerConfig, TokenError};
+use crate::listener::activity::ConnectionActivity;
+use crate::listener::body_budget::BodyBudget;
+use crate::state::AppState;
+use crate::{BindError, ClientIdentity, HttpMemoryBudget, HttpPeer, ListenerConfig, router};
 
-const TOKEN: &str = "0123456789abcdef0123456789abcdef";
-
-fn with_data(data: DataAccess) -> ListenerConfig {
-    ListenerConfig { data, ..open_config() }
-}
-
-fn token_file(directory: &Path, text: &str, mode: u32) -> PathBuf {
-    let path = directory.join("http.token");
-    fs::write(&path, text).unwrap();
-    fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
-    path
+fn with_socket(socket: &Path) -> ListenerConfig {
+    ListenerConfig { socket: Some(socket.to_owned()), ..open_config() }
 }
 
 #[test]
@@ -88,23 +86,10 @@ fn cross_origin_requests_are_rejected() {
 }
 
 #[test]
-fn disabled_data_routes_explain_how_to_enable_them() {
-    let server = TestServer::with(&with_data(DataAccess::Off));
-    for call in [get("/v1/kv/t/k"), put("/v1/kv/t/k", "x"), call("POST", "/v1/kv/t/k"), get("/v1/kv")] {
-        server.send(&call).assert_error(403, "not_allowed", &["[http.data]", "token_file", "unix", "tls"]);
-    }
-    server.send(&get("/healthz")).assert_status(200);
-    server.send(&get("/v1/cluster/status")).assert_status(200);
-    assert_eq!(server.backend.request_count(), 0);
-}
-
-#[test]
-fn loopback_data_needs_the_token() {
-    let directory = tempfile::tempdir().unwrap();
-    let token_file = token_file(directory.path(), &format!("{TOKEN}\n"), 0o600);
-    let server = TestServer::with(&with_data(DataAccess::Loopback { token_file }));
+fn loopback_data_needs_a_token() {
+    let server = TestServer::with(&ListenerConfig { default_principal: None, ..open_config() });
     let none = server.send(&put("/v1/kv/t/k", "x"));
-    none.assert_error(401, "not_authenticated", &["Authorization: Bearer", "token_file"]);
+    none.assert_error(401, "not_authenticated", &["Authorization: Bearer", "quorate access token add"]);
     assert_eq!(none.header("www-authenticate"), Some("Bearer realm=\"quorate\""));
     for wrong in
         ["Bearer nonsense", "Bearer", "Basic abc", &format!("Bearer {TOKEN}0"), &format!("Token {TOKEN}"), TOKEN]
@@ -123,28 +108,30 @@ fn loopback_data_needs_the_token() {
     server.send(&get("/metrics")).assert_status(200);
 }
 
-#[test]
-fn token_file_must_be_private_and_hold_a_token() {
-    let directory = tempfile::tempdir().unwrap();
-    let try_token = |text: &str, mode: u32| {
-        let token_file = token_file(directory.path(), text, mode);
-        bind(&with_data(DataAccess::Loopback { token_file })).map(|_| ())
-    };
-    try_token(TOKEN, 0o600).unwrap();
-    try_token(TOKEN, 0o400).unwrap();
-    for mode in [0o640, 0o604, 0o620, 0o644] {
-        let error = try_token(TOKEN, mode).unwrap_err();
-        assert!(matches!(error, BindError::Token(TokenError::Mode { mode: found, .. }) if found == mode));
-        assert!(error.to_string().contains("chmod 600"), "{error}");
-        fs::remove_file(directory.path().join("http.token")).unwrap();
+#[tokio::test]
+async fn plain_listener_refuses_tokens_from_other_machines() {
+    let memory = HttpMemoryBudget::new(1 << 20, Arc::default());
+    let listener = bind(&ListenerConfig { default_principal: None, ..open_config() }).unwrap().http.remove(0);
+    let state = Arc::new(AppState {
+        backend: FakeBackend::new(),
+        origin: listener.origin,
+        kind: listener.kind,
+        request_timeout: REQUEST_TIMEOUT,
+        body_budget: BodyBudget::new(memory.clone(), REQUEST_TIMEOUT),
+        reply_memory: memory,
+        register_session: RegisterSession::default(),
+    });
+    for (ip, target, status) in
+        [("::ffff:127.0.0.1", "/v1/kv/t/k", 404), ("192.0.2.1", "/v1/kv/t/k", 403), ("192.0.2.1", "/metrics", 200)]
+    {
+        let activity = Arc::new(ConnectionActivity::new(Arc::default(), Arc::default()));
+        let peer = HttpPeer { identity: ClientIdentity::from_ip(ip.parse().unwrap()), activity: activity.clone() };
+        let request =
+            Request::get(target).header("host", "localhost").header("authorization", format!("Bearer {TOKEN}"));
+        let response = router::handle(state.clone(), request.extension(peer).body(Body::empty()).unwrap()).await;
+        assert_eq!(response.status(), status, "{ip} {target}");
+        assert_eq!(activity.is_authenticated(), status == 404);
     }
-    for text in ["", "\n", "short", "0123456789 abcdef0123456789", &"x".repeat(600), "0123456789abcdefghij\u{e9}"] {
-        let error = try_token(text, 0o600).unwrap_err();
-        assert!(matches!(error, BindError::Token(TokenError::Malformed { .. })), "{text:?}: {error}");
-    }
-    let token_file = directory.path().join("missing");
-    let error = bind(&with_data(DataAccess::Loopback { token_file })).unwrap_err();
-    assert!(error.to_string().contains("openssl rand -hex 32"), "{error}");
 }
 
 #[test]
@@ -153,16 +140,16 @@ fn unix_socket_has_mode_0660_serves_data_and_is_removed_on_stop() {
     let socket = directory.path().join("http.sock");
     // Leave a stale socket, as an unclean shutdown would.
     drop(UnixListener::bind(&socket).unwrap());
-    let server = TestServer::with(&with_data(DataAccess::Unix { socket: socket.clone() }));
+    let server = TestServer::with(&with_socket(&socket));
     let metadata = fs::symlink_metadata(&socket).unwrap();
     assert_eq!(metadata.permissions().mode() & 0o7777, 0o660);
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "the temporary name must be removed");
     let send = |call: &super::TestRequest| exchange(UnixStream::connect(&socket).unwrap(), &call.to_bytes());
+    send(&put("/v1/kv/t/k", "x")).assert_error(401, "not_authenticated", &[]);
+    let send = |call: &super::TestRequest| send(&call.clone().header("Authorization", format!("Bearer {TOKEN}")));
     send(&put("/v1/kv/t/k", "x")).assert_status(200);
     assert_eq!(send(&get("/v1/kv/t/k")).assert_status(200).text(), "x");
     send(&get("/v1/kv/t/k").header("Host", "evil.example.org")).assert_error(403, "not_allowed", &[]);
-    let at_tcp = server.send(&get("/v1/kv/t/k"));
-    at_tcp.assert_error(403, "not_allowed", &["curl --unix-socket", socket.to_str().unwrap()]);
     assert_eq!(server.stop().0, 0);
     assert!(!socket.exists());
 }
@@ -171,7 +158,7 @@ fn unix_socket_has_mode_0660_serves_data_and_is_removed_on_stop() {
 fn unusable_socket_path_fails_bind_and_is_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("http.sock");
-    let unix = |socket: &Path| bind(&with_data(DataAccess::Unix { socket: socket.to_owned() }));
+    let unix = |socket: &Path| bind(&with_socket(socket));
     let listening = UnixListener::bind(&socket).unwrap();
     let error = unix(&socket).unwrap_err();
     assert!(matches!(error, BindError::SocketInUse { .. }), "{error}");
@@ -189,7 +176,7 @@ fn unusable_socket_path_fails_bind_and_is_left_unchanged() {
 }
 
 #[test]
-fn port_in_use_or_non_loopback_address_fails_bind() {
+fn port_in_use_fails_bind() {
     let taken = TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();
     let error = bind(&ListenerConfig { listen, ..open_config() }).unwrap_err();
@@ -198,25 +185,4 @@ fn port_in_use_or_non_loopback_address_fails_bind() {
     for word in [&listen.to_string(), "[http] listen", "in use", "ss -ltnp", "another port"] {
         assert!(text.contains(word), "{text}");
     }
-    let elsewhere = "192.0.2.1:7480".parse().unwrap();
-    {
-        let data = DataAccess::Loopback { token_file: "token".into() };
-        let error = bind(&ListenerConfig { listen: elsewhere, ..with_data(data) }).unwrap_err();
-        assert!(matches!(error, BindError::NotLoopback(_)), "{error}");
-    }
-}
-
-#[test]
-fn each_configured_data_mode_maps_to_its_access_mode() {
-    let (_, tls) = tokio::sync::watch::channel(super::tls::server_tls());
-    let of = |data: HttpData| {
-        let http = HttpConfig { listen: ANY_PORT, expose: false, hosts: vec!["kv1".to_owned()], data };
-        ListenerConfig::from_config(&http, REQUEST_TIMEOUT, &tls)
-    };
-    assert!(matches!(of(HttpData::Off).data, DataAccess::Off));
-    assert!(matches!(of(HttpData::Loopback { token_file: "t".into() }).data, DataAccess::Loopback { .. }));
-    assert!(matches!(of(HttpData::Unix { socket: "s".into() }).data, DataAccess::Unix { .. }));
-    let config = of(HttpData::Tls { listen: ANY_PORT });
-    assert!(matches!(config.data, DataAccess::Tls { .. }));
-    assert_eq!((config.hosts, config.request_timeout), (vec!["kv1".to_owned()], REQUEST_TIMEOUT));
 }

@@ -7,9 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::evaluate;
+use quorate_pki::Role;
+use quorate_protocol::access::AccessLevel;
 use quorate_protocol::register::RegisterState;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
-use quorate_protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
+use quorate_protocol::types::{
+    ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, TableName, WallTime,
+};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
@@ -68,6 +72,8 @@ pub(super) struct FakeBackend {
 }
 
 pub(super) const VALUE_BYTES_MAX: usize = 64 * 1024;
+/// The only valid bearer token, which belongs to the principal `shop`. Every principal has every grant.
+pub(super) const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 const ACTOR: ActorId = ActorId::new(0xac);
 /// 2025-07-20T08:26:40Z
 const NOW: WallTime = WallTime::from_millis(1_753_000_000_000);
@@ -266,6 +272,19 @@ impl Backend for FakeBackend {
                 Ok(Frame::new(frame.header, body.into()))
             }
         }
+    }
+
+    fn authenticate(&self, token: &str) -> Result<Role, Failure> {
+        let principal = Role::client("shop").ok().filter(|_| token == TOKEN);
+        principal.ok_or_else(|| Failure::new(FailureCode::NotAllowed, "unknown token"))
+    }
+
+    fn authorize(&self, _: &Role, _: &TableName, _: AccessLevel) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn may_read(&self, _: &Role, _: &TableName) -> bool {
+        true
     }
 
     fn status(&self) -> NodeStatus {

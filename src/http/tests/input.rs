@@ -10,8 +10,8 @@ fn invalid_item_path_is_rejected() {
     let server = TestServer::open();
     let long = |bytes: usize| "k".repeat(bytes);
     let cases = [
-        ("/v1/kv".to_owned(), 400, "bad_input", "no key"),
-        ("/v1/kv/".to_owned(), 400, "bad_input", "no key"),
+        ("/v1/kv".to_owned(), 400, "bad_input", "use /v1/kv/{table}/{key}"),
+        ("/v1/kv/".to_owned(), 400, "bad_input", "use /v1/kv/{table}/{key}"),
         ("/v1/kv/t".to_owned(), 400, "bad_input", "no key"),
         ("/v1/kv/t/".to_owned(), 400, "bad_input", "the key is empty"),
         ("/v1/kv/t//s".to_owned(), 400, "bad_input", "the key is empty"),

@@ -17,13 +17,14 @@ mod tls;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use quorate_pki::Role;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use self::client::{DEADLINE, TestRequest, TestResponse};
 use self::fake_node::FakeBackend;
-use crate::{ListenerConfig, Listeners, bind};
+use crate::{CONNECTIONS_MAX, HttpTimeouts, ListenerConfig, Listeners, bind};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,7 +73,17 @@ impl TestServer {
 }
 
 fn open_config() -> ListenerConfig {
-    ListenerConfig::open_loopback(ANY_PORT, REQUEST_TIMEOUT)
+    ListenerConfig {
+        listen: ANY_PORT,
+        hosts: Vec::new(),
+        default_principal: Role::client("app").ok(),
+        tls: None,
+        socket: None,
+        request_timeout: REQUEST_TIMEOUT,
+        timeouts: HttpTimeouts::default(),
+        s3: None,
+        connections_max: CONNECTIONS_MAX,
+    }
 }
 
 /// Polls until `condition` holds, and panics after `DEADLINE`.

@@ -1,4 +1,4 @@
-//! Tests of data access over mutual TLS.
+//! Tests of data access over TLS.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -12,8 +12,9 @@ use rustls_pki_types::ServerName;
 use tokio::sync::watch;
 
 use super::client::{TestRequest, TestResponse, connect, exchange, get, put};
+use super::fake_node::TOKEN;
 use super::{ANY_PORT, TestServer, bind, open_config};
-use crate::{ClientIdentity, DataAccess, ListenerConfig, tls_config};
+use crate::{ClientIdentity, ListenerConfig, tls_config};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const NODE: NodeId = NodeId::new(1);
@@ -27,7 +28,7 @@ fn credentials(ca: &Authority, role: Role) -> Credentials {
     Credentials::from_leaf(ca, &leaf, CertTime::now()).unwrap()
 }
 
-pub(super) fn server_tls() -> Arc<rustls::ServerConfig> {
+fn server_tls() -> Arc<rustls::ServerConfig> {
     tls_config(&credentials(&ca(), Role::Node(NODE))).unwrap()
 }
 
@@ -38,7 +39,7 @@ fn client(credentials: &Credentials) -> ClientConfig {
 fn tls_server(ca: &Authority) -> (TestServer, watch::Sender<Arc<rustls::ServerConfig>>) {
     let config = tls_config(&credentials(ca, Role::Node(NODE))).unwrap();
     let (reload, tls) = watch::channel(config);
-    (TestServer::with(&ListenerConfig { data: DataAccess::Tls { listen: ANY_PORT, tls }, ..open_config() }), reload)
+    (TestServer::with(&ListenerConfig { tls: Some((ANY_PORT, tls)), ..open_config() }), reload)
 }
 
 fn send(server: &TestServer, client: ClientConfig, call: &TestRequest) -> TestResponse {
@@ -52,13 +53,13 @@ fn stream(server: &TestServer, client: ClientConfig) -> StreamOwned<ClientConnec
 }
 
 #[test]
-fn every_role_of_the_cluster_may_use_data() {
+fn client_and_admin_certificates_identify_a_principal() {
     let ca = ca();
     let (server, _reload) = tls_server(&ca);
-    for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap(), Role::Node(NodeId::new(2))] {
+    for role in [Role::client("app").unwrap(), Role::admin("ops").unwrap()] {
         let client = client(&credentials(&ca, role.clone()));
         send(&server, client.clone(), &put("/v1/kv/t/k", "x")).assert_status(200);
-        assert_eq!(server.backend.last_client(), ClientIdentity::Certificate(role));
+        assert_eq!(server.backend.last_client(), ClientIdentity::Principal(role));
         send(&server, client.clone(), &get("/healthz")).assert_status(200);
         let own = format!("https://{}", server.tls_address.unwrap());
         let host = server.tls_address.unwrap().to_string();
@@ -66,13 +67,32 @@ fn every_role_of_the_cluster_may_use_data() {
         send(&server, client.clone(), &page).assert_status(200);
         send(&server, client, &get("/").header("Origin", "http://localhost")).assert_error(403, "not_allowed", &[]);
     }
-    let at_tcp = server.send(&get("/v1/kv/t/k"));
-    at_tcp.assert_error(403, "not_allowed", &["https://", "client certificate"]);
-    server.send(&get("/metrics")).assert_status(200);
 }
 
 #[test]
-fn client_without_a_cluster_certificate_is_rejected() {
+fn token_overrides_any_certificate_and_node_certificates_grant_nothing() {
+    let ca = ca();
+    let (server, _reload) = tls_server(&ca);
+    let admin = client(&credentials(&ca, Role::admin("ops").unwrap()));
+    let member = client(&credentials(&ca, Role::Node(NodeId::new(2))));
+    let mut none = admin.clone();
+    none.client_auth_cert_resolver = Arc::new(NoCertificate);
+    for client in [&none, &member] {
+        for target in ["/v1/kv/t/k", "/v1/cluster/status", "/metrics"] {
+            send(&server, client.clone(), &get(target)).assert_error(401, "not_authenticated", &["Bearer"]);
+        }
+        send(&server, client.clone(), &get("/readyz")).assert_status(200);
+    }
+    let with_token = |token: &str| put("/v1/kv/t/k", "x").header("Authorization", format!("Bearer {token}"));
+    for client in [none, member, admin] {
+        send(&server, client.clone(), &with_token("wrong")).assert_error(401, "not_authenticated", &[]);
+        send(&server, client, &with_token(TOKEN)).assert_status(200);
+        assert_eq!(server.backend.last_client(), ClientIdentity::Principal(Role::client("shop").unwrap()));
+    }
+}
+
+#[test]
+fn certificate_of_another_ca_is_rejected() {
     let ca = ca();
     let (server, _reload) = tls_server(&ca);
     let other_ca = Authority::generate(ClusterId::new(7), 10 * HOUR, CertTime::now()).unwrap();
@@ -82,15 +102,11 @@ fn client_without_a_cluster_certificate_is_rejected() {
     let leaf = other_ca.issue("x", Role::client("app").unwrap(), HOUR, CertTime::now()).unwrap();
     let own = Credentials::from_leaf(&other_ca, &leaf, CertTime::now()).unwrap();
     wrong.client_auth_cert_resolver = Arc::new(rustls::sign::SingleCertAndKey::from(own.key().clone()));
-    let mut none = good.clone();
-    none.client_auth_cert_resolver = Arc::new(NoCertificate);
-    for rejected in [wrong, none] {
-        let mut stream = stream(&server, rejected);
-        let mut response = Vec::new();
-        let result = stream.write_all(&get("/healthz").to_bytes()).and_then(|()| stream.read_to_end(&mut response));
-        assert!(result.is_err(), "{}", String::from_utf8_lossy(&response));
-        assert!(response.is_empty());
-    }
+    let mut stream = stream(&server, wrong);
+    let mut response = Vec::new();
+    let result = stream.write_all(&get("/healthz").to_bytes()).and_then(|()| stream.read_to_end(&mut response));
+    assert!(result.is_err(), "{}", String::from_utf8_lossy(&response));
+    assert!(response.is_empty());
     // Plain HTTP on the TLS port gets an explanation, regardless of the path.
     let mut plain = connect(server.tls_address.unwrap());
     plain.write_all(&get("/healthz").to_bytes()).unwrap();
@@ -134,6 +150,6 @@ fn tls_listener_needs_a_node_certificate_and_a_free_port() {
     let (_, tls) = watch::channel(server_tls());
     let taken = std::net::TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();
-    let error = bind(&ListenerConfig { data: DataAccess::Tls { listen, tls }, ..open_config() }).unwrap_err();
+    let error = bind(&ListenerConfig { tls: Some((listen, tls)), ..open_config() }).unwrap_err();
     assert!(error.to_string().contains("[http.data] listen"), "{error}");
 }

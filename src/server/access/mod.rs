@@ -91,7 +91,6 @@ impl AccessControl {
     }
 
     /// Returns the principal of a bearer token.
-    #[expect(dead_code, reason = "the HTTP API does not check tokens against the policy yet")]
     pub(crate) fn authenticate_token(&self, token: &str, now: WallTime) -> Result<Role, Failure> {
         self.check(|| match self.policy().token(&hash_token(token), now) {
             Some(principal) => Ok(Role::Client(principal.to_string())),

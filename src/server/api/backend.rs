@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_http::{Backend, ClientIdentity, HttpCounters};
 use quorate_model::item_store::Attempt;
-use quorate_pki::ReloadableCredentials;
+use quorate_pki::{ReloadableCredentials, Role};
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{NodeId, TableName};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 use quorate_transport::{QuicStats, TransportStats};
@@ -95,6 +96,11 @@ impl NodeBackend {
         run_object_gc(self.shared.clone()).await;
     }
 
+    /// Replaces a denial with its cause if the node has no cluster, and therefore no access policy.
+    fn explain(&self, denial: Failure) -> Failure {
+        self.shared.require_view().err().unwrap_or(denial)
+    }
+
     fn cache_validator(&self) -> CacheValidator {
         (self.shared.view(), self.shared.verification())
     }
@@ -170,6 +176,19 @@ impl Backend for NodeBackend {
         timeout: Duration,
     ) -> Result<Frame, Failure> {
         self.shared.call(client, request, attempt, timeout).await
+    }
+
+    fn authenticate(&self, token: &str) -> Result<Role, Failure> {
+        let principal = self.shared.access.authenticate_token(token, self.shared.clock.now().wall_time);
+        principal.map_err(|denial| self.explain(denial))
+    }
+
+    fn authorize(&self, principal: &Role, table: &TableName, level: AccessLevel) -> Result<(), Failure> {
+        self.shared.access.authorize(principal, Resource::table(table), level).map_err(|denial| self.explain(denial))
+    }
+
+    fn may_read(&self, principal: &Role, table: &TableName) -> bool {
+        self.shared.access.allows(principal, Resource::table(table), AccessLevel::Read)
     }
 
     fn status(&self) -> NodeStatus {

@@ -45,7 +45,7 @@ impl NodeItemStore {
 
     /// Creates a store for the node's own background tasks.
     pub(crate) fn for_node(shared: Arc<NodeShared>) -> Self {
-        let client = ClientIdentity::Certificate(Role::Node(shared.node));
+        let client = ClientIdentity::Principal(Role::Node(shared.node));
         Self::for_client(shared, client)
     }
 

@@ -102,13 +102,13 @@ impl Admission {
         RequesterAdmission { admission: self.clone(), own: self.by_role.get_or_create(role), requester }
     }
 
-    /// Returns the handle that admits an HTTP client's requests against its quota. A certificate has one quota across
+    /// Returns the handle that admits an HTTP client's requests against its quota. A principal has one quota across
     /// HTTP and QUIC. A caller with a node certificate is limited like a client, because its HTTP requests have not
     /// passed another node's admission control.
     pub(crate) fn for_http_client(&self, client: &ClientIdentity) -> RequesterAdmission {
         let (own, requester) = match client {
-            ClientIdentity::Certificate(role @ (Role::Client(_) | Role::Admin(_))) => return self.for_role(role),
-            ClientIdentity::Certificate(Role::Node(_)) | ClientIdentity::Address(_) | ClientIdentity::UnixUser(_) => {
+            ClientIdentity::Principal(role @ (Role::Client(_) | Role::Admin(_))) => return self.for_role(role),
+            ClientIdentity::Principal(Role::Node(_)) | ClientIdentity::Address(_) | ClientIdentity::UnixUser(_) => {
                 (self.http_clients.get_or_create(client), Requester::HttpClient(client.clone()))
             }
         };
@@ -273,7 +273,7 @@ mod tests {
         assert!(admission.for_role(&client("other")).admit(100).is_ok());
         assert!(admission.for_http_client(&ClientIdentity::UnixUser(1)).admit(100).is_ok());
         assert!(
-            admission.for_http_client(&ClientIdentity::Certificate(client("app"))).admit(100).is_err(),
+            admission.for_http_client(&ClientIdentity::Principal(client("app"))).admit(100).is_err(),
             "the same quota must apply over HTTP"
         );
         drop(permits);

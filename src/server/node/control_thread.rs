@@ -49,7 +49,7 @@ use crate::{entropy, s3};
 pub struct NodeOptions {
     /// The node's configuration.
     pub config: ServerConfig,
-    /// Whether to serve data over loopback HTTP without authentication, ignoring `[http.data]`. Only for `quorate dev`.
+    /// Whether requests on `http.listen` without a bearer token have the principal `dev`. Only for `quorate dev`.
     pub open_http: bool,
     /// Whether the data directory is trusted although it may lack acknowledged writes or hold deleted values.
     pub accept_loss: bool,
@@ -219,10 +219,8 @@ impl ControlPlane {
                 tls_tx.send_replace(config.expect("credentials are validated for TLS when they are loaded"));
             }
         });
-        let config = match self.open_http {
-            true => quorate_http::ListenerConfig::open_loopback(config.http.listen, config.request_timeout),
-            false => quorate_http::ListenerConfig::from_config(&config.http, config.request_timeout, &tls),
-        };
+        let mut config = quorate_http::ListenerConfig::from_config(&config.http, config.request_timeout, &tls);
+        config.default_principal = self.open_http.then(|| quorate_pki::Role::Client(super::dev::PRINCIPAL.to_owned()));
         let objects = s3::listener(self.shared.config.s3.as_ref(), &self.cx.credentials)?;
         let config = quorate_http::ListenerConfig { connections_max: self.connections_max, s3: objects, ..config };
         let listeners = quorate_http::bind(&config)?.with_s3_router(s3::router(&self.shared), s3::encode_error);

@@ -44,8 +44,8 @@ const REMOVED_EXTENSION: &str = "removed";
 const PORT_STEP: u16 = 10;
 /// The offset of the first node's HTTP port from the base port. The other nodes use the following ports.
 const HTTP_OFFSET: u16 = 80;
-/// The principal of the S3 access key that is created automatically.
-const S3_PRINCIPAL: &str = "dev";
+/// The principal of the client certificate, of the S3 access key, and of HTTP requests without a token.
+pub(super) const PRINCIPAL: &str = "dev";
 /// Maximum time to wait at startup for the nodes to connect to each other.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -326,13 +326,13 @@ impl DevRunner<'_> {
         let all = self.nodes.values().filter_map(Node::metadata);
         let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(uninitialized()))?;
         let (policy, mut change) = (metadata.access(), AccessPolicy::full_access(&Principal::wildcard()));
-        let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == S3_PRINCIPAL);
+        let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);
         let (id, secret) = match own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id)?.1.clone()))) {
             Some(existing) => existing,
             None => generate_access_key()?,
         };
         if policy.access_key(&id).is_none() {
-            let principal = S3_PRINCIPAL.parse().expect("the name is valid");
+            let principal = PRINCIPAL.parse().expect("the name is valid");
             let now = Clock::start().now().wall_time;
             change = change.join(AccessPolicy::new_access_key(principal, id.clone(), secret.clone(), now));
         }
@@ -429,7 +429,7 @@ fn make_certificates(certs: &Path, nodes: u16) -> Result<(), DevError> {
             .map_err(AuthorityError::from)?;
     }
     let ca = Authority::load(certs)?;
-    for (name, role) in [("client", Role::Client("dev".to_owned())), ("admin", Role::Admin("dev".to_owned()))] {
+    for (name, role) in [("client", Role::Client(PRINCIPAL.to_owned())), ("admin", Role::Admin("dev".to_owned()))] {
         if !certs.join(format!("{name}.crt")).exists() {
             ca.issue(name, role, LEAF_LIFETIME, now)?.replace(certs, name)?;
         }

@@ -1,26 +1,37 @@
 //! Authorization of S3 requests, and rejection of unsupported features before an operation starts.
 //!
+//! Grants are checked before anything is read, so a denial does not reveal whether a bucket, object or upload exists.
+//!
 //! Silently ignoring a feature can be unsafe. For example, two clients that use conditional writes could both believe
 //! that they hold a lock. Unsupported headers that change an operation's meaning are therefore rejected by name.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::http::{HeaderMap, HeaderValue, Method};
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_http::{ClientIdentity, HttpMemoryBudget};
+use quorate_model::objects::BucketName;
+use quorate_pki::Role;
+use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::path::S3Path;
-use s3s::{S3Result, s3_error};
+use s3s::dto::CopySource;
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::checksum::unknown_checksum;
 use super::conditions::CONDITIONAL_WRITES;
-use super::operations::is_supported;
-use super::signature::{self, QueryPairs};
+use super::handler::bucket_name;
+use super::operations::{AccessRule, access_rule};
+use super::service::{RequestState, SLOW_DOWN, reserve};
+use super::signature;
 use crate::state::NodeShared;
 
 /// The hook through which the `s3s` library looks up the access key of an S3 request and checks its permissions.
 #[derive(Debug, Clone)]
-pub(super) struct S3Authorizer(pub(super) Arc<NodeShared>);
+pub(super) struct S3Authorizer {
+    pub(super) shared: Arc<NodeShared>,
+    pub(super) memory: HttpMemoryBudget,
+}
 
 /// Header name prefixes of unsupported S3 features, each with the feature's name for the error message.
 const UNSUPPORTED_HEADERS: &[(&str, &str)] = &[
@@ -53,41 +64,110 @@ const ACLS: [&str; 3] = ["", "private", "bucket-owner-full-control"];
 #[async_trait::async_trait]
 impl S3Auth for S3Authorizer {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        let (_, secret) =
-            self.0.access.access_key(access_key).map_err(|error| s3_error!(InvalidAccessKeyId, "{error}"))?;
-        Ok(secret.expose().into())
+        Ok(find_key(&self.shared, access_key)?.1.expose().into())
     }
 }
 
 #[async_trait::async_trait]
 impl S3Access for S3Authorizer {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
-        let query = context.extensions_mut().remove::<QueryPairs>();
-        let query = query
-            .ok_or_else(|| s3_error!(InternalError, "the request's parsed query is missing; please report this bug"))?;
-        let key = context.credentials().and_then(|credentials| self.0.access.access_key(&credentials.access_key).ok());
-        let (role, _) = key.ok_or_else(|| {
+        let state = RequestState::of(context.extensions_mut())?.clone();
+        let credentials = context.credentials().ok_or_else(|| {
             s3_error!(AccessDenied, "the request must be signed; create an access key with `quorate access key add`")
         })?;
-        let bucket = match context.s3_path() {
-            S3Path::Root => None,
-            S3Path::Bucket { bucket } | S3Path::Object { bucket, .. } => Some(&**bucket),
-        };
-        signature::check(&query, context.headers())?;
-        let operation = context.s3_op().name();
-        if !is_supported(operation) {
-            return Err(s3_error!(NotImplemented, "{operation} is not supported; nothing was changed"));
-        }
-        if let Some(bucket) = bucket {
-            let is_read = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
-            let level = if is_read { AccessLevel::Read } else { AccessLevel::Write };
-            self.0
-                .access
-                .authorize(&role, Resource::bucket(bucket), level)
-                .map_err(|error| s3_error!(AccessDenied, "{error}"))?;
-        }
-        reject_unsupported_headers(operation, context.method(), context.headers())
+        signature::check(&state.query, context.headers())?;
+        let key_id = credentials.access_key.clone();
+        let (principal, _) = find_key(&self.shared, &key_id)?;
+        state.peer.set_authenticated();
+        let grants = required_grants(context)?;
+        let caller = state.caller.get_or_init(|| S3Caller {
+            shared: self.shared.clone(),
+            key_id,
+            principal,
+            grants,
+            denial: Arc::default(),
+        });
+        caller.authorize()?;
+        reject_unsupported_headers(context.s3_op().name(), context.method(), context.headers())?;
+        // Only authorized requests reserve memory, and they do so before `s3s` reads their body.
+        let charge = reserve(&self.memory, &caller.identity(), state.body_bytes).await;
+        let charge = charge.ok_or_else(|| s3_error!(SlowDown, "{SLOW_DOWN}"))?;
+        state.charge.get_or_init(|| charge);
+        Ok(())
     }
+}
+
+/// The sender of an S3 request with a valid signature, and the grants that the request needs.
+#[derive(Debug, Clone)]
+pub(super) struct S3Caller {
+    shared: Arc<NodeShared>,
+    key_id: String,
+    principal: Role,
+    grants: Vec<(BucketName, AccessLevel)>,
+    denial: Arc<OnceLock<String>>,
+}
+
+impl S3Caller {
+    /// Checks the access key and the grants against the current policy. Transfers repeat this for every piece of data,
+    /// so that a revocation also ends the transfers in progress.
+    pub(super) fn authorize(&self) -> S3Result<()> {
+        self.check_policy().inspect_err(|error| {
+            self.denial.get_or_init(|| error.message().unwrap_or_default().to_owned());
+        })
+    }
+
+    /// Returns the message of the first failure of [`Self::authorize`] on this value or a clone of it.
+    pub(super) fn denial(&self) -> Option<&str> {
+        self.denial.get().map(String::as_str)
+    }
+
+    fn check_policy(&self) -> S3Result<()> {
+        find_key(&self.shared, &self.key_id)?;
+        self.grants.iter().try_for_each(|(bucket, level)| {
+            let result = self.shared.access.authorize(&self.principal, Resource::bucket(bucket.as_str()), *level);
+            result.map_err(|failure| refusal(S3ErrorCode::AccessDenied, failure))
+        })
+    }
+
+    /// Returns whether the principal may read `bucket`, without counting a denial.
+    pub(super) fn may_read(&self, bucket: &BucketName) -> bool {
+        self.shared.access.allows(&self.principal, Resource::bucket(bucket.as_str()), AccessLevel::Read)
+    }
+
+    /// Returns the identity toward whose quotas the request counts.
+    pub(super) fn identity(&self) -> ClientIdentity {
+        ClientIdentity::Principal(self.principal.clone())
+    }
+}
+
+/// Returns the principal and the secret of an access key.
+fn find_key(shared: &NodeShared, key_id: &str) -> S3Result<(Role, AccessSecret)> {
+    shared.access.access_key(key_id).map_err(|failure| refusal(S3ErrorCode::InvalidAccessKeyId, failure))
+}
+
+/// Converts a denial into an error with `code`. If the node does not know the policy yet, the client can retry instead.
+fn refusal(code: S3ErrorCode, failure: Failure) -> S3Error {
+    let code = if failure.code == FailureCode::NotAllowed { code } else { S3ErrorCode::ServiceUnavailable };
+    S3Error::with_message(code, failure.message)
+}
+
+/// Returns the grants that a request needs. Refuses an operation that has no access rule.
+fn required_grants(context: &S3AccessContext<'_>) -> S3Result<Vec<(BucketName, AccessLevel)>> {
+    let operation = context.s3_op().name();
+    let mut grants = match (access_rule(operation), context.s3_path().get_bucket_name()) {
+        (Some(AccessRule::Read), Some(bucket)) => vec![(bucket_name(bucket)?, AccessLevel::Read)],
+        (Some(AccessRule::Write), Some(bucket)) => vec![(bucket_name(bucket)?, AccessLevel::Write)],
+        (Some(AccessRule::Filtered), None) => Vec::new(),
+        _ => return Err(s3_error!(NotImplemented, "{operation} is not supported; nothing was changed")),
+    };
+    for source in context.headers().get_all("x-amz-copy-source") {
+        let source = source.to_str().ok().and_then(|text| CopySource::parse(text).ok());
+        match source.ok_or_else(|| s3_error!(InvalidArgument, "invalid x-amz-copy-source; use /BUCKET/KEY"))? {
+            CopySource::Bucket { bucket, .. } => grants.push((bucket_name(&bucket)?, AccessLevel::Read)),
+            _ => return Err(s3_error!(NotImplemented, "x-amz-copy-source: access points are not supported")),
+        }
+    }
+    Ok(grants)
 }
 
 fn reject_unsupported_headers(operation: &str, method: &Method, headers: &HeaderMap) -> S3Result<()> {
@@ -160,7 +240,8 @@ mod tests {
 
     #[test]
     fn supported_operations_are_matched_by_aws_name() {
-        assert!(is_supported("PutObject") && is_supported("ListObjectsV2") && is_supported("UploadPartCopy"));
-        assert!(!is_supported("PutBucketPolicy") && !is_supported("PostObject") && !is_supported(""));
+        assert_eq!(access_rule("ListObjectsV2"), Some(AccessRule::Read));
+        assert_eq!(access_rule("UploadPartCopy"), Some(AccessRule::Write));
+        assert_eq!(["PutBucketPolicy", "PostObject", ""].map(access_rule), [None; 3]);
     }
 }

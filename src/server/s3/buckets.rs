@@ -9,7 +9,7 @@ use s3s::dto::{
 use s3s::{S3Request, S3Response, S3Result, s3_error};
 
 use super::error::to_s3_error;
-use super::handler::{S3Handler, bucket_name, to_timestamp};
+use super::handler::{S3Handler, bucket_name, caller, to_timestamp};
 
 impl S3Handler {
     pub(super) async fn create(
@@ -59,7 +59,7 @@ impl S3Handler {
         Ok(S3Response::new(GetBucketVersioningOutput::default()))
     }
 
-    /// Lists the buckets that the request's access key may access.
+    /// Lists the buckets that the request's principal may read.
     pub(super) async fn buckets(
         &self,
         request: S3Request<ListBucketsInput>,
@@ -70,7 +70,8 @@ impl S3Handler {
         let all = self.objects(&request)?.buckets().await.map_err(to_s3_error)?;
         let prefix = request.input.prefix.clone().unwrap_or_default();
         let entries = all.into_iter().filter(|bucket| bucket.name.as_str().starts_with(&prefix));
-        let allowed = entries.filter(|bucket| self.can_access(&request, bucket.name.as_str()));
+        let caller = caller(&request)?;
+        let allowed = entries.filter(|bucket| caller.may_read(&bucket.name));
         // The continuation token is the last bucket name of the previous page.
         let start_after = request.input.continuation_token.clone().unwrap_or_default();
         let mut rest = allowed.filter(|bucket| bucket.name.as_str() > start_after.as_str());

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use quorate_http::ClientIdentity;
 use quorate_model::objects::{BucketName, ObjectName, ObjectStore};
-use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::types::WallTime;
 use s3s::dto::{ETag, Timestamp};
 use s3s::{S3Request, S3Result, s3_error};
 
+use super::auth::S3Caller;
 use super::error::to_s3_error;
+use super::service::RequestState;
 use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
@@ -21,20 +21,16 @@ pub(super) struct S3Handler {
 }
 
 impl S3Handler {
-    /// Returns an object store whose requests count against the quota of the request's client.
+    /// Returns an object store whose requests count against the quota of the request's principal.
     pub(super) fn objects<T>(&self, request: &S3Request<T>) -> S3Result<ObjectStore<NodeItemStore>> {
-        let client = request.extensions.get::<ClientIdentity>().cloned();
-        let client = client
-            .ok_or_else(|| s3_error!(InternalError, "the request has no client identity; please report this bug"))?;
-        Ok(ObjectStore::new(NodeItemStore::for_client(self.shared.clone(), client)))
+        Ok(ObjectStore::new(NodeItemStore::for_client(self.shared.clone(), caller(request)?.identity())))
     }
+}
 
-    /// Returns whether the request's access key may use `bucket`. The bucket in the request path is already authorized.
-    pub(super) fn can_access<T>(&self, request: &S3Request<T>, bucket: &str) -> bool {
-        let access = &self.shared.access;
-        let key = request.credentials.as_ref().and_then(|credentials| access.access_key(&credentials.access_key).ok());
-        key.is_some_and(|(role, _)| access.allows(&role, Resource::bucket(bucket), AccessLevel::Read))
-    }
+/// Returns the sender of a request, which has already been authorized.
+pub(super) fn caller<T>(request: &S3Request<T>) -> S3Result<&S3Caller> {
+    let caller = RequestState::of(&request.extensions)?.caller.get();
+    caller.ok_or_else(|| s3_error!(InternalError, "the request was not authorized; please report this bug"))
 }
 
 /// Validates a bucket name and an object key.

@@ -17,7 +17,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use super::checksum::{BodyHasher, ExpectedChecksums, checksum_header, multipart_etag};
 use super::conditions::write_condition;
 use super::error::{no_such_upload, to_s3_error, to_upload_error};
-use super::handler::{S3Handler, bucket_name, etag, parse_names, to_i64, to_timestamp};
+use super::handler::{S3Handler, bucket_name, caller, etag, parse_names, to_i64, to_timestamp};
 use super::lists::{KeyEncoding, PAGE_SIZE_MAX, page_limit};
 use super::objects::{Preconditions, body_stream, parse_labels};
 use super::{complete_multipart, error_xml};
@@ -99,7 +99,8 @@ impl S3Handler {
         let expected = ExpectedChecksums::for_copy(["crc32", "crc32c", "crc64nvme"].map(checksum_header));
         let hasher = BodyHasher::new(&expected);
         let (hasher_clone, objects) = (hasher.clone(), self.objects(&request)?);
-        let body = body_stream(source, range).inspect_ok(move |bytes| hasher_clone.update(bytes));
+        let body =
+            body_stream(caller(&request)?.clone(), source, range).inspect_ok(move |bytes| hasher_clone.update(bytes));
         let part = objects.put_part((&bucket, &name, upload), number, body, || hasher.finish(&expected)).await;
         let result = CopyPartResult {
             e_tag: Some(etag(part.map_err(to_upload_error(&input.upload_id))?.etag)),

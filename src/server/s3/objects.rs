@@ -21,11 +21,12 @@ use s3s::dto::{
 };
 use s3s::{S3Request, S3Response, S3Result, s3_error};
 
+use super::auth::S3Caller;
 use super::checksum::{BodyHasher, ExpectedChecksums, checksum_header, checksum_name};
 use super::conditions::{etag_condition, write_condition};
 use super::error::{precondition_failed, to_s3_error};
 use super::error_xml::error_message;
-use super::handler::{S3Handler, bucket_name, etag, parse_names, to_timestamp};
+use super::handler::{S3Handler, bucket_name, caller, etag, parse_names, to_timestamp};
 use super::ranges::ObjectRange;
 use crate::api::item_store::NodeItemStore;
 
@@ -89,7 +90,11 @@ impl S3Handler {
             e_tag: Some(etag(info.etag)),
             last_modified: Some(to_timestamp(info.modified)),
             parts_count: range.parts_count,
-            body: Some(StreamingBlob::wrap(SyncStream::new(body_stream(object, range.bytes)))),
+            body: Some(StreamingBlob::wrap(SyncStream::new(body_stream(
+                caller(&request)?.clone(),
+                object,
+                range.bytes,
+            )))),
             ..Default::default()
         };
         Ok(S3Response::with_headers(output, headers))
@@ -230,7 +235,8 @@ impl S3Handler {
         let is_guarded = is_same_object(&input.copy_source, &input.bucket, &input.key)
             && matches!(condition, ObjectCondition::None | ObjectCondition::Present);
         let condition = if is_guarded { ObjectCondition::ETag(source.info().etag.clone()) } else { condition };
-        let body = body_stream(source, 0..size).inspect_ok(move |bytes| hasher_clone.update(bytes));
+        let body =
+            body_stream(caller(&request)?.clone(), source, 0..size).inspect_ok(move |bytes| hasher_clone.update(bytes));
         let objects = self.objects(&request)?;
         let stored = match objects.put((&bucket, &name), &condition, labels, body, || hasher.finish(&expected)).await {
             Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),
@@ -251,7 +257,7 @@ impl S3Handler {
         Ok(S3Response::new(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() }))
     }
 
-    /// Opens the source object of a copy, checking the access key's permissions and the copy preconditions.
+    /// Opens the source object of a copy, checking the copy preconditions.
     pub(super) async fn open_copy_source<T>(
         &self,
         request: &S3Request<T>,
@@ -262,9 +268,6 @@ impl S3Handler {
             return Err(s3_error!(NotImplemented, "x-amz-copy-source: access points are not supported"));
         };
         reject_version_id(version_id.as_deref())?;
-        if !self.can_access(request, bucket) {
-            return Err(s3_error!(AccessDenied, "the access key does not permit reading from bucket {bucket}"));
-        }
         let object = self.open(request, bucket, key).await?;
         conditions.check_copy_source(object.info())?;
         Ok(object)
@@ -380,12 +383,17 @@ fn encode_metadata_value(value: &str) -> Cow<'_, str> {
     if value.is_ascii() { value.into() } else { format!("=?UTF-8?B?{}?=", STANDARD.encode(value)).into() }
 }
 
-/// Returns a byte range of an object as a stream for a response or upload body.
+/// Returns a byte range of an object as a stream for a response or upload body. The stream fails when `caller` loses
+/// its access.
 pub(super) fn body_stream(
+    caller: S3Caller,
     object: Object<NodeItemStore>,
     range: Range<u64>,
 ) -> Pin<Box<dyn Stream<Item = std::io::Result<Bytes>> + Send>> {
-    Box::pin(object.read(range).map_err(std::io::Error::other))
+    Box::pin(object.read(range).map(move |chunk| {
+        caller.authorize().map_err(std::io::Error::other)?;
+        chunk.map_err(std::io::Error::other)
+    }))
 }
 
 /// A wrapper that makes a `Send` stream `Sync`, as `s3s` requires. The mutex is never locked.

@@ -4,8 +4,8 @@
 //! memory budget. If the budget is exhausted, the request fails with `SlowDown`, which SDKs retry.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -13,16 +13,16 @@ use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::State;
 use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderValue, Method, Request, Response, StatusCode};
+use axum::http::{Extensions, HeaderValue, Method, Request, Response, StatusCode};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use quorate_http::{ClientIdentity, HttpMemoryBudget, MemoryCharge};
+use quorate_http::{ClientIdentity, HttpMemoryBudget, HttpPeer, MemoryCharge};
 use quorate_model::objects::BucketName;
-use s3s::StdError;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{S3Result, StdError, s3_error};
 
-use super::auth::S3Authorizer;
+use super::auth::{S3Authorizer, S3Caller};
 use super::aws_chunked::AwsChunkedDecoder;
 use super::error_xml::{WRONG_SIGNATURE, encode_error, expand_details};
 use super::handler::S3Handler;
@@ -44,6 +44,27 @@ const RESERVE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum size of an XML request body in bytes, enough to list 10,000 parts with checksums.
 const XML_BYTES_MAX: usize = 4 << 20;
+/// The message of the error for a transfer that gets no memory.
+pub(super) const SLOW_DOWN: &str = "too many concurrent transfers on this node or from this principal; retry later";
+
+/// The request extension through which the service, the authorizer and the handler share the state of one request.
+#[derive(Debug)]
+pub(super) struct RequestState {
+    pub(super) peer: HttpPeer,
+    pub(super) query: QueryPairs,
+    /// The declared size of the body, or `u64::MAX` if it is unknown.
+    pub(super) body_bytes: u64,
+    /// The sender, once the signature is verified. It is also set if the request is then denied.
+    pub(super) caller: OnceLock<S3Caller>,
+    /// The memory reserved for the body, once the request is authorized.
+    pub(super) charge: OnceLock<MemoryCharge>,
+}
+
+impl RequestState {
+    pub(super) fn of(extensions: &Extensions) -> S3Result<&Arc<Self>> {
+        extensions.get().ok_or_else(|| s3_error!(InternalError, "the request has no state; please report this bug"))
+    }
+}
 
 /// The service, memory budget and request ID counter that all S3 requests share.
 struct S3State {
@@ -57,13 +78,14 @@ struct S3State {
 /// Returns the HTTP router that serves the S3 API.
 pub(crate) fn router(shared: &Arc<NodeShared>) -> Router {
     let mut builder = S3ServiceBuilder::new(S3Handler { shared: shared.clone() });
-    builder.set_auth(S3Authorizer(shared.clone()));
-    builder.set_access(S3Authorizer(shared.clone()));
     let mut config = S3Config::default();
     config.xml_max_body_size = XML_BYTES_MAX;
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
     let memory = HttpMemoryBudget::new(TRANSFER_BYTES_TOTAL_MAX, shared.http.rejected().clone());
     shared.objects.set_transfer_budget(memory.clone());
+    let authorizer = S3Authorizer { shared: shared.clone(), memory: memory.clone() };
+    builder.set_auth(authorizer.clone());
+    builder.set_access(authorizer);
     let next_request_id = AtomicU64::new(shared.clock.now().wall_time.as_millis() << 20);
     let state = S3State { service: builder.build(), shared: shared.clone(), memory, next_request_id };
     Router::new().fallback(serve).with_state(Arc::new(state))
@@ -78,6 +100,9 @@ async fn serve(State(state): State<Arc<S3State>>, mut request: Request<Body>) ->
     // `s3s` returns 200 for every successful HEAD, even for a range.
     if is_head && response.headers().contains_key(CONTENT_RANGE) {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+    if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        response.headers_mut().insert(RETRY_AFTER, 1.into());
     }
     // SDKs log the request ID, which lets operators find the failure in the server log.
     let id = format!("{:016X}", state.next_request_id.fetch_add(1, Ordering::Relaxed));
@@ -112,7 +137,7 @@ fn route_label(method: &Method) -> &'static str {
 
 impl S3State {
     async fn handle(&self, mut request: Request<Body>, query: QueryPairs) -> Response<Body> {
-        let Some(client) = request.extensions().get::<ClientIdentity>().cloned() else {
+        let Some(peer) = request.extensions().get::<HttpPeer>().cloned() else {
             return error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "InternalError",
@@ -134,21 +159,28 @@ impl S3State {
         if presigned_v2::has_invalid_signature((request.method(), request.uri()), &query, request.headers(), &keys) {
             return error_response(StatusCode::FORBIDDEN, "SignatureDoesNotMatch", WRONG_SIGNATURE);
         }
-        request.extensions_mut().insert(query);
         if request.method() == Method::POST && request.body().size_hint().lower() > XML_BYTES_MAX as u64 {
             let text = format!(
                 "the XML request body exceeds the limit of {XML_BYTES_MAX} bytes; list fewer entries per request"
             );
             return error_response(StatusCode::BAD_REQUEST, "MaxMessageLengthExceeded", &text);
         }
-        let size = request.body().size_hint().exact().unwrap_or(u64::MAX);
-        let Some(charge) = self.reserve(&client, size).await else { return slow_down() };
+        let body_bytes = request.body().size_hint().exact().unwrap_or(u64::MAX);
+        let state =
+            Arc::new(RequestState { peer, query, body_bytes, caller: OnceLock::new(), charge: OnceLock::new() });
+        request.extensions_mut().insert(state.clone());
         let hash = request.headers().get("x-amz-content-sha256").map(HeaderValue::as_bytes).unwrap_or_default();
         let decoder =
             hash.starts_with(b"STREAMING").then(|| AwsChunkedDecoder::new(!hash.starts_with(b"STREAMING-UNSIGNED")));
         let is_read = request.method() == Method::GET;
-        let request = request
-            .map(|body| s3s::Body::http_body_unsync(BoundedRequestBody { body, decoder, shared: self.shared.clone() }));
+        let request = request.map(|body| {
+            s3s::Body::http_body_unsync(BoundedRequestBody {
+                body,
+                decoder,
+                state: state.clone(),
+                shared: self.shared.clone(),
+            })
+        });
         let response = match self.service.call(request).await {
             Ok(response) => response,
             Err(error) => {
@@ -161,50 +193,47 @@ impl S3State {
                 );
             }
         };
+        // `s3s` and the object store report a body that a revocation interrupted as an incomplete body or an I/O error.
+        if matches!(response.status(), StatusCode::BAD_REQUEST | StatusCode::INTERNAL_SERVER_ERROR)
+            && let Some(denial) = state.caller.get().and_then(S3Caller::denial)
+        {
+            return error_response(StatusCode::FORBIDDEN, "AccessDenied", denial);
+        }
         if response.status().is_client_error() || response.status().is_server_error() {
             return response.map(|body| {
                 let expanded = body.bytes().and_then(|body| expand_details(std::str::from_utf8(&body).ok()?));
                 expanded.map_or_else(|| Body::new(body), Body::from)
             });
         }
-        let charge = if is_read {
-            drop(charge);
+        // Only reads reserve memory for the response, so that a completed write never fails for lack of memory.
+        let mut charge = None;
+        if is_read && let Some(caller) = state.caller.get() {
             let size = response.body().size_hint().exact();
             let size = size.or_else(|| response.headers().get("content-length")?.to_str().ok()?.parse().ok());
-            self.reserve(&client, size.unwrap_or(u64::MAX)).await
-        } else {
-            // Keep the existing reservation, so that a completed write never fails for lack of memory.
-            Some(charge)
-        };
-        match charge {
-            Some(charge) => response
-                .map(|body| Body::new(ChargedResponseBody { body, shared: self.shared.clone(), _charge: charge })),
-            None => slow_down(),
-        }
-    }
-
-    /// Reserves memory for a body of `size` bytes. Returns `None` if none is available within [`RESERVE_TIMEOUT`].
-    async fn reserve(&self, client: &ClientIdentity, size: u64) -> Option<MemoryCharge> {
-        let bytes = if size <= SMALL_BODY_BYTES { usize::try_from(size).unwrap_or_default() } else { TRANSFER_BYTES };
-        let deadline = Instant::now() + RESERVE_TIMEOUT;
-        loop {
-            if let Some(charge) = self.memory.try_charge(client, bytes) {
-                return Some(charge);
+            charge = reserve(&self.memory, &caller.identity(), size.unwrap_or(u64::MAX)).await;
+            if charge.is_none() {
+                return error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", SLOW_DOWN);
             }
-            if Instant::now() >= deadline {
-                self.memory.record_rejected();
-                return None;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
+        let shared = self.shared.clone();
+        response.map(|body| Body::new(ChargedResponseBody { body, shared, _request: state, _charge: charge }))
     }
 }
 
-fn slow_down() -> Response<Body> {
-    let text = "too many concurrent transfers on this node or from this client; retry later";
-    let mut response = error_response(StatusCode::SERVICE_UNAVAILABLE, "SlowDown", text);
-    response.headers_mut().insert(RETRY_AFTER, 1.into());
-    response
+/// Reserves memory for a body of `size` bytes. Returns `None` if none is available within [`RESERVE_TIMEOUT`].
+pub(super) async fn reserve(memory: &HttpMemoryBudget, client: &ClientIdentity, size: u64) -> Option<MemoryCharge> {
+    let bytes = if size <= SMALL_BODY_BYTES { usize::try_from(size).unwrap_or_default() } else { TRANSFER_BYTES };
+    let deadline = Instant::now() + RESERVE_TIMEOUT;
+    loop {
+        if let Some(charge) = memory.try_charge(client, bytes) {
+            return Some(charge);
+        }
+        if Instant::now() >= deadline {
+            memory.record_rejected();
+            return None;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Builds an XML error response in the same format as `s3s`.
@@ -215,10 +244,12 @@ fn error_response(status: StatusCode, code: &str, text: &str) -> Response<Body> 
     response
 }
 
-/// An S3 request body that counts received bytes and limits the size of `aws-chunked` chunks.
+/// An S3 request body that counts received bytes, limits the size of `aws-chunked` chunks, and fails when its sender
+/// loses access.
 struct BoundedRequestBody {
     body: Body,
     decoder: Option<AwsChunkedDecoder>,
+    state: Arc<RequestState>,
     shared: Arc<NodeShared>,
 }
 
@@ -232,7 +263,9 @@ impl HttpBody for BoundedRequestBody {
             if let Some(chunk) = this.decoder.as_mut().and_then(AwsChunkedDecoder::next) {
                 return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
-            let frame = match ready!(Pin::new(&mut this.body).poll_frame(context)) {
+            let polled = ready!(Pin::new(&mut this.body).poll_frame(context));
+            this.state.caller.get().map(S3Caller::authorize).transpose()?;
+            let frame = match polled {
                 None => return Poll::Ready(None),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 Some(Ok(frame)) => frame,
@@ -255,11 +288,12 @@ impl HttpBody for BoundedRequestBody {
     }
 }
 
-/// An S3 response body that counts sent bytes and holds its memory reservation until it is dropped.
+/// An S3 response body that counts sent bytes and holds the request's memory reservations until it is dropped.
 struct ChargedResponseBody {
     body: s3s::Body,
     shared: Arc<NodeShared>,
-    _charge: MemoryCharge,
+    _request: Arc<RequestState>,
+    _charge: Option<MemoryCharge>,
 }
 
 impl HttpBody for ChargedResponseBody {

@@ -79,7 +79,6 @@ pub(crate) fn default_nodes(options: &Options) -> LocalClusterOptions {
         server: Some(options.server.clone()),
         dir: Some(options.dir.clone()),
         durability: "sync".to_owned(),
-        http_data: true,
         ..LocalClusterOptions::default()
     }
 }

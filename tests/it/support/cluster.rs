@@ -8,10 +8,9 @@
 //!
 //! Dropping the cluster kills the processes, deletes the files and releases the ports, in that order.
 
-use std::fs::{self, OpenOptions, Permissions};
-use std::io::Write;
+use std::fs::{self, Permissions};
 use std::net::SocketAddr;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use quorate_bench::cluster::PortBlock;
@@ -86,9 +85,6 @@ impl TestCluster {
             tempfile::Builder::new().prefix("quorate-it-").tempdir().expect("failed to create a temporary directory");
         make_certificates_for(dir.path(), &ALL_NAMES[..options.nodes]);
         let ports = PortBlock::reserve().expect("failed to reserve ports");
-        let mut token = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.path().join("token"));
-        let token = token.as_mut().expect("failed to create the token file");
-        token.write_all(TOKEN.as_bytes()).expect("failed to write the token");
         let names = &ALL_NAMES[..options.nodes];
         let node = |name: &&str| {
             let config = dir.path().join(format!("{name}.toml"));
@@ -125,7 +121,7 @@ impl TestCluster {
              durability = \"{durability}\"\n\
              [tls]\ncertificate = \"certs/{name}.crt\"\nkey = \"certs/{name}.key\"\n\
              ca = \"certs/ca.crt\"\n\
-             [http]\nlisten = \"{http}\"\n[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"\n\
+             [http]\nlisten = \"{http}\"\n\
              [storage]\nblock_cache = \"32 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"64 MiB\"\n\
              disk_reserve = \"64 MiB\"\n"
         )
@@ -213,7 +209,7 @@ impl TestCluster {
 
     /// Returns a client for a node's HTTP API.
     pub(crate) fn http(&self, node: usize) -> HttpClient {
-        HttpClient::new(self.ports.http(node))
+        HttpClient::new(self.ports.http(node)).with_token(Some(TOKEN))
     }
 
     /// Returns one HTTP client per node.

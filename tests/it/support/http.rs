@@ -1,4 +1,4 @@
-//! A blocking client for a node's HTTP API that authenticates with the bearer token.
+//! A blocking client for a node's HTTP API, with an optional bearer token.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +6,6 @@ use std::time::Duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::{HeaderMap, Request};
 
-use super::cluster::TOKEN;
 use crate::wait_for;
 
 /// The client timeout, which exceeds the longest time that a node spends on a request.
@@ -18,6 +17,7 @@ const BODY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 #[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
     agent: ureq::Agent,
+    token: Option<String>,
     pub(crate) address: SocketAddr,
 }
 
@@ -37,7 +37,12 @@ impl HttpClient {
             .max_redirects_will_error(false)
             .timeout_global(Some(TIMEOUT))
             .build();
-        Self { agent: config.into(), address }
+        Self { agent: config.into(), token: None, address }
+    }
+
+    /// Replaces or removes the bearer token.
+    pub(crate) fn with_token(self, token: Option<&str>) -> Self {
+        Self { token: token.map(str::to_owned), ..self }
     }
 
     /// Sends a request, using `body` only for PUT, POST and PATCH. Fails on connection errors but not on error
@@ -50,7 +55,9 @@ impl HttpClient {
         body: &[u8],
     ) -> Result<HttpResponse, String> {
         let mut request = Request::builder().method(method).uri(format!("http://{}{target}", self.address));
-        request = request.header("authorization", format!("Bearer {TOKEN}"));
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
         for (name, value) in headers {
             request = request.header(*name, *value);
         }

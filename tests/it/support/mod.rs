@@ -7,6 +7,7 @@
 //! | `command` | Execution of a CLI command, with its captured output |
 //! | `pty` | Execution on a pseudo terminal |
 //! | `http` | An HTTP client that uses the bearer token |
+//! | `s3` | An S3 client that uses presigned URLs |
 //! | `raw_frames` | Handcrafted frames over QUIC, as a faulty or hostile peer would send them |
 //! | `fault_proxy` | A UDP proxy that drops, delays or blocks packets |
 //! | `proxied_cluster` | Five nodes whose QUIC traffic passes through the fault proxy |
@@ -23,5 +24,6 @@ pub(crate) mod proxied_cluster;
 pub(crate) mod pty;
 pub(crate) mod raw_frames;
 pub(crate) mod replica_audit;
+pub(crate) mod s3;
 pub(crate) mod strict_workload;
 pub(crate) mod workload;

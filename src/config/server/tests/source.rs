@@ -31,7 +31,7 @@ fn example_in_deploy_matches_the_reference() {
     assert!(EXAMPLE.lines().all(|line| line.len() <= 120 && line == line.trim_end()));
     let config = parse(EXAMPLE).unwrap();
     assert_eq!(config.durability, Durability::Sync);
-    assert_eq!(config.http.data, HttpData::Off, "the HTTP data API must be off by default");
+    assert_eq!(config.http.data, HttpData::default(), "the data listeners must be off by default");
 }
 
 #[test]
@@ -55,10 +55,8 @@ fn every_field_has_help_text() {
 
 #[test]
 fn effective_config_covers_every_field_and_round_trips() {
-    let unix = with_section("[http.data]\nmode = \"unix\"\nsocket = \"/run/q.sock\"");
-    let token = with_section("[http.data]\nmode = \"loopback\"\ntoken_file = \"token\"");
     let mut seen = Vec::new();
-    for text in [MINIMAL, FULL, &unix, &token] {
+    for text in [MINIMAL, FULL] {
         let config = parse(text).unwrap();
         let effective = config.effective();
         let lines: Vec<_> = effective.iter().map(|(field, value)| format!("{field} = {value}")).collect();
@@ -85,25 +83,18 @@ fn changed_fields_lists_differences_in_both_directions() {
 fn every_field_can_come_from_the_environment() {
     let full = parse(FULL).unwrap();
     let mut variables = Vec::new();
-    let loopback = [("http.data.token_file", "/t"), ("http.data.socket", "/s")];
     for field in fields() {
         let path = field.path();
         let value = full.effective().into_iter().find(|(name, _)| *name == path).map(|(_, value)| value);
         let plain = value.map(|value| value.replace(['"', '[', ']'], ""));
-        match (plain, loopback.iter().find(|(name, _)| *name == path)) {
+        match plain {
             // IPv6 addresses need the brackets that were stripped above.
-            (Some(_), _) if path == "advertise" => variables.push((field.variable(), "[fd00::2]:7400".to_owned())),
-            (Some(_), _) if path == "http.hosts" => {
+            Some(_) if path == "advertise" => variables.push((field.variable(), "[fd00::2]:7400".to_owned())),
+            Some(_) if path == "http.hosts" => {
                 variables.push((field.variable(), "KV2.example.org, [fd00::2]".to_owned()));
             }
-            (Some(plain), _) => variables.push((field.variable(), plain)),
-            (None, Some((_, other_modes))) => {
-                let given = [(field.variable(), (*other_modes).to_owned())];
-                let given: Vec<_> = given.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-                let error = load(FULL, &given).unwrap_err().to_string();
-                assert!(error.starts_with(&format!("environment: {} = ", field.variable())), "{error}");
-            }
-            (None, None) => panic!("{path} is not set in FULL"),
+            Some(plain) => variables.push((field.variable(), plain)),
+            None => panic!("{path} is not set in FULL"),
         }
     }
     let given: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
@@ -112,7 +103,7 @@ fn every_field_can_come_from_the_environment() {
     for base in ["", MINIMAL, FULL] {
         let loaded = load(base, &given).unwrap();
         assert_eq!(loaded.config, full, "with file {base:?}");
-        assert_eq!(loaded.overridden.len(), fields().count() - loopback.len());
+        assert_eq!(loaded.overridden.len(), fields().count());
     }
 }
 
@@ -150,9 +141,9 @@ fn environment_errors_name_the_variable() {
         ),
         ("QUORATE_SHARD", "1", "environment: unknown variable QUORATE_SHARD; did you mean QUORATE_SHARDS?"),
         (
-            "QUORATE_HTTP_DATA_MOD",
+            "QUORATE_HTTP_DATA_SOKET",
             "off",
-            "environment: unknown variable QUORATE_HTTP_DATA_MOD; did you mean QUORATE_HTTP_DATA_MODE?",
+            "environment: unknown variable QUORATE_HTTP_DATA_SOKET; did you mean QUORATE_HTTP_DATA_SOCKET?",
         ),
     ] {
         assert_eq!(load(MINIMAL, &[(name, value)]).unwrap_err().to_string(), expected);

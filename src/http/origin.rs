@@ -1,59 +1,46 @@
-//! Access checks. They use only the headers of a request and run before any of its body is read.
+//! Host and origin checks. They use only the headers of a request and run before any of its body is read.
 //!
 //! Listening on loopback does not protect against three attacks, so each has its own defense:
 //!
 //! | Attack | Defense |
 //! |---|---|
-//! | A web page rebinds its host name to 127.0.0.1 (DNS rebinding) | `Host` must be a configured name or an IP address |
+//! | A web page rebinds its host name to 127.0.0.1 (DNS rebinding) | `Host` must be a known name or an IP address |
 //! | A web page sends a form, image or script request | A cross-site `Origin` or `Sec-Fetch-Site` is rejected |
-//! | Another user of the machine connects | The bearer token, the Unix socket's mode, or a client certificate |
+//! | Another user of the machine connects | Data requires credentials ([`crate::access`]) |
 //!
 //! Programs such as curl send neither `Origin` nor `Sec-Fetch-Site` and pass that check. CORS is never granted: OPTIONS
 //! is rejected like any other unsupported method.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use axum::http::Version;
 use axum::http::header::{HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, Version};
 use quorate_protocol::wire::FailureCode;
 
 use crate::error::ApiError;
 use crate::parameter_names::truncate;
 use crate::parameters::single_header;
-use crate::token::BearerToken;
 
 /// The header in which browsers report whether a page of another site caused the request.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
-/// Determines which clients may read and write items through one HTTP listener.
+/// Decides whether an HTTP listener accepts a request, based on its host name and its origin.
 #[derive(Debug, Clone)]
-pub(crate) enum AccessMode {
-    /// The listener does not serve data. Holds the error message, which explains where or how to access data instead.
-    Closed(String),
-    /// Every client that can connect may access data.
-    Open,
-    /// Clients must present this bearer token.
-    Token(BearerToken),
-}
-
-/// Decides whether an HTTP listener accepts a request, based on its host name, its origin and its right to access data.
-#[derive(Debug, Clone)]
-pub(crate) struct Authorizer {
+pub(crate) struct OriginCheck {
     hosts: Vec<String>,
     scheme: &'static str,
-    access: AccessMode,
 }
 
-impl Authorizer {
-    /// Creates an authorizer that accepts `hosts`, `localhost` and IP addresses in the `Host` header.
-    pub(crate) fn new(hosts: &[String], scheme: &'static str, access: AccessMode) -> Self {
-        Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme, access }
+impl OriginCheck {
+    /// Creates a check that accepts `hosts`, `localhost` and IP addresses in the `Host` header.
+    pub(crate) fn new(hosts: &[String], scheme: &'static str) -> Self {
+        Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme }
     }
 
     /// Validates the `Host`, `Origin` and `Sec-Fetch-Site` headers of a request.
-    pub(crate) fn check_origin(&self, request: &Parts) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, request: &Parts) -> Result<(), ApiError> {
         let host = single_header(&request.headers, HOST.as_str())?;
         if host.is_none() && request.version > Version::HTTP_10 {
             return Err(bad_input("missing Host header; HTTP/1.1 requires one, such as Host: localhost"));
@@ -100,15 +87,6 @@ impl Authorizer {
     fn is_same_origin(&self, origin: &str, host: Option<&str>) -> bool {
         let own = origin.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case(self.scheme));
         matches!((own, host), (Some((_, origin)), Some(host)) if origin.eq_ignore_ascii_case(host))
-    }
-
-    /// Checks that a request may use the data routes of this listener.
-    pub(crate) fn check_data(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        match &self.access {
-            AccessMode::Open => Ok(()),
-            AccessMode::Token(token) => token.check(headers),
-            AccessMode::Closed(remedy) => Err(not_allowed(remedy.clone())),
-        }
     }
 }
 

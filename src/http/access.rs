@@ -1,0 +1,183 @@
+//! Authentication and authorization. The router calls [`authorize`] before a handler runs or a body is read.
+//!
+//! The principal of a request is that of its bearer token or, if it has no `Authorization` header, that of the
+//! connection's client certificate. Tokens and grants are looked up for every request, so expiry and revocation apply
+//! to open connections. A client can delay its body, so [`read_body`] repeats the check once the body has arrived.
+//!
+//! A denial depends only on the request and the access policy, and therefore reveals nothing about the data.
+
+use axum::body::Body;
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
+use bytes::Bytes;
+use quorate_pki::Role;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::TableName;
+use quorate_protocol::wire::FailureCode;
+
+use crate::body::BufferedBody;
+use crate::error::{ApiError, ErrorCode};
+use crate::routes::Route;
+use crate::state::AppState;
+use crate::{Backend, ClientIdentity, HttpPeer, body, path};
+
+/// The `WWW-Authenticate` challenge for a request without credentials.
+const CHALLENGE: &str = "Bearer realm=\"quorate\"";
+/// The `WWW-Authenticate` challenge for a request with an invalid token.
+const CHALLENGE_INVALID_TOKEN: &str = "Bearer realm=\"quorate\", error=\"invalid_token\"";
+
+/// The kind of an HTTP listener, which determines the credentials that it accepts and requires.
+#[derive(Debug)]
+pub(crate) enum ListenerKind {
+    /// `http.listen`, which serves the monitoring routes without credentials. It is not encrypted, so it accepts tokens
+    /// only over loopback. A request without a token has the `default_principal`, if there is one.
+    Plain { default_principal: Option<Role> },
+    /// A TLS listener or Unix socket from `[http.data]`.
+    Data,
+}
+
+/// The requirement that a request must meet to use a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AccessRule {
+    /// No credentials are needed.
+    Public,
+    /// No credentials are needed on `http.listen`. On the other listeners, any principal is accepted.
+    Monitoring,
+    /// The principal needs a grant on the table in the path: `read` for GET and HEAD, and otherwise `write`.
+    Table,
+    /// Any principal is accepted, and the handler calls [`check_table`] for each operation in the body.
+    EachOperation,
+}
+
+impl AccessRule {
+    pub(crate) const fn for_route(route: Route) -> Self {
+        match route {
+            Route::Items | Route::Range | Route::Keys | Route::Values | Route::Record | Route::Row | Route::Cell => {
+                Self::Table
+            }
+            Route::Batch => Self::EachOperation,
+            Route::Status | Route::Metrics => Self::Monitoring,
+            Route::OpenApi | Route::Health | Route::Readiness => Self::Public,
+        }
+    }
+}
+
+/// The request extension that records a successful access check. Handlers cannot reach the node without it.
+#[derive(Debug, Clone)]
+struct Authorization {
+    client: ClientIdentity,
+    grant: Option<(TableName, AccessLevel)>,
+}
+
+/// Checks a request against the [`AccessRule`] of its route, and attaches its principal for [`client_identity`].
+pub(crate) fn authorize<D: Backend>(state: &AppState<D>, route: Route, parts: &mut Parts) -> Result<(), ApiError> {
+    let has_table = match (AccessRule::for_route(route), &state.kind) {
+        (AccessRule::Public, _) | (AccessRule::Monitoring, ListenerKind::Plain { .. }) => return Ok(()),
+        (AccessRule::Monitoring, ListenerKind::Data) | (AccessRule::EachOperation, _) => false,
+        (AccessRule::Table, _) => true,
+    };
+    let client = ClientIdentity::Principal(authenticate(state, parts)?);
+    let level = if matches!(parts.method, Method::GET | Method::HEAD) { AccessLevel::Read } else { AccessLevel::Write };
+    let grant = if has_table { Some((path::table_of(route, parts.uri.path())?, level)) } else { None };
+    if let Some((table, level)) = &grant {
+        check_table(state, &client, table, *level)?;
+    }
+    parts.extensions.insert(Authorization { client, grant });
+    Ok(())
+}
+
+/// Checks that the principal `client` has at least `level` on `table`.
+pub(crate) fn check_table<D: Backend>(
+    state: &AppState<D>,
+    client: &ClientIdentity,
+    table: &TableName,
+    level: AccessLevel,
+) -> Result<(), ApiError> {
+    let ClientIdentity::Principal(principal) = client else { return Err(missing_identity()) };
+    Ok(state.backend.authorize(principal, table, level)?)
+}
+
+/// Returns the principal that [`authorize`] attached to a request.
+pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError> {
+    Ok(&parts.extensions.get::<Authorization>().ok_or_else(missing_identity)?.client)
+}
+
+/// Reads a request body of at most `limit` bytes, and then checks that the token and the grant are still valid.
+pub(crate) async fn read_body<D: Backend>(
+    state: &AppState<D>,
+    parts: &Parts,
+    body: Body,
+    limit: usize,
+) -> Result<BufferedBody, ApiError> {
+    let Authorization { client, grant } = parts.extensions.get().ok_or_else(missing_identity)?;
+    let buffered = body::read(body, limit, &state.body_budget, client).await?;
+    authenticate(state, parts)?;
+    if let Some((table, level)) = grant {
+        check_table(state, client, table, *level)?;
+    }
+    Ok(buffered)
+}
+
+/// Returns the metrics page. If the request has a principal, omits the series of the tables that it cannot read.
+pub(crate) fn visible_metrics<D: Backend>(state: &AppState<D>, parts: &Parts) -> Bytes {
+    let page = state.backend.metrics();
+    let Some(Authorization { client: ClientIdentity::Principal(principal), .. }) = parts.extensions.get() else {
+        return page;
+    };
+    let is_visible = |line: &&str| {
+        let label = line.split_once("table=\"").and_then(|(_, rest)| rest.split_once('"'));
+        let table = label.and_then(|(name, _)| TableName::new(Bytes::copy_from_slice(name.as_bytes())).ok());
+        table.is_none_or(|table| state.backend.may_read(principal, &table))
+    };
+    String::from_utf8_lossy(&page).split_inclusive('\n').filter(is_visible).collect::<String>().into()
+}
+
+/// Returns the principal of a request. An invalid token fails even if the connection has a certificate.
+fn authenticate<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Role, ApiError> {
+    let peer: &HttpPeer = parts.extensions.get().ok_or_else(missing_identity)?;
+    let principal = match (&state.kind, &peer.identity, bearer_token(&parts.headers)?) {
+        (ListenerKind::Plain { default_principal: Some(principal) }, _, None) => principal.clone(),
+        (ListenerKind::Plain { .. }, ClientIdentity::Address(address), _) if !address.is_loopback() => {
+            let text = "this listener is not encrypted and serves data only over loopback; use https:// with the \
+                address in http.data.listen, and replace any token that was sent here";
+            return Err(ApiError::failed(FailureCode::NotAllowed, text));
+        }
+        (_, _, Some(token)) => state.backend.authenticate(token).map_err(|failure| match failure.code {
+            FailureCode::NotAllowed => {
+                ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE_INVALID_TOKEN), failure.message)
+            }
+            _ => failure.into(),
+        })?,
+        (_, ClientIdentity::Principal(role @ (Role::Client(_) | Role::Admin(_))), None) => role.clone(),
+        // Members never use this API, and the certificate of a removed node stays valid until it expires.
+        (
+            _,
+            ClientIdentity::Principal(Role::Node(_)) | ClientIdentity::Address(_) | ClientIdentity::UnixUser(_),
+            None,
+        ) => {
+            let text = "this request needs credentials; send Authorization: Bearer TOKEN with a token from `quorate \
+                access token add`, or use TLS with a client or administrator certificate";
+            return Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE), text));
+        }
+    };
+    peer.set_authenticated();
+    Ok(principal)
+}
+
+/// Returns the token in the `Authorization` header, or `None` if there is no such header.
+fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+    let mut values = headers.get_all(AUTHORIZATION).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    match (value.to_str().ok().and_then(|text| text.split_once(' ')), values.next()) {
+        (Some((scheme, token)), None) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token.trim_ascii())),
+        _ => {
+            let text = "invalid Authorization header; send exactly one, of the form Authorization: Bearer TOKEN";
+            Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE_INVALID_TOKEN), text))
+        }
+    }
+}
+
+fn missing_identity() -> ApiError {
+    ApiError::new(ErrorCode::Internal, "the request has no client identity; please report this bug")
+}
