@@ -239,6 +239,13 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "audit",
+        &[
+            ("quorate audit --since 7d --admin alice", "Print the administrative actions of the last week"),
+            ("quorate audit --principal shop --json", "Print the actions and refused attempts of one principal"),
+        ],
+    ),
+    (
         "compact",
         &[
             ("quorate compact --admin alice", "Free the space of deleted data on all nodes"),

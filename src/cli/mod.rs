@@ -26,6 +26,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 mod access;
+mod audit;
 mod bench;
 mod cert;
 mod cluster;
@@ -120,6 +121,7 @@ enum Command {
     Cluster(cluster::ClusterArgs),
     Table(tables::TableArgs),
     Compact(compact::CompactArgs),
+    Audit(audit::AuditArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Cert(cert::CertArgs),
@@ -180,6 +182,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Cluster(args) => cluster::run(args, &connector),
         Command::Table(args) => tables::run(args, &connector),
         Command::Compact(args) => compact::run(args, &connector),
+        Command::Audit(args) => audit::run(args, &connector),
         Command::Import(args) => import::run(&args, &connector),
         Command::Export(args) => export::run(args, &connector),
         Command::Dev(args) => dev::run(args).map(|()| CommandOutcome::Success),

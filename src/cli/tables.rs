@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use quorate_client::{Client, ClientOptions, ClusterUsage, TableAdmin, TableChangeResult, TableSize, Usage};
 use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{ConflictPolicy, TableName, plural};
+use quorate_protocol::types::{AUDIT_TABLE, ConflictPolicy, TableName, plural};
 use serde_json::json;
 
 use super::address::parse_table_name;
@@ -294,7 +294,7 @@ async fn set(
 
 async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<CommandOutcome> {
     if name.is_model_table() {
-        bail!("cannot drop {}: it is an internal table of the object store; use `quorate object rm`", name.as_str());
+        bail!("cannot drop {}: it is an internal table; to delete objects, use `quorate object rm`", name.as_str());
     }
     let tables = client.tables();
     tables.check_admin(name).await?;
@@ -313,10 +313,8 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
     }
     let deleted = delete_all(&tables, name).await?;
     let mut text = format!("dropped table {} ({} deleted)\n", name.as_str(), plural(deleted, "item"));
-    if has_settings {
-        let changed = tables.change(name, current, None).await?;
-        text.push_str(&unreached_note(&changed));
-    }
+    // A table without settings needs this request too, because the audit log records it.
+    text.push_str(&unreached_note(&tables.change(name, current, None).await?));
     output::print(text.as_bytes())?;
     Ok(CommandOutcome::Success)
 }
@@ -388,6 +386,7 @@ fn listed_tables<'a>(all: &'a Tables, usage: &'a ClusterUsage) -> BTreeMap<&'a s
             listed.insert(name.as_str(), *usage);
         }
     }
+    listed.remove(AUDIT_TABLE);
     listed
 }
 

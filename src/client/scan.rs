@@ -1,7 +1,8 @@
 //! Scans, which list item addresses one partition at a time, from enough owners to include every acknowledged item.
 //!
 //! Keys are in hash order, and the items of a key in sort-key order. The order is the same in every scan of a cluster,
-//! regardless of which nodes respond. A scan of all tables lists each partition table by table.
+//! regardless of which nodes respond. A scan of all tables lists each partition table by table, and omits the
+//! audit table.
 //!
 //! # Limitations
 //!

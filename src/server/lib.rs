@@ -17,6 +17,7 @@
 //! | `access` | Enforcement of the access policy |
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
 //! | `api` | The backend of the HTTP and S3 APIs, their thread, and object garbage collection |
+//! | [`audit`] | The audit log of administrative actions |
 //! | `s3` | The S3 API |
 //! | [`metrics`] | Prometheus metrics |
 //! | `systemd` | `sd_notify` messages, health checks and the watchdog |
@@ -26,6 +27,7 @@
 
 mod access;
 mod api;
+pub mod audit;
 mod clock;
 mod cluster;
 mod entropy;

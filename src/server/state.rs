@@ -25,6 +25,7 @@ use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::oneshot;
 
 use crate::access::AccessControl;
+use crate::audit::AuditLog;
 use crate::clock::Clock;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
@@ -80,6 +81,8 @@ pub(crate) struct NodeShared {
     pub(crate) storage_stats: Arc<SharedStats>,
     /// The interface to the storage engine's compactor thread.
     pub(crate) compaction: Arc<CompactionControl>,
+    /// The log of administrative actions.
+    pub(crate) audit: AuditLog,
     /// The sampler of the process's resource usage.
     pub(crate) process: ProcessSampler,
     /// Request counters of the HTTP API.
@@ -135,6 +138,7 @@ impl NodeShared {
             cert_reload: Arc::default(),
             storage_stats: Arc::default(),
             compaction: Arc::default(),
+            audit: AuditLog::default(),
             process: ProcessSampler::default(),
             http: HttpCounters::default(),
             objects: ObjectCounters::default(),

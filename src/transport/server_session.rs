@@ -37,6 +37,11 @@ pub trait RequestHandler {
     /// Handles an authorized request without blocking. The reply goes to `sender`, either now or later.
     fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame);
 
+    /// Observes a request that the sender's role does not permit. The session sends the rejection.
+    fn on_denied(&self, peer: &Peer, frame: &Frame) {
+        let _: (&Peer, &Frame) = (peer, frame);
+    }
+
     /// Handles a QUIC datagram. Only connections for gossip and administration carry datagrams.
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         let _: (&Peer, Bytes) = (peer, datagram);
@@ -189,6 +194,9 @@ impl<H: RequestHandler> ServerSession<H> {
             self.handler.on_frame(&self.peer, sender, frame);
             return Ok(());
         };
+        if failure.code == FailureCode::NotAllowed {
+            self.handler.on_denied(&self.peer, &frame);
+        }
         self.stats.record(match failure.code {
             FailureCode::NotAllowed => TransportEvent::NotAllowed,
             _ => TransportEvent::Unsupported,

@@ -73,7 +73,7 @@ fn http_client(cluster: &TestCluster, principal: &str) -> HttpClient {
     cluster.http(0).with_token(Some(&add_token(cluster, principal)[1]))
 }
 
-fn s3_client(cluster: &TestCluster, principal: &str) -> S3Client {
+pub(crate) fn s3_client(cluster: &TestCluster, principal: &str) -> S3Client {
     S3Client::new(cluster.s3_address(0), &access(cluster, &format!("key add {principal} --json")).json())
 }
 

@@ -47,6 +47,7 @@
 //! | `quic_fairness` | Isolation from a greedy client or unauthenticated peers over QUIC |
 //! | `http_fairness` | Isolation from idle connections and stalled uploads over HTTP |
 //! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
+//! | `audit` | The audit log and `quorate audit` |
 //! | `cert_rotation` | Expired, renewed, revoked and invalid certificates |
 //! | `file_permissions` | Ownership and modes of files, and escaping of terminal output |
 //! | `config` | `quorate config`, environment variables, man pages and shell completions |
@@ -65,6 +66,7 @@ mod support;
 mod access;
 mod access_web;
 mod addresses;
+mod audit;
 mod bad_peers;
 mod bad_requests;
 mod batch;

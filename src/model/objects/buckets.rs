@@ -19,7 +19,7 @@ use super::upload::{Upload, first_manifest_address};
 use crate::registers::RegisterStore;
 
 /// The table that stores the creation time of every bucket, under a single key.
-const BUCKETS_TABLE: &str = "quorate.buckets.cas";
+pub const BUCKETS_TABLE: &str = "quorate.buckets.cas";
 const BUCKETS_KEY: &str = "all";
 /// The key of the deleted buckets in the GC table. It is not a valid bucket name.
 const DELETED_KEY: &str = "_deleted";

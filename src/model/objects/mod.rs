@@ -40,7 +40,7 @@ mod store;
 mod upload;
 mod write;
 
-pub use buckets::ListedBucket;
+pub use buckets::{BUCKETS_TABLE, ListedBucket};
 pub use chunking::ByteSource;
 pub use commit::ObjectCondition;
 pub use error::ObjectError;

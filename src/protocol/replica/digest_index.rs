@@ -27,7 +27,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
 use crate::merkle::{LeafSet, ListedItem, index_order};
-use crate::types::PartitionId;
+use crate::types::{PartitionId, TableOwner};
 
 const HASH_BYTES: usize = 8;
 const VALUE_BYTES: usize = 8 + 4 + 1;
@@ -249,12 +249,20 @@ impl ScanRange {
         [&[KeyKind::Digest as u8], &self.table[..], terminator].concat()
     }
 
-    /// Reads the page from the digest index.
+    /// Reads the page from the digest index. A scan of all tables skips those that belong to the nodes, which a client
+    /// can neither read nor restore.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScanPage {
         let (mut page, mut codec, prefix) = (ScanPage::default(), DigestCodec::default(), self.prefix());
         let after = self.after.as_ref().map_or_else(Vec::new, |key| row_key_after(key.as_bytes()));
         cursor.seek((&after).max(&prefix));
         while let Some((key, value)) = index_row(cursor).filter(|(key, _)| key.table_prefix.starts_with(&prefix)) {
+            if self.table.is_empty()
+                && matches!(key.table_prefix, [_, name @ .., 0] if TableOwner::of(name) == TableOwner::Node)
+            {
+                let target = key.next_table();
+                cursor.seek(&target);
+                continue;
+            }
             if page.keys.len() >= self.limit.max(1) {
                 page.more = true;
                 break;

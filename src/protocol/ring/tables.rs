@@ -115,6 +115,11 @@ impl Tables {
         Self(self.0.iter().filter(|(name, _)| keep(name)).map(|(name, entry)| (name.clone(), entry.clone())).collect())
     }
 
+    /// Returns the entries of all tables, including dropped ones.
+    pub fn entries(&self) -> impl Iterator<Item = (&str, &TableEntry)> {
+        self.0.iter().map(|(name, entry)| (name.as_str(), entry))
+    }
+
     /// Returns the latest entry of a table, even if the table was dropped.
     #[must_use]
     pub fn entry(&self, name: &str) -> Option<&TableEntry> {

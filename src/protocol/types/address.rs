@@ -74,6 +74,9 @@ impl TableOwner {
 /// The table of the object store's GC records and read leases. Nodes accept them even on a nearly full disk.
 pub const OBJECT_GC_TABLE: &str = "quorate.object-garbage";
 
+/// The table in which nodes record administrative actions.
+pub const AUDIT_TABLE: &str = "quorate.audit";
+
 /// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableName(Bytes);

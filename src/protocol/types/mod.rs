@@ -12,7 +12,9 @@ mod policy;
 mod quorum;
 mod time;
 
-pub use address::{Address, AddressError, OBJECT_GC_TABLE, SortKey, TableKindError, TableName, TableOwner};
+pub use address::{
+    AUDIT_TABLE, Address, AddressError, OBJECT_GC_TABLE, SortKey, TableKindError, TableName, TableOwner,
+};
 pub use durability::Durability;
 pub use expiry::{Expiry, ExpiryError};
 pub use histogram::{BatchSizes, Histogram, Scale, Seconds, SiblingCounts};

@@ -144,6 +144,7 @@ impl NodeBackend {
                 ("ca", credentials.authority_not_after().as_unix()),
             ],
             access_denials: self.shared.access.denials(),
+            audit: self.shared.audit.stats(),
             certificate_renewals: self.shared.cert_reload.reloads(),
             certificate_reload_failing: self.shared.cert_reload.is_failing(),
             last_scrape: *self.last_scrape.lock().unwrap_or_else(PoisonError::into_inner),

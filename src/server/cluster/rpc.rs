@@ -23,6 +23,7 @@ use quorate_transport::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::peer_clocks::PeerClocks;
+use crate::audit::{self, AuditOutcome, PendingActions};
 use crate::limits::accept::{AcceptPolicy, SessionHandler};
 use crate::limits::control_rate::RateLimiter;
 use crate::node::bootstrap::Bootstrap;
@@ -132,27 +133,54 @@ impl RequestHandler for ControlHandler {
         }
     }
 
+    fn on_denied(&self, peer: &Peer, frame: &Frame) {
+        audit::frames::record_denied(&self.0.shared, peer, frame);
+    }
+
     fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame) {
-        let reply = self.handle(peer, &frame, sender);
-        if let Some((kind, body)) = reply.unwrap_or_else(|failure| Some((Kind::Error, encode_control(&failure)))) {
-            self.send(sender, frame.header.correlation, kind, body);
+        let shared = &self.0.shared;
+        let mut responder = Responder { sender: sender.clone(), correlation: frame.header.correlation, audit: None };
+        if let Err(failure) = shared.access.authorize_frame(&peer.identity().role, &frame) {
+            self.on_denied(peer, &frame);
+            return responder.send(shared, Err(failure));
+        }
+        responder.audit = audit::frames::start(shared, peer, &frame);
+        if let Some(reply) = self.handle(peer, &frame, &mut responder).transpose() {
+            responder.send(shared, reply);
         }
     }
 }
 
-impl ControlHandler {
-    fn send(&self, sender: &FrameSender, correlation: u64, kind: Kind, body: Bytes) {
-        let layout = self.0.shared.view().map(|view| view.layout.id()).unwrap_or_default();
-        let frame = Frame::new(Header::new(kind, correlation, 0, layout), body);
-        send_reply(sender, frame.to_bytes());
+/// The sender of the reply to one control request. It first records the outcome of an administrative action.
+struct Responder {
+    sender: FrameSender,
+    correlation: u64,
+    audit: Option<PendingActions>,
+}
+
+impl Responder {
+    /// Returns the responder for a task that replies later.
+    fn defer(&mut self) -> Self {
+        Self { sender: self.sender.clone(), correlation: self.correlation, audit: self.audit.take() }
     }
 
-    /// Handles a control request. Returns the reply, or `None` if it is sent asynchronously or none is needed.
-    fn handle(&self, peer: &Peer, frame: &Frame, sender: &FrameSender) -> Result<Option<(Kind, Bytes)>, Failure> {
+    fn send(self, shared: &NodeShared, reply: Result<(Kind, Bytes), Failure>) {
+        match (self.audit, &reply) {
+            (None, _) => {}
+            (Some(pending), Ok(_)) => pending.finish(AuditOutcome::Ok, None),
+            (Some(pending), Err(failure)) => pending.fail(failure),
+        }
+        let (kind, body) = reply.unwrap_or_else(|failure| (Kind::Error, encode_control(&failure)));
+        let layout = shared.view().map(|view| view.layout.id()).unwrap_or_default();
+        send_reply(&self.sender, Frame::new(Header::new(kind, self.correlation, 0, layout), body).to_bytes());
+    }
+}
+
+impl ControlHandler {
+    /// Handles an authorized request. Returns the reply, or `None` if it is sent asynchronously or none is needed.
+    fn handle(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<Option<(Kind, Bytes)>, Failure> {
         let shared = &self.0.shared;
         let role = &peer.identity().role;
-        shared.access.authorize_frame(role, frame)?;
-        let (sender, correlation) = (sender.clone(), frame.header.correlation);
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, encode_control(&shared.status())))),
@@ -161,7 +189,7 @@ impl ControlHandler {
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
-                self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata)));
+                self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata)));
                 Ok(None)
             }
             Some(Kind::Metadata) => {
@@ -172,7 +200,7 @@ impl ControlHandler {
                 let (expected, record) = decode_with_layout(&frame.body, "change").map_err(bad_input)?;
                 let metadata = ClusterMetadata::from_record(record).map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
-                self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
+                self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
                 Ok(None)
             }
             Some(Kind::Tables) => {
@@ -186,7 +214,7 @@ impl ControlHandler {
                 };
                 let command = |reply_tx| ControlCommand::ChangeTable(author, change, reply_tx);
                 let (access, role) = (shared.access.clone(), role.clone());
-                self.submit(sender, correlation, command, move |tables| {
+                self.submit(responder, command, move |tables| {
                     Ok((Kind::TablesReply, access.visible_tables(&role, &tables?)))
                 });
                 Ok(None)
@@ -196,9 +224,7 @@ impl ControlHandler {
                 Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout))))
             }
             Some(Kind::State) => {
-                self.submit(sender, correlation, ControlCommand::State, |state| {
-                    Ok((Kind::StateReply, encode_control(&state)))
-                });
+                self.submit(responder, ControlCommand::State, |state| Ok((Kind::StateReply, encode_control(&state))));
                 Ok(None)
             }
             Some(kind @ (Kind::Create | Kind::Join)) => {
@@ -208,13 +234,13 @@ impl ControlHandler {
                     _ => Bootstrap::new(spec, record).map_err(bad_input)?,
                 };
                 let command = |reply_tx| ControlCommand::Create(Box::new(bootstrap), reply_tx);
-                self.submit(sender, correlation, command, |state| Ok((Kind::Created, encode_control(&state?))));
+                self.submit(responder, command, |state| Ok((Kind::Created, encode_control(&state?))));
                 Ok(None)
             }
             Some(Kind::Rekey) => {
                 let rekey: RekeyRequest = decode_control(&frame.body, "rekey").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::Rekey(Box::new(rekey), reply_tx);
-                self.submit(sender, correlation, command, |state| Ok((Kind::StateReply, encode_control(&state?))));
+                self.submit(responder, command, |state| Ok((Kind::StateReply, encode_control(&state?))));
                 Ok(None)
             }
             Some(Kind::CheckTableAdmin) => {
@@ -224,18 +250,18 @@ impl ControlHandler {
             Some(Kind::ChangeAccess) => {
                 let change = decode_control(&frame.body, "access policy").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::ChangeAccess(change, reply_tx);
-                self.submit(sender, correlation, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
+                self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
                 Ok(None)
             }
             Some(Kind::Members) => {
                 let gossip = shared.gossip().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
-            Some(Kind::Compact) => self.handle_compact(peer, frame).map(|reply| Some((Kind::CompactReply, reply))),
-            Some(Kind::Reach) => self.handle_reach(frame, sender).map(|()| None),
-            Some(Kind::Rejoin) => self.handle_rejoin(peer, sender, correlation).map(|()| None),
+            Some(Kind::Compact) => self.handle_compact(frame).map(|reply| Some((Kind::CompactReply, reply))),
+            Some(Kind::Reach) => self.handle_reach(frame, responder).map(|()| None),
+            Some(Kind::Rejoin) => self.handle_rejoin(peer, responder).map(|()| None),
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
-            Some(Kind::EpochCheck) => self.handle_epoch_check(peer, frame, sender).map(|()| None),
+            Some(Kind::EpochCheck) => self.handle_epoch_check(peer, frame, responder).map(|()| None),
             _ => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!(
@@ -246,44 +272,41 @@ impl ControlHandler {
         }
     }
 
-    fn handle_compact(&self, peer: &Peer, frame: &Frame) -> Result<Bytes, Failure> {
+    fn handle_compact(&self, frame: &Frame) -> Result<Bytes, Failure> {
         let shared = &self.0.shared;
         shared.view().ok_or_else(uninitialized)?;
         let request: CompactRequest = decode_control(&frame.body, "compact").map_err(bad_input)?;
         if request == CompactRequest::Start {
-            tracing::info!(requester = ?peer.identity().role, "compacting all column families");
             shared.compaction.start();
         }
         Ok(encode_control(&shared.compaction.progress()))
     }
 
-    fn handle_epoch_check(&self, peer: &Peer, frame: &Frame, sender: FrameSender) -> Result<(), Failure> {
+    fn handle_epoch_check(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let node = peer
             .node()
             .ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can request a disk rollback check"))?;
         let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
         let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
-        self.submit(sender, frame.header.correlation, command, |check_reply| {
-            Ok((Kind::EpochCheckReply, encode_control(&check_reply)))
-        });
+        self.submit(responder, command, |check_reply| Ok((Kind::EpochCheckReply, encode_control(&check_reply))));
         Ok(())
     }
 
-    fn handle_reach(&self, frame: &Frame, sender: FrameSender) -> Result<(), Failure> {
+    fn handle_reach(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let request = decode_control(&frame.body, "reachability check").map_err(bad_input)?;
         super::reach::validate(&request).map_err(bad_input)?;
-        let (handler, correlation) = (Self(self.0.clone()), frame.header.correlation);
+        let (cx, responder) = (self.0.clone(), responder.defer());
         tokio::spawn(async move {
-            let unreachable = super::reach::check(&handler.0, &request).await;
-            handler.send(&sender, correlation, Kind::ReachReply, encode_control(&unreachable));
+            let unreachable = super::reach::check(&cx, &request).await;
+            responder.send(&cx.shared, Ok((Kind::ReachReply, encode_control(&unreachable))));
         });
         Ok(())
     }
 
-    fn handle_rejoin(&self, peer: &Peer, sender: FrameSender, correlation: u64) -> Result<(), Failure> {
+    fn handle_rejoin(&self, peer: &Peer, responder: &mut Responder) -> Result<(), Failure> {
         let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
         let command = |reply_tx| ControlCommand::Rejoin(node, reply_tx);
-        self.submit(sender, correlation, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(uninitialized)?)));
+        self.submit(responder, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(uninitialized)?)));
         Ok(())
     }
 
@@ -300,14 +323,13 @@ impl ControlHandler {
     /// Queues a command for the control loop and sends its result to the peer when it completes.
     fn submit<T: Send + 'static>(
         &self,
-        sender: FrameSender,
-        correlation: u64,
+        responder: &mut Responder,
         command: impl FnOnce(oneshot::Sender<T>) -> ControlCommand,
         encode_reply: impl FnOnce(T) -> Result<(Kind, Bytes), Failure> + Send + 'static,
     ) {
         let (reply_tx, reply_rx) = oneshot::channel();
         let sent = self.0.commands.try_send(command(reply_tx));
-        let handler = Self(self.0.clone());
+        let (shared, responder) = (self.0.shared.clone(), responder.defer());
         tokio::spawn(async move {
             let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
             let reply = match sent {
@@ -318,8 +340,7 @@ impl ControlHandler {
                 Err(mpsc::error::TrySendError::Closed(_)) => Err(stopping()),
                 Ok(()) => reply_rx.await.map_err(|_| stopping()).and_then(encode_reply),
             };
-            let (kind, body) = reply.unwrap_or_else(|failure| (Kind::Error, encode_control(&failure)));
-            handler.send(&sender, correlation, kind, body);
+            responder.send(&shared, reply);
         });
     }
 }

@@ -122,6 +122,10 @@ impl<H: RequestHandler> RequestHandler for RateLimitedHandler<H> {
         self.handler.on_frame(peer, sender, frame);
     }
 
+    fn on_denied(&self, peer: &Peer, frame: &Frame) {
+        self.handler.on_denied(peer, frame);
+    }
+
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         self.handler.on_datagram(peer, datagram);
     }

@@ -658,6 +658,15 @@ const METRICS: &[Metric] = &[
     gauge("quorate_certificate_reload_failing", "1 if the certificate files on disk cannot be loaded.", |n| {
         f64::from(u8::from(n.certificate_reload_failing))
     }),
+    gauge("quorate_audit_entries_queued", "Audit entries waiting to be written to the audit table.", |n| {
+        n.audit.queued as f64
+    }),
+    counter("quorate_audit_entries_dropped_total", "Audit entries that were logged but could not be stored.", |n| {
+        n.audit.dropped
+    }),
+    counter("quorate_audit_refusals_suppressed_total", "Refused attempts over the audit log's rate limit.", |n| {
+        n.audit.suppressed
+    }),
     family(
         "quorate_certificate_not_after_seconds",
         Gauge,

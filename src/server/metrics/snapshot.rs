@@ -55,6 +55,8 @@ pub struct NodeStats {
     pub certificates: Vec<(&'static str, u64)>,
     /// The number of requests that access control denied.
     pub access_denials: u64,
+    /// The counters of the audit log.
+    pub audit: crate::audit::AuditStats,
     /// The number of successful certificate reloads.
     pub certificate_renewals: u64,
     /// Whether the certificate files on disk currently fail to load.

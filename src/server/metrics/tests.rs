@@ -126,6 +126,7 @@ fn node_stats() -> NodeStats {
         process: ProcessStats::default(),
         certificates: vec![("node", 1_800_000_000), ("ca", 2_000_000_000)],
         access_denials: 1,
+        audit: crate::audit::AuditStats::default(),
         certificate_renewals: 1,
         certificate_reload_failing: false,
         last_scrape: None,

@@ -16,6 +16,9 @@ use quorate_pki::{CertTime, CredentialFiles, Credentials, CredentialsError, Relo
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::audit::{Action, AuditOutcome, record_local};
+use crate::state::NodeShared;
+
 /// The interval between polls of the certificate files.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of bytes hashed per file to detect a change, far more than any certificate needs.
@@ -81,7 +84,8 @@ impl CertReloader {
     }
 
     /// Polls the certificate files until the node stops.
-    pub(crate) async fn run(mut self, current: ReloadableCredentials, handle: std::sync::Arc<CertReloadHandle>) {
+    pub(crate) async fn run(mut self, current: ReloadableCredentials, shared: std::sync::Arc<NodeShared>) {
+        let handle = &shared.cert_reload;
         loop {
             let forced = tokio::time::timeout(POLL_INTERVAL, handle.trigger.notified()).await.is_ok();
             // The files may be on a network file system, which must not block the control thread.
@@ -91,7 +95,12 @@ impl CertReloader {
             });
             let Ok((reloader, result)) = task.await else { return };
             self = reloader;
-            self.apply(result, forced, &current, &handle);
+            let (reloads, was_failing) = (handle.reloads(), handle.is_failing());
+            self.apply(result, forced, &current, handle);
+            if handle.reloads() > reloads || handle.is_failing() && !was_failing {
+                let outcome = if handle.is_failing() { AuditOutcome::Failed } else { AuditOutcome::Ok };
+                record_local(&shared, Action::new("certificates.reload", &shared.config.name), outcome);
+            }
         }
     }
 

@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::access_policy::PolicyFetches;
 use crate::api::backend;
 use crate::api::thread::HttpThread;
+use crate::audit::{self, Action, AuditOutcome};
 use crate::clock::Clock;
 use crate::cluster::authorize::RosterAuthorizer;
 use crate::cluster::membership::Gossip;
@@ -159,7 +160,7 @@ impl ControlPlane {
                 reachability: shared.reachability.clone(),
                 clock: shared.clock,
                 admission: shared.admission.clone(),
-                access: shared.access.clone(),
+                shared: shared.clone(),
             })?);
         }
         let (authorizer, budgets, rejections) =
@@ -168,7 +169,7 @@ impl ControlPlane {
         let accept_policy =
             AcceptPolicy { authorizer, stats, budgets, rejections, reachability: shared.reachability.clone() };
         tokio::spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
-        tokio::spawn(reloader.run(current.clone(), shared.cert_reload.clone()));
+        tokio::spawn(reloader.run(current.clone(), shared.clone()));
         let rate_limiter = RateLimiter::default();
         let cx = ControlContext {
             shared: shared.clone(),
@@ -202,6 +203,14 @@ impl ControlPlane {
 
     /// Starts the HTTP and control listeners and, if the node is already a member, activates its shards.
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
+        tokio::spawn(audit::writer::run(self.shared.clone()));
+        if self.accept_loss {
+            audit::record_local(
+                &self.shared,
+                Action::new("node.accept_loss", &self.shared.config.name),
+                AuditOutcome::Ok,
+            );
+        }
         if let Some(spec) = self.spec.clone() {
             self.start_purge(self.disk_origin, &spec.roster).await?;
         }
@@ -401,6 +410,7 @@ impl ControlPlane {
         if let Some(http) = self.http.take() {
             http.shutdown().await;
         }
+        audit::writer::flush(&self.shared).await;
         for inbox in &self.shared.inboxes {
             inbox.push(ShardInput::Stop(STOP_TIMEOUT));
         }

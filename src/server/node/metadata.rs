@@ -83,7 +83,7 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        if current.and_then(|entry| entry.settings) == change.settings && current.is_some() {
+        if current.and_then(|entry| entry.settings) == change.settings {
             return Ok(view.tables().clone());
         }
         let now = self.shared.clock.now();
@@ -100,7 +100,6 @@ impl ControlPlane {
         }
         let next =
             view.tables().change(&name, change.settings, author, now.wall_time).map_err(|error| bad_input(&error))?;
-        tracing::info!(table = name.as_str(), settings = ?change.settings, author, "changing table settings");
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
         self.merge_metadata(ClusterMetadata::clone(&metadata).with_tables(next)).await.map_err(unreadable)?;
         // Push the change now instead of waiting for gossip to detect it.

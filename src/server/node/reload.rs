@@ -7,6 +7,8 @@
 
 use quorate_config::{ConfigError, ServerConfig};
 
+use crate::audit::AuditOutcome;
+
 /// The result of reloading one component: a description of the change, `None` if nothing changed, or an error message.
 pub type ReloadResult = Result<Option<String>, String>;
 
@@ -53,12 +55,14 @@ impl ConfigReloader {
         self.subscribers.push(ReloadSubscriber { name, fields, callback: Box::new(callback) });
     }
 
-    /// Reloads the configuration and returns a one-line summary of the result.
-    pub(crate) fn reload(&mut self) -> String {
+    /// Reloads the configuration and returns a one-line summary of the result. Passes each attempted change to `audit`,
+    /// without error messages, which can quote the file.
+    pub(crate) fn reload(&mut self, audit: impl Fn(&str, AuditOutcome)) -> String {
         let config = match (self.load)() {
             Ok(config) => config,
             Err(error) => {
                 tracing::error!(%error, "reload failed; keeping the current configuration");
+                audit("configuration", AuditOutcome::Failed);
                 return format!("reload failed, keeping the current configuration: {error}");
             }
         };
@@ -69,10 +73,13 @@ impl ConfigReloader {
                 Ok(None) => {}
                 Ok(Some(message)) => {
                     tracing::info!("reloaded: {name}: {message}");
-                    report.push(format!("{name}: {message}"));
+                    let change = format!("{name}: {message}");
+                    audit(&change, AuditOutcome::Ok);
+                    report.push(change);
                 }
                 Err(reason) => {
                     tracing::error!("failed to reload {name}: {reason}");
+                    audit(name, AuditOutcome::Failed);
                     report.push(format!("{name} unchanged: {reason}"));
                 }
             }
@@ -122,7 +129,7 @@ mod tests {
                 level => Ok(Some(level.to_owned())),
             }
         });
-        (reloader.reload(), calls.take())
+        (reloader.reload(|_, _| ()), calls.take())
     }
 
     #[test]

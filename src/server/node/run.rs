@@ -7,6 +7,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::reload::ConfigReloader;
 use super::{Node, NodeError, NodeOptions};
+use crate::audit::{Action, record_local};
 use crate::systemd::supervisor::Supervisor;
 
 /// The interval at which the main thread checks whether the node has stopped.
@@ -70,7 +71,8 @@ fn run_supervised(
             break;
         }
         supervisor.reloading();
-        supervisor.reloaded(reloader.reload());
+        let audit = |change: &str, outcome| record_local(&node.shared, Action::new("config.reload", change), outcome);
+        supervisor.reloaded(reloader.reload(audit));
     }
     supervisor.stopping();
     node.start_drain();

@@ -24,6 +24,7 @@ use super::handler::bucket_name;
 use super::operations::{AccessRule, access_rule};
 use super::service::{RequestState, SLOW_DOWN, reserve};
 use super::signature;
+use crate::audit::{Action, AuditOutcome, PendingActions};
 use crate::state::NodeShared;
 
 /// The hook through which the `s3s` library looks up the access key of an S3 request and checks its permissions.
@@ -82,12 +83,21 @@ impl S3Access for S3Authorizer {
         let grants = required_grants(context)?;
         let caller = state.caller.get_or_init(|| S3Caller {
             shared: self.shared.clone(),
+            source: state.peer.identity().clone(),
             key_id,
             principal,
             grants,
             denial: Arc::default(),
         });
-        caller.authorize()?;
+        caller.authorize().inspect_err(|_| {
+            let action = match context.s3_op().name() {
+                "CreateBucket" => "bucket.create",
+                "DeleteBucket" => "bucket.delete",
+                _ => return,
+            };
+            let bucket = context.s3_path().get_bucket_name().unwrap_or_default();
+            caller.start_action(action, bucket).finish(AuditOutcome::Denied, None);
+        })?;
         reject_unsupported_headers(context.s3_op().name(), context.method(), context.headers())?;
         // Only authorized requests reserve memory, and they do so before `s3s` reads their body.
         let charge = reserve(&self.memory, &caller.identity(), state.body_bytes).await;
@@ -101,6 +111,7 @@ impl S3Access for S3Authorizer {
 #[derive(Debug, Clone)]
 pub(super) struct S3Caller {
     shared: Arc<NodeShared>,
+    source: ClientIdentity,
     key_id: String,
     principal: Role,
     grants: Vec<(BucketName, AccessLevel)>,
@@ -132,6 +143,11 @@ impl S3Caller {
     /// Returns whether the principal may read `bucket`, without counting a denial.
     pub(super) fn may_read(&self, bucket: &BucketName) -> bool {
         self.shared.access.allows(&self.principal, Resource::bucket(bucket.as_str()), AccessLevel::Read)
+    }
+
+    /// Starts an administrative action of this sender, for the audit log.
+    pub(super) fn start_action(&self, name: &'static str, bucket: &str) -> PendingActions {
+        PendingActions::start(&self.shared, &self.principal, self.source.to_string(), vec![Action::new(name, bucket)])
     }
 
     /// Returns the identity toward whose quotas the request counts.

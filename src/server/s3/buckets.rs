@@ -1,6 +1,7 @@
 //! S3 bucket operations.
 
 use quorate_model::objects::ObjectError;
+use quorate_protocol::wire::Failure;
 use s3s::dto::{
     Bucket, CreateBucketInput, CreateBucketOutput, DeleteBucketInput, DeleteBucketOutput, GetBucketLocationInput,
     GetBucketLocationOutput, GetBucketVersioningInput, GetBucketVersioningOutput, HeadBucketInput, HeadBucketOutput,
@@ -10,6 +11,7 @@ use s3s::{S3Request, S3Response, S3Result, s3_error};
 
 use super::error::to_s3_error;
 use super::handler::{S3Handler, bucket_name, caller, to_timestamp};
+use crate::audit::{AuditOutcome, PendingActions};
 
 impl S3Handler {
     pub(super) async fn create(
@@ -20,7 +22,8 @@ impl S3Handler {
             return Err(s3_error!(NotImplemented, "object locks are not supported; nothing was changed"));
         }
         let name = bucket_name(&request.input.bucket)?;
-        match self.objects(&request)?.create_bucket(&name).await {
+        let action = caller(&request)?.start_action("bucket.create", name.as_str());
+        match audited(action, self.objects(&request)?.create_bucket(&name).await) {
             // In the default AWS region, us-east-1, re-creating one's own bucket succeeds.
             Err(ObjectError::BucketExists(_)) if request.input.create_bucket_configuration.is_none() => {}
             result => result.map_err(to_s3_error)?,
@@ -38,7 +41,8 @@ impl S3Handler {
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
         let name = bucket_name(&request.input.bucket)?;
-        self.objects(&request)?.delete_bucket(&name).await.map_err(to_s3_error)?;
+        let action = caller(&request)?.start_action("bucket.delete", name.as_str());
+        audited(action, self.objects(&request)?.delete_bucket(&name).await).map_err(to_s3_error)?;
         Ok(S3Response::new(DeleteBucketOutput {}))
     }
 
@@ -95,6 +99,18 @@ impl S3Handler {
     async fn require_bucket<T>(&self, request: &S3Request<T>, bucket: &str) -> S3Result<()> {
         self.objects(request)?.find_bucket(&bucket_name(bucket)?).await.map(drop).map_err(to_s3_error)
     }
+}
+
+/// Records the result of creating or deleting a bucket, and returns it.
+fn audited(action: PendingActions, result: Result<(), ObjectError<Failure>>) -> Result<(), ObjectError<Failure>> {
+    match &result {
+        Ok(()) => action.finish(AuditOutcome::Ok, None),
+        Err(ObjectError::BucketExists(_) | ObjectError::NoSuchBucket(_)) => action.discard(),
+        Err(ObjectError::BucketNotEmpty(_)) => action.finish(AuditOutcome::Failed, Some("not_empty")),
+        Err(ObjectError::Store(failure)) => action.fail(failure),
+        Err(_) => action.finish(AuditOutcome::Unknown, None),
+    }
+    result
 }
 
 /// Returns the fixed owner that is reported for all buckets and objects.

@@ -24,10 +24,11 @@ use super::driver::{ShardDriver, ShardExit};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::{LinkContext, ShardLinks};
 use super::reachability::Reachability;
-use crate::access::AccessControl;
+use crate::audit;
 use crate::clock::Clock;
 use crate::limits::accept::{AcceptPolicy, Acceptor, SessionHandler};
 use crate::limits::admission::Admission;
+use crate::state::NodeShared;
 
 /// The parameters for spawning a shard thread and binding its port.
 #[derive(Debug)]
@@ -41,7 +42,7 @@ pub(crate) struct ShardThreadOptions {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) clock: Clock,
     pub(crate) admission: Admission,
-    pub(crate) access: Arc<AccessControl>,
+    pub(crate) shared: Arc<NodeShared>,
 }
 
 /// The message that activates a shard thread once the node is a cluster member.
@@ -172,7 +173,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
         hello,
         stats: options.stats.clone(),
         admission: options.admission.clone(),
-        access: options.access.clone(),
+        shared: options.shared.clone(),
         clock: options.clock,
         credentials: options.credentials.clone(),
     };
@@ -205,7 +206,7 @@ pub(crate) struct ShardSessionHandler {
     hello: Hello,
     stats: Arc<TransportStats>,
     admission: Admission,
-    access: Arc<AccessControl>,
+    shared: Arc<NodeShared>,
     clock: Clock,
     credentials: ReloadableCredentials,
 }
@@ -219,14 +220,21 @@ impl SessionHandler for ShardSessionHandler {
     /// queued for the shard.
     async fn serve(self, session: Session) -> SessionError {
         let admission = self.admission.for_role(&session.peer().identity().role);
-        let Self { inbox, stats, clock, credentials, access, .. } = self;
+        let Self { inbox, stats, clock, credentials, shared, .. } = self;
         let gate = Some(inbox.gate());
         let on_frame = move |peer: &Peer, sender: &FrameSender, frame: Frame| {
-            let authorized = access.authorize_frame(&peer.identity().role, &frame);
+            let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
+            let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             match authorized.and_then(|()| admission.admit(frame.body.len())) {
                 Ok(permit) => {
                     let reply_to = match frame.kind() {
-                        Some(Kind::Usage) => ReplyTo::Local(access.usage_filter(peer, sender), permit),
+                        Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
+                        Some(Kind::Update) => match audit::frames::start(&shared, peer, &frame) {
+                            Some(pending) => {
+                                ReplyTo::Local(audit::frames::update_recorder(pending, sender.clone()), permit)
+                            }
+                            None => ReplyTo::Stream(sender.clone(), permit),
+                        },
                         _ => ReplyTo::Stream(sender.clone(), permit),
                     };
                     inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant() });

@@ -77,6 +77,17 @@ impl TestCluster {
         (0..self.options.nodes).for_each(|node| self.start_node(node));
         self.create().expect_code(0);
         self.wait_all_ready();
+        // Otherwise these writes would race with a test that stops a node and counts hints or requests.
+        (0..self.options.nodes).for_each(|node| self.wait_audit_stored(node));
+    }
+
+    /// Waits until a node's metrics, which may be 250 ms old, show no audit entries waiting for their table.
+    fn wait_audit_stored(&self, node: usize) {
+        let http = self.http(node);
+        wait_for("the audit entries are stored", || {
+            let is_empty = http.get("/metrics").to_string().contains("\nquorate_audit_entries_queued 0\n");
+            is_empty.then_some(()).ok_or_else(|| "some are queued".to_owned())
+        });
     }
 
     /// Writes the certificates, configurations and client profile without starting any process.

@@ -91,3 +91,12 @@ fn long_keys_end_a_scrub_page() {
     let range = ScrubRange { partition: PARTITION, after: Bytes::new(), bytes: u64::MAX };
     assert!(range.read(&mut MapCursor::new(&rows)).next.is_some());
 }
+
+#[test]
+fn scan_of_all_tables_skips_only_the_audit_table() {
+    let keys = ["a", "quorate.audit", "quorate.buckets.cas", "z"].map(|table| key(table, 1, 1));
+    let mut rows = BTreeMap::new();
+    write_rows(&mut rows, &keys.clone().map(|key| ListedItem::of(key, &[0])));
+    let page = ScanRange { table: Bytes::new(), after: None, limit: 3 }.read(&mut MapCursor::new(&rows));
+    assert_eq!(page.keys, [0, 2, 3].map(|at| keys[at].clone()));
+}

@@ -1,0 +1,135 @@
+//! Describes the bodies of control requests as actions. Each function returns `None` for a body that it cannot decode.
+//!
+//! Several bodies contain secrets, so a description names its fields one by one and never formats a whole message.
+
+use std::collections::BTreeSet;
+
+use quorate_model::json::format_time;
+use quorate_protocol::access::{AccessPolicy, CredentialKind};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
+use quorate_protocol::types::NodeId;
+use quorate_protocol::wire::{
+    ClusterSpec, CompactRequest, RekeyRequest, TableChange, decode_control, decode_with_layout,
+};
+
+use super::Action;
+
+pub(super) fn create(body: &[u8]) -> Option<Vec<Action>> {
+    let (spec, _) = decode_with_layout::<ClusterSpec>(body, "create").ok()?;
+    let members: Vec<_> = spec.roster.members().iter().map(member).collect();
+    let tables = spec.tables.iter().map(|record| {
+        table(&record.name, Some(TableSettings { conflicts: record.policy, ..TableSettings::default() }))
+    });
+    let create = Action::new("cluster.create", format!("layout {}, {}", spec.layout, members.join(", ")));
+    Some([create].into_iter().chain(tables).collect())
+}
+
+pub(super) fn join(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<Action>> {
+    let (_, record) = decode_with_layout::<ClusterSpec>(body, "join").ok()?;
+    let theirs = ClusterMetadata::from_record(record).ok()?;
+    Some(match ours {
+        None => vec![Action::new("cluster.join", format!("layout {}", theirs.layout().id()))],
+        // A member treats the request as a change.
+        Some(ours) => metadata_changes(ours, &theirs),
+    })
+}
+
+pub(super) fn change(body: &[u8], ours: Option<&ClusterMetadata>) -> Option<Vec<Action>> {
+    let (_, record) = decode_with_layout::<LayoutId>(body, "change").ok()?;
+    Some(metadata_changes(ours?, &ClusterMetadata::from_record(record).ok()?))
+}
+
+pub(super) fn rekey(body: &[u8]) -> Option<Vec<Action>> {
+    let RekeyRequest { keys, .. } = decode_control(body, "rekey").ok()?;
+    let accepted = keys.previous.map(|key| format!(", accept key {}", key.id())).unwrap_or_default();
+    Some(vec![Action::new("cluster.rotate_tokens", format!("sign with key {}{accepted}", keys.current.id()))])
+}
+
+pub(super) fn compact(body: &[u8]) -> Option<Vec<Action>> {
+    Some(match decode_control(body, "compact").ok()? {
+        CompactRequest::Start => vec![Action::new("node.compact", "-")],
+        CompactRequest::Progress => Vec::new(),
+    })
+}
+
+pub(super) fn change_table(body: &[u8]) -> Option<Vec<Action>> {
+    let change: TableChange = decode_control(body, "table change").ok()?;
+    Some(vec![table(&change.name, change.settings)])
+}
+
+pub(super) fn check_table_admin(body: &[u8]) -> Option<Vec<Action>> {
+    Some(vec![Action::new("table.change", decode_control::<String>(body, "table name").ok()?)])
+}
+
+pub(super) fn change_access(body: &[u8]) -> Option<Vec<Action>> {
+    Some(policy_entries(&decode_control(body, "access policy").ok()?).collect())
+}
+
+/// Returns what merging `theirs` would change. The result is empty on a member that already has the change.
+fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Action> {
+    let merged = ours.clone().join(theirs.clone());
+    let (mut actions, mut changes) = (Vec::new(), Vec::new());
+    for new in merged.registry().all_members() {
+        let (old_removal, removal) = (ours.registry().removal(new.id), merged.registry().removal(new.id));
+        if removal.is_some_and(|it| it.accept_loss) && !old_removal.is_some_and(|it| it.accept_loss) {
+            actions.push(Action::new("cluster.accept_loss", &new.name));
+        }
+        let verb = match (has_share(ours, new.id), has_share(theirs, new.id)) {
+            _ if removal.is_some() && old_removal.is_none() => "remove",
+            (false, true) => "add",
+            (true, false) => "drain",
+            _ if ours.registry().member(new.id) != Some(new) => "set",
+            _ => continue,
+        };
+        changes.push(format!(", {verb} {}", member(new)));
+    }
+    if theirs.layout().is_paused() != ours.layout().is_paused() {
+        changes.push(if theirs.layout().is_paused() { ", pause" } else { ", resume" }.to_owned());
+    }
+    if !changes.is_empty() || theirs.layout().id() != ours.layout().id() {
+        let target = format!("layout {}{}", theirs.layout().id(), changes.concat());
+        actions.insert(0, Action::new("cluster.change", target));
+    }
+    // The CLI changes neither tables nor access with this request, but another client could.
+    let tables = merged.tables().entries().filter(|(name, entry)| ours.tables().entry(name) != Some(entry));
+    actions.extend(tables.map(|(name, entry)| table(name, entry.settings)));
+    let known: BTreeSet<_> = policy_entries(ours.access()).collect();
+    actions.extend(policy_entries(merged.access()).filter(|action| !known.contains(action)));
+    if actions.is_empty() && merged.access() != ours.access() {
+        actions.push(Action::new("access.change", "-"));
+    }
+    actions
+}
+
+fn has_share(metadata: &ClusterMetadata, node: NodeId) -> bool {
+    metadata.layout().nodes().contains(&node)
+}
+
+fn member(Member { name, address, zone, weight, .. }: &Member) -> String {
+    let zone = if zone.is_empty() { String::new() } else { format!(" zone={zone}") };
+    format!("{name}={address}{zone} weight={weight}")
+}
+
+fn table(name: &str, settings: Option<TableSettings>) -> Action {
+    let Some(settings) = settings else { return Action::new("table.drop", name) };
+    let ttl = settings.ttl().map(|ttl| format!(" ttl={}", humantime::format_duration(ttl))).unwrap_or_default();
+    let versions = settings.versions.map(|versions| format!(" versions={versions}")).unwrap_or_default();
+    Action::new("table.set", format!("{name} conflicts={}{ttl}{versions}", settings.conflicts.as_str()))
+}
+
+/// Returns one action per entry, so that the length limit of a target cannot hide any.
+fn policy_entries(policy: &AccessPolicy) -> impl Iterator<Item = Action> {
+    let grants = policy.grant_entries().map(|(principal, pattern, level)| match level {
+        Some(level) => Action::new("access.grant", format!("{principal} {level} {pattern}")),
+        None => Action::new("access.revoke", format!("{principal} {pattern}")),
+    });
+    grants.chain(policy.credential_entries().map(|(id, credential)| {
+        let (add, revoke) = match CredentialKind::of_id(id) {
+            CredentialKind::Token => ("access.token.add", "access.token.revoke"),
+            CredentialKind::Key => ("access.key.add", "access.key.revoke"),
+        };
+        let Some(credential) = credential else { return Action::new(revoke, id) };
+        let expires = credential.expires().map(|time| format!(" expires={}", format_time(time))).unwrap_or_default();
+        Action::new(add, format!("{} {id}{expires}", credential.principal))
+    }))
+}

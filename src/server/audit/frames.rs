@@ -1,0 +1,174 @@
+//! Derives administrative actions from QUIC frames.
+
+use std::sync::Arc;
+
+use quorate_model::objects::BUCKETS_TABLE;
+use quorate_pki::Role;
+use quorate_protocol::access::{Resource, TableOperation};
+use quorate_protocol::register::Change;
+use quorate_protocol::types::AUDIT_TABLE;
+use quorate_protocol::wire::{Frame, Kind, UpdateReply, UpdateRequest, decode_control};
+use quorate_transport::{FrameSender, Peer};
+use tokio::sync::oneshot;
+
+use super::{Action, AuditOutcome, PendingActions, describe};
+use crate::shard::driver::send_reply;
+use crate::state::NodeShared;
+
+/// The largest control request that is decoded for a sender other than an administrator, which bounds the cost of a
+/// denial. Every request that such a sender can be permitted is smaller.
+const CLIENT_BODY_BYTES_MAX: usize = 4_096;
+
+/// The result of the access check of a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Permitted,
+    Denied,
+}
+
+/// Starts the actions of a permitted request, if it has any. Requests from members only pass on what another node has
+/// recorded.
+pub(crate) fn start(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame) -> Option<PendingActions> {
+    if peer.node().is_some() { None } else { pending(shared, peer, frame, Verdict::Permitted) }
+}
+
+/// Records a denied request if it is administrative.
+pub(crate) fn record_denied(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame) {
+    if let Some(pending) = pending(shared, peer, frame, Verdict::Denied) {
+        pending.finish(AuditOutcome::Denied, None);
+    }
+}
+
+fn pending(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame, verdict: Verdict) -> Option<PendingActions> {
+    let role = &peer.identity().role;
+    let actions = actions(shared, role, frame, verdict).filter(|actions| !actions.is_empty())?;
+    let source = peer.connection().remote_address().ip().to_canonical();
+    Some(PendingActions::start(shared, role, source.to_string(), actions))
+}
+
+/// Returns the actions that a frame requests. The match has no wildcard, so that every new kind must be classified.
+fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
+    let is_decoded = matches!(role, Role::Admin(_)) || frame.body.len() <= CLIENT_BODY_BYTES_MAX;
+    let body: &[u8] = if is_decoded { &frame.body } else { &[] };
+    let is_denied = verdict == Verdict::Denied;
+    let (name, described) = match frame.kind()? {
+        Kind::Create => ("cluster.create", describe::create(body)),
+        Kind::Join => ("cluster.join", describe::join(body, shared.metadata().as_deref())),
+        Kind::Change => ("cluster.change", describe::change(body, shared.metadata().as_deref())),
+        Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),
+        Kind::Compact => ("node.compact", describe::compact(body)),
+        Kind::ChangeTable => ("table.change", describe::change_table(body)),
+        Kind::ChangeAccess => ("access.change", describe::change_access(body)),
+        Kind::Update if writes_to(frame, BUCKETS_TABLE) => ("bucket.change", bucket_actions(frame)),
+        Kind::Put | Kind::Update if is_denied && writes_to(frame, AUDIT_TABLE) => ("audit.write", None),
+        // These change nothing, but they are the first request of a command that would.
+        Kind::CheckTableAdmin if is_denied => ("table.change", describe::check_table_admin(body)),
+        Kind::State | Kind::Metadata if is_denied => ("cluster.read_secrets", None),
+        Kind::Hello
+        | Kind::Error
+        | Kind::Ping
+        | Kind::Pong
+        | Kind::EpochCheck
+        | Kind::EpochCheckReply
+        | Kind::PurgeGossip
+        | Kind::Members
+        | Kind::MembersReply
+        | Kind::Moves
+        | Kind::MovesReply
+        | Kind::Tables
+        | Kind::TablesReply
+        | Kind::Created
+        | Kind::State
+        | Kind::StateReply
+        | Kind::Status
+        | Kind::StatusReply
+        | Kind::View
+        | Kind::ViewReply
+        | Kind::Stats
+        | Kind::StatsReply
+        | Kind::Metadata
+        | Kind::MetadataReply
+        | Kind::Get
+        | Kind::GetReply
+        | Kind::Put
+        | Kind::PutReply
+        | Kind::Scan
+        | Kind::ScanReply
+        | Kind::Inspect
+        | Kind::InspectReply
+        | Kind::Range
+        | Kind::RangeReply
+        | Kind::Usage
+        | Kind::UsageReply
+        | Kind::CheckTableAdmin
+        | Kind::Update
+        | Kind::UpdateReply
+        | Kind::Read
+        | Kind::ReadReply
+        | Kind::Merge
+        | Kind::MergeReply
+        | Kind::Hint
+        | Kind::HintReply
+        | Kind::RangeDigest
+        | Kind::RangeDigestReply
+        | Kind::Compare
+        | Kind::CompareReply
+        | Kind::Diff
+        | Kind::DiffReply
+        | Kind::PreRead
+        | Kind::PreReadReply
+        | Kind::ReplicaConfig
+        | Kind::ReplicaConfigReply
+        | Kind::Page
+        | Kind::PageReply
+        | Kind::Peek
+        | Kind::Prepare
+        | Kind::Accept
+        | Kind::Vote
+        | Kind::CompactReply
+        | Kind::Reach
+        | Kind::ReachReply
+        | Kind::BulkRepair
+        | Kind::Rejoin
+        | Kind::RejoinReply => return None,
+    };
+    Some(described.unwrap_or_else(|| vec![Action::new(name, "-")]))
+}
+
+fn writes_to(frame: &Frame, table: &str) -> bool {
+    // Puts and updates start with an address, as reads do.
+    let access = TableOperation::Read.required_access(&frame.body);
+    matches!(access, Some((Resource::Table(name), _)) if name == table.as_bytes())
+}
+
+/// Describes a write to a bucket's record. The Rust client runs the object store itself, and sends only item requests.
+fn bucket_actions(frame: &Frame) -> Option<Vec<Action>> {
+    let request = UpdateRequest::decode(frame.body.clone()).ok()?;
+    let name = match request.change {
+        Change::Put { .. } | Change::Add { .. } => "bucket.create",
+        Change::Delete => "bucket.delete",
+        Change::Resolve => return Some(Vec::new()),
+    };
+    Some(vec![Action::new(name, String::from_utf8_lossy(request.address.sort()))])
+}
+
+/// Returns a channel that records the outcome in a shard's reply to an `Update`, and passes the reply on to `sender`.
+pub(crate) fn update_recorder(pending: PendingActions, sender: FrameSender) -> oneshot::Sender<Frame> {
+    let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
+    tokio::spawn(async move {
+        let Ok(reply) = reply_rx.await else { return };
+        if reply.kind() == Some(Kind::UpdateReply) {
+            match UpdateReply::decode(reply.body.clone()) {
+                Ok(UpdateReply::Decided(decision)) if decision.outcome.is_applied() => {
+                    pending.finish(AuditOutcome::Ok, None);
+                }
+                Ok(_) => pending.discard(),
+                Err(_) => pending.finish(AuditOutcome::Unknown, None),
+            }
+        } else if let Ok(failure) = decode_control(&reply.body, "error") {
+            pending.fail(&failure);
+        }
+        send_reply(&sender, reply.to_bytes());
+    });
+    reply_tx
+}

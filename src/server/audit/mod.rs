@@ -1,0 +1,256 @@
+//! The audit log of administrative actions.
+//!
+//! ```text
+//!   request -> actions -> PendingActions -> outcome -+-> one JSON line on standard error, before the reply
+//!                                                    +-> bounded queue -> writer -> table quorate.audit
+//! ```
+//!
+//! An action never waits for the table, because an administrator must be able to repair a cluster that has no quorum.
+//! The line bypasses `tracing`, so that no log level, filter or format applies to it.
+//!
+//! # Limitations
+//!
+//! The queue is in memory. A crash loses its entries from the table, and loses an action in progress altogether.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::Write as _;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_model::json::format_time;
+use quorate_pki::Role;
+use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::{Failure, FailureCode};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::state::NodeShared;
+
+mod describe;
+mod entry;
+pub(crate) mod frames;
+#[cfg(test)]
+mod tests;
+pub(crate) mod writer;
+
+pub use entry::{AuditEntry, AuditEvent, AuditOutcome, AuditRole, first_address};
+
+/// Maximum number of entries that wait for the table. Clients may fill half of the queue and their refused attempts a
+/// quarter, so that neither can displace an administrator's entries.
+const QUEUE_MAX: usize = 4_096;
+/// The period to which the limits on refused attempts apply.
+const REFUSAL_PERIOD: Duration = Duration::from_mins(10);
+/// Maximum number of refused attempts recorded per client and period. A person makes fewer mistakes than that.
+const CLIENT_REFUSALS_MAX: u32 = 20;
+/// Maximum number of clients whose refused attempts are recorded per period, which bounds the growth of the table.
+const REFUSED_CLIENTS_MAX: usize = 16;
+/// Maximum length of an administrator's target, enough to list a few hundred members.
+const ADMIN_TARGET_BYTES_MAX: usize = 16 * 1024;
+/// Maximum length of a client's target. It fits a table name with its settings.
+const CLIENT_TARGET_BYTES_MAX: usize = 256;
+
+/// An administrative action, as the node derives it from a request.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Action {
+    name: &'static str,
+    target: String,
+}
+
+impl Action {
+    pub(crate) fn new(name: &'static str, target: impl Into<String>) -> Self {
+        Self { name, target: target.into() }
+    }
+}
+
+/// The actions of a request in progress. They are recorded on drop, with an unknown outcome unless one was set, so a
+/// client cannot avoid an entry by disconnecting.
+#[derive(Debug)]
+pub(crate) struct PendingActions {
+    shared: Arc<NodeShared>,
+    role: AuditRole,
+    principal: String,
+    source: String,
+    actions: Vec<Action>,
+    time: WallTime,
+    outcome: AuditOutcome,
+    reason: Option<&'static str>,
+}
+
+impl PendingActions {
+    /// Starts the actions that `role` requested from the address `source`.
+    pub(crate) fn start(shared: &Arc<NodeShared>, role: &Role, source: String, actions: Vec<Action>) -> Self {
+        let mut pending = Self::local(shared, actions);
+        (pending.role, pending.principal) = match role {
+            Role::Admin(name) => (AuditRole::Admin, name.clone()),
+            Role::Client(name) => (AuditRole::Client, name.clone()),
+            Role::Node(node) => (AuditRole::Node, node.to_string()),
+        };
+        pending.source = source;
+        pending
+    }
+
+    fn local(shared: &Arc<NodeShared>, actions: Vec<Action>) -> Self {
+        Self {
+            shared: shared.clone(),
+            role: AuditRole::Local,
+            // The name is not valid in a certificate, so no client can have it.
+            principal: "(local)".to_owned(),
+            source: "-".to_owned(),
+            actions,
+            time: shared.peer_clocks.corrected_wall_time(shared.clock.now()),
+            outcome: AuditOutcome::Unknown,
+            reason: None,
+        }
+    }
+
+    /// Records the actions with their outcome.
+    pub(crate) fn finish(mut self, outcome: AuditOutcome, reason: Option<&'static str>) {
+        (self.outcome, self.reason) = (outcome, reason);
+    }
+
+    /// Records nothing, for a request that had nothing to do. Many tools create their bucket before every upload.
+    pub(crate) fn discard(mut self) {
+        self.actions.clear();
+    }
+
+    /// Records the actions of a request that ended with `failure`. Its message may quote the request, and is left out.
+    pub(crate) fn fail(self, failure: &Failure) {
+        match failure.code {
+            FailureCode::NotAllowed => self.finish(AuditOutcome::Denied, None),
+            code if code.may_have_applied() => self.finish(AuditOutcome::Unknown, Some(code.as_str())),
+            code => self.finish(AuditOutcome::Failed, Some(code.as_str())),
+        }
+    }
+}
+
+impl Drop for PendingActions {
+    fn drop(&mut self) {
+        let target_max = if self.role.is_operator() { ADMIN_TARGET_BYTES_MAX } else { CLIENT_TARGET_BYTES_MAX };
+        for action in &self.actions {
+            let event = AuditEvent {
+                principal: self.principal.clone(),
+                role: self.role,
+                source: self.source.clone(),
+                action: action.name.to_owned(),
+                target: printable(&action.target, target_max),
+                outcome: self.outcome,
+                reason: self.reason.map(str::to_owned),
+            };
+            self.shared.audit.record(AuditEntry { time: self.time, node: self.shared.config.name.clone(), event });
+        }
+    }
+}
+
+/// Records an action that an operator took on the node's machine, through a file, a flag or a signal.
+pub(crate) fn record_local(shared: &Arc<NodeShared>, action: Action, outcome: AuditOutcome) {
+    PendingActions::local(shared, vec![action]).finish(outcome, None);
+}
+
+/// Escapes everything but printable ASCII, and marks the end if the result has to be cut at `bytes_max`.
+fn printable(text: &str, bytes_max: usize) -> String {
+    let mut escaped = text.escape_default();
+    let start: String = escaped.by_ref().take(bytes_max).collect();
+    if escaped.next().is_some() { start + "..." } else { start }
+}
+
+/// The counters of a node's audit log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AuditStats {
+    /// The number of entries that wait to be written to the table.
+    pub queued: u64,
+    /// The number of entries that were logged, but will not reach the table.
+    pub dropped: u64,
+    /// The number of refused attempts that exceeded the rate limit, and were neither logged nor stored.
+    pub suppressed: u64,
+}
+
+/// A node's audit log.
+#[derive(Debug, Default)]
+pub(crate) struct AuditLog {
+    state: Mutex<AuditState>,
+    /// Wakes the writer.
+    appended: Notify,
+}
+
+/// The queue, rate limit and counters of an [`AuditLog`].
+#[derive(Debug, Default)]
+struct AuditState {
+    /// The entries that are not in the table yet, oldest first.
+    queue: VecDeque<AuditEntry>,
+    /// The number of refused attempts of each client in the current period.
+    refusals: BTreeMap<String, u32>,
+    period_ends: Option<Instant>,
+    dropped: u64,
+    suppressed: u64,
+}
+
+impl AuditLog {
+    fn record(&self, entry: AuditEntry) {
+        if !self.lock().admit(&entry.event, Instant::now()) {
+            return;
+        }
+        // One write keeps the line whole among those of other threads. There is nowhere to report its failure.
+        drop(std::io::stderr().write_all(log_line(&entry).as_bytes()));
+        self.lock().enqueue(entry);
+        self.appended.notify_one();
+    }
+
+    pub(crate) fn stats(&self) -> AuditStats {
+        let state = self.lock();
+        AuditStats { queued: state.queue.len() as u64, dropped: state.dropped, suppressed: state.suppressed }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, AuditState> {
+        // No code panics while holding this lock.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AuditState {
+    /// Returns whether to record `event`. Only the refused attempts of clients are limited.
+    fn admit(&mut self, event: &AuditEvent, now: Instant) -> bool {
+        if event.role.is_operator() || !event.outcome.is_refusal() {
+            return true;
+        }
+        if self.period_ends.is_none_or(|end| end <= now) {
+            self.period_ends = Some(now + REFUSAL_PERIOD);
+            self.refusals.clear();
+        }
+        let has_room = self.refusals.len() < REFUSED_CLIENTS_MAX;
+        let is_admitted = self.refusals.get(&event.principal).map_or(has_room, |count| *count < CLIENT_REFUSALS_MAX);
+        match is_admitted {
+            true => *self.refusals.entry(event.principal.clone()).or_default() += 1,
+            false => self.suppressed += 1,
+        }
+        is_admitted
+    }
+
+    fn enqueue(&mut self, entry: AuditEntry) {
+        let limit = match (entry.event.role.is_operator(), entry.event.outcome.is_refusal()) {
+            (true, _) => QUEUE_MAX,
+            (false, false) => QUEUE_MAX / 2,
+            (false, true) => QUEUE_MAX / 4,
+        };
+        match self.queue.len() < limit {
+            true => self.queue.push_back(entry),
+            false => self.dropped += 1,
+        }
+    }
+}
+
+/// Formats an entry with the standard fields of the JSON log format, so that log collectors can parse it.
+fn log_line(entry: &AuditEntry) -> String {
+    #[derive(serde::Serialize)]
+    struct Line<'a> {
+        timestamp: String,
+        level: &'a str,
+        node: &'a str,
+        message: &'a str,
+        audit: bool,
+        #[serde(flatten)]
+        event: &'a AuditEvent,
+    }
+    let AuditEntry { time, node, event } = entry;
+    let line = Line { timestamp: format_time(*time), level: "INFO", node, message: "audit", audit: true, event };
+    serde_json::to_string(&line).expect("an audit entry is serializable") + "\n"
+}
