@@ -33,6 +33,9 @@ pub(crate) struct DevArgs {
     /// data over HTTP, without authentication.
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     listen: IpAddr,
+    /// DNS name at which HTTP clients reach the nodes, such as the name of the container; may be repeated.
+    #[arg(long = "host", value_name = "NAME")]
+    hosts: Vec<String>,
     /// Control port (UDP) of the first node. Each further node adds 10, and HTTP ports start 80 higher.
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
     base_port: u16,
@@ -95,11 +98,12 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     quorate_storage::set_private_umask();
     let temporary = args.ephemeral.then(EphemeralDir::new).transpose()?;
     let dir = temporary.as_ref().map_or(args.dir, |temporary| temporary.0.clone());
-    let DevArgs { nodes, listen, base_port, shards, durability, purge_after, .. } = args;
+    let DevArgs { nodes, listen, hosts, base_port, shards, durability, purge_after, .. } = args;
     let options = DevOptions {
         dir: dir.clone(),
         nodes,
         listen,
+        hosts,
         base_port,
         shards,
         durability,

@@ -198,3 +198,15 @@ fn start_finishes_an_interrupted_setup_and_an_interrupted_clean_up() {
     assert!(!dir.join("n4").exists() && !dir.join("certs/n4.removed").exists());
     dev.stop();
 }
+
+#[test]
+fn cluster_restarts_with_another_listen_address() {
+    let mut dev = DevProcess::new(&[]);
+    let program = crate::support::process::PROGRAM;
+    dev.start();
+    dev.run(&format!("{program} put greeting hello")).expect_code(0);
+    dev.stop();
+    dev.process.add_argument("--listen=127.0.0.2");
+    assert!(dev.start().contains("quic 127.0.0.2:"));
+    assert_eq!(dev.run(&format!("{program} get greeting")).expect_code(0).text(), "hello");
+}

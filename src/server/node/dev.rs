@@ -58,6 +58,8 @@ pub struct DevOptions {
     pub nodes: u16,
     /// The IP address on which all nodes listen.
     pub listen: IpAddr,
+    /// The `http.hosts` setting of each node.
+    pub hosts: Vec<String>,
     /// The control port of the first node, from which all other ports are derived.
     pub base_port: u16,
     /// The number of shards per node.
@@ -456,7 +458,7 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     // The caches are small and fixed, because the nodes share a workstation.
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
-         [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\n\
+         [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
          [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
@@ -467,10 +469,15 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
         quoted(&files.key),
         quoted(&files.ca),
         http_address(options, number)?,
+        toml::Value::from(options.hosts.clone()),
     );
     let mut config = ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?;
     config.listen.set_ip(options.listen);
     config.http.listen.set_ip(options.listen);
+    // With another `--listen` or `--base-port` than in the previous run, all stored addresses are wrong.
+    for seed in node_numbers(&certs)? {
+        config.seeds.extend(control_address(options, seed).ok().map(Into::into));
+    }
     // The parser allows S3 without TLS only on loopback.
     let s3_listen = s3_address(options, number).map(|address| SocketAddr::new(options.listen, address.port()));
     config.s3 = s3_listen.map(|listen| S3Config { listen, tls: S3Tls::Off });
