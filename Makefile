@@ -46,7 +46,7 @@ LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_d
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
-	deny doc sim-system build-release process-system
+	deny doc sim-system build-release process-system image manifests deps-manifests soak-sim
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -69,10 +69,16 @@ package: deps-package ## build a Debian package in target/debian
 	mkdir -p target/debian
 	deploy/package "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/debian
 
+IMAGE ?= localhost/quorate:latest
+
+image: deps ## build a container image with docker, podman or buildah; IMAGE sets the tag and ENGINE the tool
+	cargo build --release $(LOCKED)
+	deploy/image "$(or $(CARGO_TARGET_DIR),target)/release/quorate" "$(IMAGE)"
+
 deps: ## install missing compilers and compile RocksDB, once per machine
 	@.ci/deps build
 
-deps-compilers deps-test deps-system deps-package deps-etcd:
+deps-compilers deps-test deps-system deps-package deps-etcd deps-manifests:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -134,7 +140,14 @@ process-system:
 
 # Open-ended runs.
 
-soak: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
+soak: manifests soak-sim ## run `manifests`, then `soak-sim`
+
+manifests: deps-manifests ## validate the Kubernetes manifests with a real API server, and the Compose file
+	cargo build $(LOCKED)
+	export PATH="$$(.ci/deps manifests-path):$$PATH"
+	tests/manifests "$(or $(CARGO_TARGET_DIR),target)/debug/quorate"
+
+soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
 soak-system: deps-system ## the tests that are too long for the system tier

@@ -57,6 +57,7 @@
 //! | `dashboards`, `prometheus` | The files in `grafana/`, checked statically and with a real Prometheus |
 //! | `sd_notify`, `systemd_units` | Notifications to systemd, and validation of the unit files |
 //! | `production` | The Debian package, and the documented installation and cluster changes in containers |
+//! | `image` | The container image, run as the Kubernetes manifests and the Compose file describe |
 
 #![expect(clippy::panic, reason = "test helpers fail by panicking, but clippy exempts only #[test] functions")]
 
@@ -87,6 +88,7 @@ mod disk_restore;
 mod file_permissions;
 mod full_disk;
 mod hinted_handoff;
+mod image;
 mod import_export;
 mod kv;
 mod layout_errors;
