@@ -48,6 +48,11 @@ fn client_behind_a_port_mapping() {
     assert!(run("table list").text().contains("t.cas"));
     let status = run("status --timeout 1s").text();
     assert_eq!(status.matches("no response (alive to peers)").count(), 3, "{status}");
+    let admin = |line: &str| cluster.command("mapped.toml").args(line.split(' ')).args(["--timeout", "1s"]).run();
+    let progress = admin("cluster progress").text();
+    assert!(progress.contains("alive to its peers") && !progress.contains("--dead"), "{progress}");
+    let plan = admin("cluster change --remove n3 --dead --accept-loss").expect_code(0).text();
+    assert!(plan.contains("warning: n3 is alive to its peers"), "{plan}");
 
     // The client moves to its second seed.
     cluster.nodes[0].kill();

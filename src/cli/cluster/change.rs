@@ -219,7 +219,7 @@ async fn change(
     let mut text = match &next {
         Some(next) => {
             let (text, reachable) = tokio::join!(
-                preview(desired, &current, next, &credentials, timeout),
+                preview(&control, desired, &current, next, &credentials, timeout),
                 reachability::check_change(desired, next, &credentials, timeout)
             );
             text.and_then(|text| reachable.map(|()| text))?
@@ -268,6 +268,7 @@ async fn change(
 /// Describes the effects of a membership change before it is applied. Fails if a node lacks the disk space, or if data
 /// may be lost without `--accept-loss`.
 async fn preview(
+    control: &AdminClient,
     desired: &DesiredChange,
     current: &ClusterMetadata,
     next: &ClusterMetadata,
@@ -277,7 +278,7 @@ async fn preview(
     let (before, after) = (current.roster(), next.roster());
     // Members that are declared dead may still be running, so query them too.
     let dead = before.members().iter().filter(|member| after.member(member.id).is_none());
-    let reports = query_all(after.members().iter().chain(dead), credentials, timeout).await;
+    let reports = query_all(control, after.members().iter().chain(dead), credentials, timeout).await;
     if desired.dead {
         data_loss::check_data_loss(
             current,

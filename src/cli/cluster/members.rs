@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
+use futures_util::future::join_all;
 use quorate_client::AdminClient;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters};
@@ -37,28 +38,42 @@ impl MemberReport {
     }
 }
 
+/// The explanation for a member that does not respond although [`is_alive_to_peers`] holds. It follows the name.
+pub(super) const ALIVE_TO_PEERS: &str = "is alive to its peers, but this host cannot reach its advertised address; \
+    unless it has just failed, run the command from the cluster's network";
+
+/// Returns whether any member that responded is connected to `node` and considers it alive.
+pub(super) fn is_alive_to_peers(reports: &BTreeMap<NodeId, MemberReport>, node: NodeId) -> bool {
+    let mut peers = reports.values().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.peers);
+    peers.any(|peer| peer.node == node && peer.connected && peer.liveness == "alive")
+}
+
 /// Asks all cluster members concurrently for their status and the state of their partition replicas.
+///
+/// The `contacted` member is asked over its open connection, because it may be behind a port mapping.
 pub(super) async fn query_all(
+    contacted: &AdminClient,
     members: impl Iterator<Item = &Member>,
     credentials: &Credentials,
     timeout: Duration,
 ) -> BTreeMap<NodeId, MemberReport> {
-    let mut tasks = JoinSet::new();
-    for member in members {
-        let (member, credentials) = (member.clone(), credentials.clone());
-        tasks.spawn(async move {
-            let request = async {
-                let control = AdminClient::connect_member(&credentials, &member, timeout).await.ok()?;
-                let status = control.status().await.ok()?;
-                let parameters = control.state().await.ok()?.spec.map(|spec| spec.parameters);
-                let report = MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters };
-                control.close().await;
-                Some(report)
-            };
-            (member.id, request.await.unwrap_or_default())
-        });
-    }
-    tasks.join_all().await.into_iter().collect()
+    let request = &async |member: &Member| {
+        if contacted.hello().node == Some(member.id) {
+            return query(contacted).await;
+        }
+        let control = AdminClient::connect_member(credentials, member, timeout).await.ok()?;
+        let report = query(&control).await;
+        control.close().await;
+        report
+    };
+    let reports = members.map(|member| async move { (member.id, request(member).await.unwrap_or_default()) });
+    join_all(reports).await.into_iter().collect()
+}
+
+async fn query(control: &AdminClient) -> Option<MemberReport> {
+    let status = control.status().await.ok()?;
+    let parameters = control.state().await.ok()?.spec.map(|spec| spec.parameters);
+    Some(MemberReport { status: Some(status), moves: control.moves().await.ok(), parameters })
 }
 
 /// Sends the new cluster metadata `desired` directly to every member, which is faster than gossip. A member applies the

@@ -14,7 +14,7 @@ use super::super::text_table::{TableCell, TableColumn, TextTable};
 use super::super::{output, units};
 use super::data_loss;
 use super::label::{label_of, labels_of};
-use super::members::MemberReport;
+use super::members::{ALIVE_TO_PEERS, MemberReport, is_alive_to_peers};
 
 const COLUMNS: [TableColumn; 6] = [
     TableColumn::text("NODE", 0),
@@ -152,6 +152,9 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
             "warning: {} is not responding, so its replicas and disk space were not checked",
             label_of(next.registry(), *node)
         ));
+    }
+    for (node, _) in reports.iter().filter(|(node, it)| it.status.is_none() && is_alive_to_peers(reports, **node)) {
+        add(format!("warning: {} {ALIVE_TO_PEERS}", label_of(next.registry(), *node)));
     }
     if replicas < wanted {
         add(format!("warning: each partition has only {replicas} of {wanted} replicas until you add nodes"));

@@ -70,8 +70,8 @@ async fn fetch_progress(
 ) -> anyhow::Result<(ClusterMetadata, ChangeProgress)> {
     let control = dial_any(nodes, credentials, timeout).await?;
     let metadata = control.metadata().await?;
+    let reports = query_all(&control, metadata.roster().members().iter(), credentials, timeout).await;
     control.close().await;
-    let reports = query_all(metadata.roster().members().iter(), credentials, timeout).await;
     anyhow::ensure!(
         reports.values().any(|report| report.status.is_some()),
         "cannot reach any member at its advertised address; run this command from inside the cluster's network"

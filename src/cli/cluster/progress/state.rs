@@ -8,7 +8,7 @@ use quorate_protocol::wire::PartitionCopy;
 use serde_json::{Value as Json, json};
 
 use crate::cli::cluster::data_loss;
-use crate::cli::cluster::members::MemberReport;
+use crate::cli::cluster::members::{MemberReport, is_alive_to_peers};
 
 /// A partition replica that has not finished moving to its new owner.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,6 +59,8 @@ pub(super) struct ChangeProgress {
     /// The members that the latest membership change removes and that have finished handing off their data.
     pub(super) left: Vec<NodeId>,
     pub(super) unresponsive: Vec<NodeId>,
+    /// The unresponsive members that other members still reach.
+    pub(super) alive_to_peers: Vec<NodeId>,
     pub(super) non_members: Vec<(NodeId, NonMemberReason)>,
 }
 
@@ -77,6 +79,8 @@ impl ChangeProgress {
                 (Some(_), Some(_)) => {}
             }
         }
+        progress.alive_to_peers =
+            progress.unresponsive.iter().copied().filter(|node| is_alive_to_peers(reports, *node)).collect();
         // A node that only tracks a partition's owners stores none of its data.
         let same_cluster = reports.iter().filter(|(_, reports)| reports.is_same_cluster(layout));
         let copies: BTreeMap<(PartitionId, NodeId), &PartitionCopy> = same_cluster

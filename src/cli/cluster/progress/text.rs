@@ -10,6 +10,7 @@ use quorate_shard::ABSENT_AFTER;
 use super::super::super::units;
 use super::super::data_loss;
 use super::super::label::{label_of, labels_of};
+use super::super::members::ALIVE_TO_PEERS;
 use super::state::{ChangeProgress, NonMemberReason, PendingTransfer};
 
 /// The maximum number of unfinished partition transfers that `cluster progress` lists individually.
@@ -141,6 +142,9 @@ impl ChangeProgress {
 
     fn unresponsive_line(&self, metadata: &ClusterMetadata, node: NodeId, since: Option<&Duration>) -> String {
         let name = label_of(metadata.registry(), node);
+        if self.alive_to_peers.contains(&node) {
+            return format!("{name} is not responding: it {ALIVE_TO_PEERS}");
+        }
         let since = since.filter(|since| since.as_secs() > 0);
         let when = match since.map(|since| ABSENT_AFTER.saturating_sub(*since)) {
             None => " after a minute".to_owned(),
