@@ -1,18 +1,22 @@
 //! `quorate server`: runs one node in the foreground, under systemd or in a container.
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use quorate_config::ServerConfig;
 use quorate_config::server::LoadedConfig;
+use quorate_config::{ConfigError, ServerConfig};
 use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::startup_phase::PhaseReporter;
 use quorate_server::node::{Node, NodeOptions};
 
 use super::config::source_name;
 use super::log::{self, LogHandle};
+
+/// The pause between lookups of a `listen` name that does not resolve.
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Run a node until SIGTERM or Ctrl-C.
 #[derive(Debug, Args)]
@@ -30,7 +34,7 @@ pub(crate) struct ServerArgs {
 
 /// Runs `quorate server`.
 pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
-    let LoadedConfig { config, overridden } = ServerConfig::load(args.config.as_deref(), std::env::vars_os())?;
+    let LoadedConfig { config, overridden } = load_when_resolved(args.config.as_deref())?;
     let log = log::init(Some(&config.name), config.log.level.as_str(), config.log.format);
     if args.config.is_some() && !overridden.is_empty() {
         tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
@@ -50,6 +54,23 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         .with_context(|| format!("cannot run the node configured in {}", source_name(args.config.as_deref())))?;
     print_line("stopped");
     Ok(())
+}
+
+/// Loads the configuration, and waits for the names in its `listen` settings to resolve.
+fn load_when_resolved(path: Option<&Path>) -> Result<LoadedConfig, ConfigError> {
+    let mut reported = String::new();
+    loop {
+        let reason = match ServerConfig::load(path, std::env::vars_os()) {
+            Err(ConfigError::Unresolved(error)) => error.to_string(),
+            result => return result,
+        };
+        if reason != reported {
+            // There is no log yet, because the configuration sets its format.
+            writeln!(std::io::stderr(), "waiting: {reason}").unwrap_or_default();
+            reported = reason;
+        }
+        std::thread::sleep(LOOKUP_RETRY_INTERVAL);
+    }
 }
 
 /// Writes a line to standard output. A write error is only logged, so that it does not stop the node.

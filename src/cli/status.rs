@@ -391,7 +391,6 @@ fn status_json(status: &NodeStatus) -> Json {
     let mut json = json!(NodeCondition::from(status.clone()));
     json["layout"] = json!(status.layout.map(|layout| layout.to_string()));
     json["partitions_total"] = json!(status.partitions_total);
-    json["resolve_errors"] = json!(status.resolve_errors);
     json["peers"] = status.peers.iter().map(peer).collect();
     json
 }

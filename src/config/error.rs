@@ -40,6 +40,9 @@ pub enum ConfigError {
     /// An environment variable has the wrong type, is out of range or conflicts with another setting.
     #[error("environment: {variable} = {found}: {reason}")]
     Variable { variable: String, found: String, reason: String },
+    /// The host name of a `listen` setting does not resolve. Unlike the other errors, this one may be temporary.
+    #[error(transparent)]
+    Unresolved(Box<Self>),
     /// A `QUORATE_*` environment variable matches no setting.
     #[error("environment: unknown variable {variable}; {hint}")]
     UnknownVariable { variable: String, hint: String },

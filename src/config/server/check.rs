@@ -108,7 +108,7 @@ fn address(document: &ConfigDocument, text: &Spanned<String>) -> Result<SocketAd
     let name = host_port(document, text)?;
     let unresolved = |cause: String| {
         let reason = format!("cannot resolve {}: {cause}; correct the name, or listen on an IP address", name.host());
-        document.reject(text.span(), reason)
+        ConfigError::Unresolved(Box::new(document.reject(text.span(), reason)))
     };
     let found = (name.host(), name.port()).to_socket_addrs().map_err(|error| unresolved(error.to_string()))?;
     let best = found.min_by_key(|address| (UdpSocket::bind((address.ip(), 0)).is_err(), address.is_ipv6()));

@@ -68,6 +68,8 @@ pub struct NodeCondition {
     clock_skew_ms: i64,
     uptime_s: u64,
     generation: u64,
+    /// The lookup errors of the host names in the node's `advertise` and `seeds` settings.
+    resolve_errors: Vec<String>,
     /// The state of tombstone purging. Null until the node is a member.
     purge: Option<PurgeCondition>,
 }
@@ -96,6 +98,7 @@ impl From<NodeStatus> for NodeCondition {
             clock_skew_ms: status.clock_skew_ms,
             uptime_s: status.uptime_s,
             generation: status.generation.as_u64(),
+            resolve_errors: status.resolve_errors,
         }
     }
 }
