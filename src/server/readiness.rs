@@ -2,7 +2,8 @@
 //!
 //! A load balancer takes a ready node to mean that it can serve a request. A rollout takes it to mean that the next
 //! node may be stopped. A node is therefore ready only if it also does its part for the other members' requests: it
-//! counts toward read quorums, and they have connected to it since it started.
+//! counts toward read quorums, and they have connected to it since it started. The exception is a node that
+//! cannot verify some of its partitions until a member returns, which may take days.
 //!
 //! The quorum condition counts members, not the owners of each partition. Otherwise two failures in a large cluster
 //! would take every node out of service, although most partitions and all sloppy writes are unaffected.
@@ -78,7 +79,7 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     }
     let view = shared.view().ok_or_else(|| state.waiting_reason())?;
     let since = state.connecting_since.get().ok_or("its shards are starting")?;
-    check_data(shared)?;
+    check_data(shared, &view, peers)?;
     check_host(shared)?;
     check_quorum(&view, peers)?;
     if shared.is_fetching_access_policy() {
@@ -95,8 +96,8 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     Ok(())
 }
 
-/// Checks that all of the node's partitions count toward read quorums.
-fn check_data(shared: &NodeShared) -> Result<(), &'static str> {
+/// Checks that all of the node's partitions count toward read quorums, as far as the running members allow.
+fn check_data(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> Result<(), &'static str> {
     if !shared.is_admitted() {
         return Err("this node has an empty or restored data directory and is waiting to learn the purge epoch \
              (tombstone GC round) from other members");
@@ -106,11 +107,25 @@ fn check_data(shared: &NodeShared) -> Result<(), &'static str> {
         Verification::Resumed | Verification::Fresh => {
             Err("waiting for the other members to confirm that this node's disk was not replaced or rolled back")
         }
+        Verification::Verified | Verification::Lost if waits_only_for_down_members(shared, view, peers) => Ok(()),
         Verification::Verified | Verification::Lost => {
             Err("this node may have lost acknowledged writes; it does not count toward read quorums until it has been \
                  compared with all other owners; start any member that is down")
         }
     }
+}
+
+/// Returns whether some of the node's partitions are verified, and each of the others has an owner that is down.
+///
+/// Otherwise a power loss that one member does not survive could keep all the others out of service.
+fn waits_only_for_down_members(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> bool {
+    let unverified: Vec<_> = shared.cached_reports().flat_map(|(_, it)| it.unverified_partitions.clone()).collect();
+    let down: Vec<_> = peers.iter().filter(|peer| peer.liveness == state_name(MemberState::Unreachable)).collect();
+    let has_down_owner = |partition| down.iter().any(|peer| view.layout.is_owner(partition, peer.node));
+    // Reports without unverified partitions may predate the discovery of the loss.
+    !unverified.is_empty()
+        && unverified.iter().copied().all(has_down_owner)
+        && view.layout.owned_by(view.me).any(|partition| !has_down_owner(partition))
 }
 
 fn check_host(shared: &NodeShared) -> Result<(), String> {
