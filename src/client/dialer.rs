@@ -95,7 +95,7 @@ impl Dialer {
             disk: DiskId::new(0),
             process: 0,
             shard_ports: Vec::new(),
-            layouts: Vec::new(),
+            hash_seed: None,
         }
     }
 

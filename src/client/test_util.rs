@@ -322,7 +322,7 @@ impl FakeCluster {
             disk: DiskId::new(1),
             process: 0,
             shard_ports: data.iter().map(|endpoint| endpoint.local_addr().unwrap().port()).collect(),
-            layouts: Vec::new(),
+            hash_seed: None,
         };
         *node.endpoints.lock().unwrap() = data.iter().chain([&control]).cloned().collect();
         self.serve(node, control, ConnectionPurpose::Control, 0, &hello);

@@ -12,7 +12,7 @@ use quorate_http::{ClientIdentity, HttpCounters};
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::{ClusterMetadata, KeyHash, LayoutId, ReplicaRole, partition_of};
+use quorate_protocol::ring::{ClusterMetadata, KeyHash, ReplicaRole, partition_of};
 use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId, TableKindError, TableName};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
@@ -303,7 +303,6 @@ impl NodeShared {
 
     /// Returns the `Hello` that this node sends at the start of every connection.
     pub(crate) fn hello(&self) -> Hello {
-        let layouts: Vec<LayoutId> = self.view().iter().map(|view| view.layout.id()).collect();
         let port = |shard| self.config.shard_advertise(shard).map_or(self.shard_address(shard).port(), |it| it.port());
         Hello {
             version_min: PROTOCOL_VERSION,
@@ -314,7 +313,7 @@ impl NodeShared {
             disk: self.disk,
             process: self.disk_epoch,
             shard_ports: (0..self.config.shards).map(port).collect(),
-            layouts,
+            hash_seed: self.view().map(|view| view.layout.parameters().hash_seed),
         }
     }
 

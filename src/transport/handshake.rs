@@ -30,8 +30,8 @@ use crate::session_error::SessionError;
 use crate::settings::{ConnectionPurpose, enlarge_windows};
 use crate::stats::{TransportEvent, TransportStats};
 
-/// Maximum size in bytes of the `Hello` handshake frame. Enough for 1,000 shard ports and 1,000 versions of the
-/// partition layout, yet small because the peer is not fully authorized when the frame is read.
+/// Maximum size in bytes of the `Hello` handshake frame. Enough for 1,000 shard ports, yet small because the peer is
+/// not fully authorized when the frame is read.
 const HELLO_BYTES_MAX: usize = 64 * 1024;
 /// Size of a frame's length prefix in bytes.
 const LENGTH_BYTES: usize = 4;
@@ -212,6 +212,9 @@ fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, Se
         && ours != theirs
     {
         return Err(SessionError::ClusterMismatch { ours, theirs });
+    }
+    if ours.hash_seed.zip(theirs.hash_seed).is_some_and(|(ours, theirs)| ours != theirs) {
+        return Err(SessionError::HashSeedMismatch);
     }
     let certified = match identity.role {
         Role::Node(node) => Some(node),

@@ -66,6 +66,10 @@ pub struct ConnectOptions {
 pub trait LinkOwner {
     /// Returns the parameters for the next connection attempt.
     fn connect_options(&self) -> ConnectOptions;
+    /// Decides whether to use a session that has completed its handshake. An error fails the attempt.
+    fn authorize(&self, _peer: &Peer) -> Result<(), String> {
+        Ok(())
+    }
     /// Called each time the connection to the node is established and ready to send frames.
     fn on_up(&self, peer: &Peer);
     /// Called for each reply frame.
@@ -383,6 +387,8 @@ impl<O: LinkOwner> LinkDriver<O> {
         let ConnectOptions { endpoint, config, hello } = self.owner.connect_options();
         let options = self.options.session;
         let mut session = connect(&endpoint, config, address, Some(self.options.node), &hello, options).await?;
+        let authorized = self.owner.authorize(session.peer()).map_err(SessionError::Unauthorized);
+        authorized.inspect_err(|error| error.close_connection(session.peer().connection()))?;
         if let Some(reloads) = self.owner.reloads() {
             session = session.reverify_on(reloads);
         }

@@ -51,6 +51,12 @@ pub enum SessionError {
     /// The cluster IDs differ, because an address or a data directory belongs to another cluster.
     #[error("the peer belongs to cluster {theirs}, this process to {ours}; check the address and the data directory")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
+    /// The nodes belong to different clusters under one CA, which assign keys to different partitions.
+    #[error(
+        "the two nodes belong to clusters that were created separately; check the address, or empty the data \
+         directories of the unwanted cluster"
+    )]
+    HashSeedMismatch,
     /// The node ID in the peer's handshake message differs from the node ID in the peer's certificate.
     #[error("the peer identifies as {}, but its certificate belongs to {certificate}", describe_node(*.hello))]
     IdentityMismatch { hello: Option<NodeId>, certificate: Role },
@@ -99,6 +105,7 @@ impl SessionError {
             }
             Self::VersionMismatch { .. }
             | Self::ClusterMismatch { .. }
+            | Self::HashSeedMismatch
             | Self::IdentityMismatch { .. }
             | Self::UnexpectedNode { .. } => Some(CloseCode::HelloMismatch),
             Self::Peer(_) | Self::Unauthorized(_) | Self::CertificateExpired(_) => Some(CloseCode::Unauthorized),

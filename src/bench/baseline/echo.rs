@@ -102,7 +102,7 @@ fn hello(peer: &EchoPeer, cluster: ClusterId) -> Hello {
         disk: DiskId::new(1),
         process: 1,
         shard_ports: Vec::new(),
-        layouts: Vec::new(),
+        hash_seed: None,
     }
 }
 

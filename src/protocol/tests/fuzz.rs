@@ -402,7 +402,7 @@ fn control() {
         disk: DiskId::new(4),
         process: 0,
         shard_ports: vec![7001, 7002],
-        layouts: vec![LayoutId::new(1, 2)],
+        hash_seed: Some(2),
     };
     let spec = cluster_spec();
     let view = ViewReply {

@@ -32,8 +32,9 @@ pub struct Hello {
     pub process: u64,
     /// The UDP ports of the sender's shards. Partition `p` belongs to shard `p % shard_ports.len()`.
     pub shard_ports: Vec<u16>,
-    /// The IDs of the layouts that the sender is using.
-    pub layouts: Vec<LayoutId>,
+    /// The random hash seed of the sender's cluster, if the sender is a member. It distinguishes clusters that were
+    /// created under one CA, which have the same cluster ID.
+    pub hash_seed: Option<u64>,
 }
 
 /// The identity of one server process, unique even among processes that run on copies of a data directory.

@@ -5,6 +5,9 @@
 //! is rejected while the older one is connected, unless both use the same address and port, which proves that the older
 //! one has exited. A rejection also probes the older connections, and a process that does not acknowledge the probe
 //! counts as exited too. A killed member can thus return on a new address before its connections time out.
+//!
+//! A replaced process may only have been paused. It still considers itself verified and would vote in addition to its
+//! successor, so its connections on all ports are closed, and outgoing control links are subject to the same rule.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -67,10 +70,17 @@ struct AuthorizerState {
     registry: MemberRegistry,
     processes: BTreeMap<NodeId, PeerProcess>,
     /// The incoming connections of each member, on all ports.
-    connections: BTreeMap<NodeId, Vec<quinn::Connection>>,
+    connections: BTreeMap<NodeId, Vec<(ProcessId, quinn::Connection)>>,
 }
 
 impl AuthorizerState {
+    /// Closes the incoming connections of every process of `node` but `current`.
+    fn disconnect_other_processes(&self, node: NodeId, current: ProcessId) {
+        for (_, connection) in self.connections.get(&node).into_iter().flatten().filter(|(id, _)| *id != current) {
+            close(connection, CloseCode::Done, "replaced by a new process of the same node");
+        }
+    }
+
     /// Closes the connections of `node` if it was forcibly removed, because a member's requests need no grants.
     fn disconnect_if_removed(&mut self, node: NodeId) {
         let has_left = self.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself);
@@ -78,7 +88,7 @@ impl AuthorizerState {
             return;
         }
         self.processes.remove(&node);
-        for connection in self.connections.remove(&node).unwrap_or_default() {
+        for (_, connection) in self.connections.remove(&node).unwrap_or_default() {
             close(&connection, CloseCode::Unauthorized, "this node is no longer a member");
         }
     }
@@ -106,13 +116,15 @@ impl RosterAuthorizer {
         }
     }
 
-    /// Arranges for a connection on any port to be closed if its peer is a member that is later removed.
-    pub(crate) fn close_on_removal(&self, peer: &Peer) {
+    /// Arranges for a connection on any port to be closed if its peer is a member that is later removed or replaced.
+    pub(crate) fn track_connection(&self, peer: &Peer) {
         let Some(node) = peer.node() else { return };
         let mut state = self.lock();
+        let process = peer.hello().process_id();
+        state.disconnect_other_processes(node, process);
         let connections = state.connections.entry(node).or_default();
-        connections.retain(|connection| connection.close_reason().is_none());
-        connections.push(peer.connection().clone());
+        connections.retain(|(_, connection)| connection.close_reason().is_none());
+        connections.push((process, peer.connection().clone()));
         // The member may have been removed during the handshake.
         state.disconnect_if_removed(node);
     }
@@ -180,9 +192,7 @@ impl AuthPolicy for RosterAuthorizer {
         if process.open_connections().any(|connection| connection.remote_address() == from) || process.is_unresponsive()
         {
             tracing::info!(member = %node, %from, "member restarted; closing the sessions of its previous process");
-            for connection in process.open_connections() {
-                close(connection, CloseCode::Done, "replaced by a new process of the same node");
-            }
+            state.disconnect_other_processes(node, hello.process_id());
             state.processes.insert(node, PeerProcess::from_hello(hello));
             return Ok(());
         }

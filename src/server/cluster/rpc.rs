@@ -17,8 +17,8 @@ use quorate_protocol::wire::{
     RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{
-    CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer, ReadGate,
-    RequestHandler, SegmentationOffload, Session, SessionError, SessionOptions, client_config,
+    AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
+    ReadGate, RequestHandler, SegmentationOffload, Session, SessionError, SessionOptions, client_config,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -394,6 +394,10 @@ impl LinkOwner for ControlLink {
     fn connect_options(&self) -> ConnectOptions {
         let config = self.cx.client_config(ExpectedNode::Node(self.node));
         ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
+    }
+
+    fn authorize(&self, remote: &Peer) -> Result<(), String> {
+        self.cx.accept_policy.authorizer.authorize_hello(remote.identity(), remote.hello(), remote.address())
     }
 
     fn on_up(&self, remote: &Peer) {

@@ -103,7 +103,7 @@ impl Acceptor {
         match accepted {
             Ok(session) => {
                 let peer = session.peer().clone();
-                self.accept_policy.authorizer.close_on_removal(&peer);
+                self.accept_policy.authorizer.track_connection(&peer);
                 let _counted = peer.node().map(|member| self.accept_policy.reachability.track_inbound(member));
                 let error = handler.serve(policy.apply_limits(session)).await;
                 tracing::debug!(?peer, %error, "session ended");

@@ -111,6 +111,11 @@ impl ControlPlane {
     /// connections and the failure detector.
     pub(super) async fn merge_metadata(&mut self, theirs: ClusterMetadata) -> Result<(), MetaError> {
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
+        // The handshake rejects another cluster's members, but it may have begun before this node joined.
+        if theirs.layout().parameters() != ours.layout().parameters() {
+            tracing::warn!("rejected the metadata of a cluster that was created separately");
+            return Ok(());
+        }
         let next = ClusterMetadata::clone(&ours).join(theirs);
         let (Some(spec), Some(store)) = (&self.spec, &self.store) else { return Ok(()) };
         if next == *ours {

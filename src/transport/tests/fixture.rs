@@ -48,7 +48,7 @@ pub(super) fn hello(node: Option<NodeId>) -> Hello {
         disk: DiskId::new(1),
         process: 0,
         shard_ports: Vec::new(),
-        layouts: Vec::new(),
+        hash_seed: None,
     }
 }
 

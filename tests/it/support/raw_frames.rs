@@ -45,7 +45,7 @@ pub(crate) fn hello_for(credentials: &Credentials) -> Hello {
         disk: DiskId::new(7),
         process: 0,
         shard_ports: Vec::new(),
-        layouts: Vec::new(),
+        hash_seed: None,
     }
 }
 

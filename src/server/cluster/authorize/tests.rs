@@ -31,7 +31,7 @@ fn hello(node: NodeId, disk: u128) -> Hello {
         disk: DiskId::new(disk),
         process: 0,
         shard_ports: Vec::new(),
-        layouts: Vec::new(),
+        hash_seed: None,
     }
 }
 
@@ -86,6 +86,7 @@ async fn accept_all(endpoint: quinn::Endpoint, authorizer: RosterAuthorizer) {
     while let Some(incoming) = endpoint.accept().await {
         let (ours, options) = (hello(ME, 1), SessionOptions::new(ConnectionPurpose::Control));
         if let Ok(session) = accept(incoming, &ours, &authorizer, options, &TransportStats::default()).await {
+            authorizer.track_connection(session.peer());
             authorizer.register_session(session.peer());
             sessions.push(session);
         }
