@@ -10,6 +10,7 @@ use quorate_client::{Address, Client, ClientOptions, HostPort};
 use quorate_protocol::types::Strictness;
 use tokio::runtime::Runtime;
 
+use crate::readiness::wait_for_readyz;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::command::{CommandOutput, shell, shell_with_timeout};
 use crate::support::process::Signal;
@@ -53,6 +54,13 @@ impl Network {
         self.cluster.nodes[node].set_env("QUORATE_LISTEN", format!("{listen}:7400"));
         self.cluster.nodes[node].set_env("QUORATE_ADVERTISE", format!("{host}:7400"));
         self.cluster.start_node(node);
+    }
+
+    /// Starts a second process with the certificate of n3, on the data directory of n4.
+    fn start_second_n3(&mut self, ip: &str) {
+        let config = self.cluster.config(3).replace("certs/n4", "certs/n3");
+        fs::write(self.cluster.path("n4.toml"), config).expect("failed to write the configuration");
+        self.start(3, ip, ip);
     }
 
     fn start_all(&mut self, listen: [&str; 3], hosts: [&str; 3]) {
@@ -223,6 +231,10 @@ fn name_resolves_only_later() {
     net.wait_for_status(IPS[0], |status| {
         status.contains("n1 cannot reach n2 (kv2:7400): cannot resolve kv2") && status.contains("n1 cannot resolve kv4")
     });
+    wait_for("the lookup error in the HTTP status", || {
+        let errors = net.cluster.status(0)["node"]["resolve_errors"].to_string();
+        if errors.contains("cannot resolve kv4") { Ok(()) } else { Err(errors) }
+    });
     set_hosts(IPS);
     net.wait_writable(&net.client("kv1"));
     net.wait_for_status("kv1", |status| status.contains("3 of 3 nodes") && !status.contains("cannot"));
@@ -294,4 +306,82 @@ fn create_and_change_require_that_running_nodes_reach_each_other() {
     rule("del pref 1");
     net.run(IPS[0], &commit).expect_code(0);
     net.cluster.wait_connected(&[0, 1, 3]);
+}
+
+#[test]
+fn node_waits_for_its_listen_name() {
+    let Some(mut net) = Network::isolate() else { return };
+    let node = &mut net.cluster.nodes[0];
+    node.set_env("QUORATE_LISTEN", "kv1:7400");
+    node.start();
+    node.wait_for_log("cannot resolve kv1");
+    set_hosts(IPS);
+    node.wait_for_log(" listening on 127.0.1.1:7400");
+}
+
+/// Regression test: the process kept its shard connections, and voted as n3 in addition to its successor.
+#[test]
+fn paused_process_forms_no_quorum_after_it_was_replaced() {
+    let Some(mut net) = Network::isolate() else { return };
+    net.set_seeds("127.0.1.1:7400,127.0.1.2:7400");
+    net.launch(IPS);
+    net.run(IPS[0], "access grant app write table:*").expect_code(0);
+    let token = net.run(IPS[0], "access token add app").expect_code(0).text();
+    let http = net.cluster.http(2).with_token(Some(token.trim()));
+    http.put("/v1/kv/t.cas/k", None, b"v").expect(200);
+    net.cluster.nodes[2].signal(Signal::STOP);
+    net.start_second_n3(NEW_IPS[2]);
+    wait_for_readyz(&net.cluster.http(3), "ready\n");
+    net.cluster.nodes[2].signal(Signal::CONT);
+    for item in ["/v1/kv/t.cas/k?timeout_ms=500", "/v1/kv/t/k?quorum=strict&timeout_ms=500"] {
+        let response = http.put(item, None, b"stale");
+        assert!(response.status >= 500, "{response}");
+    }
+}
+
+/// Regression test: members accepted requests from one process of n3, and sent theirs to another.
+#[test]
+fn members_do_not_dial_a_copy_of_a_connected_process() {
+    let Some(mut net) = Network::isolate() else { return };
+    net.launch(IPS);
+    net.stop(2);
+    shell("cp -a n3 n4", &net.cluster.path("")).expect_code(0);
+    net.start(2, "127.0.3.3", NEW_IPS[2]);
+    net.cluster.nodes[0].wait_for_log("member has a new address");
+    net.start_second_n3(NEW_IPS[2]);
+    net.wait_for_status(IPS[0], |status| status.contains("n1 cannot reach n3 (127.0.2.3:7400): another process"));
+}
+
+/// Regression test: the two clusters merged their items, layouts and access policies.
+#[test]
+fn disk_of_an_earlier_cluster_with_the_same_certificates_is_rejected() {
+    let Some(mut net) = Network::isolate() else { return };
+    net.launch(IPS);
+    net.stop_all();
+    shell("mv n3 earlier; rm -r n1 n2", &net.cluster.path("")).expect_code(0);
+    net.launch(IPS);
+    net.stop(2);
+    shell("rm -r n3; mv earlier n3", &net.cluster.path("")).expect_code(0);
+    net.start(2, IPS[2], IPS[2]);
+    net.wait_for_status(IPS[0], |status| status.contains("created separately"));
+    wait_for_readyz(&net.cluster.http(2), "too few reachable members");
+    net.cluster.wait_ready(&[0, 1]);
+}
+
+/// Regression test: the node served every request that its peers did, but was not ready until n4 returned.
+#[test]
+fn refilled_node_is_ready_while_an_owner_of_some_partitions_is_down() {
+    let Some(mut net) = Network::isolate() else { return };
+    net.set_seeds("127.0.1.2:7400");
+    net.start_all(IPS, IPS);
+    net.start(3, "127.0.1.4", "127.0.1.4");
+    let members = [1, 2, 3, 4].map(|n| format!("n{n}=127.0.1.{n}:7400")).join(" ");
+    net.run(IPS[0], &format!("cluster create --admin ops --partitions 4 {members}")).expect_code(0);
+    net.cluster.wait_all_ready();
+    net.stop(3);
+    net.stop(0);
+    fs::remove_dir_all(net.cluster.path("n1")).unwrap();
+    net.start(0, NEW_IPS[0], NEW_IPS[0]);
+    wait_for_readyz(&net.cluster.http(0), "ready\n").expect(200);
+    assert_eq!(net.cluster.status(0)["node"]["unverified"], true);
 }
