@@ -72,13 +72,25 @@ pub(super) fn check(query: &QueryPairs, headers: &HeaderMap) -> S3Result<()> {
         query.get("X-Amz-SignedHeaders")
     } else {
         let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        authorization.split([',', ' ']).find_map(|part| part.trim().strip_prefix("SignedHeaders="))
+        Some(signed_headers(authorization)?)
     };
     let signed: Vec<&str> = signed.unwrap_or_default().split(';').collect();
     let is_unsigned = |name: &&str| name.starts_with(AMZ_PREFIX) && *name != CONTENT_SHA256 && !signed.contains(name);
     match headers.keys().map(header::HeaderName::as_str).find(is_unsigned) {
         Some(name) => Err(s3_error!(AccessDenied, "header {name} must be included in the request signature")),
         None => Ok(()),
+    }
+}
+
+/// Returns the list of signed headers exactly as `s3s` reads it from an `Authorization` header.
+///
+/// The signature does not cover this header itself. `s3s` accepts any text as the algorithm and skips listed headers
+/// that are absent, so a looser parser could be made to find names that were never signed.
+fn signed_headers(authorization: &str) -> S3Result<&str> {
+    let mut parts = authorization.split("SignedHeaders=").skip(1);
+    match (parts.next().and_then(|rest| rest.split_once(',')), parts.next()) {
+        (Some((list, _)), None) if authorization.starts_with("AWS4-HMAC-SHA256 ") => Ok(list),
+        _ => Err(s3_error!(AuthorizationHeaderMalformed, "use AWS4-HMAC-SHA256 with one list of signed headers")),
     }
 }
 
@@ -104,6 +116,17 @@ mod tests {
         let signed = "AWS4-HMAC-SHA256 Credential=k/d/r/s3/aws4_request, SignedHeaders=host;x-amz-date, Signature=0";
         assert_eq!(verify("/a/b", &[("authorization", signed), ("x-amz-date", "d")]), Ok(()));
         assert!(verify("/a/b", &[("authorization", signed), ("x-amz-copy-source", "/secret/key")]).is_err());
+    }
+
+    /// Regression test: an eavesdropper could turn an upload into a copy of any object that its signer may read.
+    #[test]
+    fn edited_authorization_header_cannot_declare_a_header_signed() {
+        for edited in [
+            "SignedHeaders=x-amz-copy-source Credential=k/d/r/s3/aws4_request, SignedHeaders=host, Signature=0",
+            "AWS4-HMAC-SHA256 Credential=k/d/r/s3/aws4_request, SignedHeaders=host;x-amz-copy-source x, Signature=0",
+        ] {
+            verify("/a/b", &[("authorization", edited), ("x-amz-copy-source", "/secret/key")]).expect_err(edited);
+        }
     }
 
     #[test]
