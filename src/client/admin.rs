@@ -146,8 +146,9 @@ impl AdminClient {
     /// Joins the node to an existing cluster. Requires an admin certificate.
     ///
     /// The node receives its partitions from their current owners. A node that is already a member keeps its data.
+    /// The access policy in `metadata` is not sent, because the node fetches it from the members.
     pub async fn join(&self, spec: &ClusterSpec, metadata: &ClusterMetadata) -> Result<NodeState, ClientError> {
-        let body = [encode_control(spec), metadata.to_record().into()].concat();
+        let body = [encode_control(spec), metadata.without_access().to_record().into()].concat();
         self.call_decoded(Kind::Join, body.into(), Kind::Created, "created").await
     }
 
@@ -161,12 +162,13 @@ impl AdminClient {
     /// `expected`. Returns the resulting metadata.
     ///
     /// Also succeeds if the change was already applied. Requires an admin certificate.
+    /// The access policy in `metadata` is not sent; use [`Self::change_access`].
     pub async fn change_metadata(
         &self,
         expected: LayoutId,
         metadata: &ClusterMetadata,
     ) -> Result<ClusterMetadata, ClientError> {
-        let body = [encode_control(&expected), metadata.to_record().into()].concat();
+        let body = [encode_control(&expected), metadata.without_access().to_record().into()].concat();
         self.call_metadata(Kind::Change, body.into()).await
     }
 

@@ -51,6 +51,11 @@ impl Readiness {
         self.connecting_since.get_or_init(|| now);
     }
 
+    /// Returns the time for which the node has been connecting to the other members.
+    pub(crate) fn connecting_for(&self, now: Instant) -> Duration {
+        self.connecting_since.get().map_or(Duration::ZERO, |since| now.since(*since))
+    }
+
     pub(crate) fn start_drain(&self) {
         self.draining.store(true, Ordering::Relaxed);
     }
@@ -82,7 +87,7 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     check_data(shared, &view, peers)?;
     check_host(shared)?;
     check_quorum(&view, peers)?;
-    if shared.is_fetching_access_policy() {
+    if shared.access.is_suspended() || shared.is_fetching_access_policy() {
         return Err("it is fetching the access policy from the other members".to_owned());
     }
     if !state.was_ready.load(Ordering::Relaxed) && shared.clock.instant().since(*since) < CONNECT_WAIT_MAX {

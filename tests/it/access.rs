@@ -16,10 +16,11 @@ use quorate_protocol::wire::{
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
+use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::{CliCommand, CommandOutput, shell};
 use crate::support::process::PROGRAM;
-use crate::support::raw_frames::{RawConnection, frame};
+use crate::support::raw_frames::{RawConnection, frame, hello_for};
 use crate::{DEADLINE, wait_for};
 
 pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
@@ -414,7 +415,11 @@ fn returning_node_does_not_undo_a_revoke() {
     // Alone, the node cannot know of the new grant. It must neither serve the request nor deny it for good.
     (0..2).for_each(|node| cluster.nodes[node].kill());
     cluster.start_node(2);
-    let failure = Connection::to_shard(&cluster, "carol", 2).call(&get("new")).expect_err("the grant is unknown");
+    let mut alone = Connection::to_shard(&cluster, "carol", 2);
+    let failure = alone.call(&get("old")).expect_err("the node first tries to reach the other members");
+    assert!(failure.code.is_retryable() && failure.message.contains("just started"), "{failure}");
+    wait_for("the node falls back to its own policy", || alone.call(&get("old")).map_err(|failure| failure.message));
+    let failure = alone.call(&get("new")).expect_err("the grant is unknown");
     assert!(failure.code.is_retryable() && failure.message.contains("policy may be outdated"), "{failure}");
 
     (0..2).for_each(|node| cluster.start_node(node));
@@ -460,6 +465,69 @@ fn removed_member_loses_its_shard_connections() {
     as_app(&cluster, &format!("{command} --commit {layout}"));
     let reason = connection.1.block_on(connection.0.closed());
     assert!(reason.contains("no longer a member"), "{reason}");
+}
+
+#[test]
+fn member_that_left_cannot_keep_a_connection_open() {
+    let (cluster, runtime) = (TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL }), runtime());
+    // With the `Hello` of the running n4, the connection counts as one of that process.
+    let connection = runtime.block_on(async {
+        let app = cluster.credentials("app");
+        let mut n4 = RawConnection::dial(&app, cluster.address(3)).await.unwrap();
+        n4.send(&frame(Kind::Hello, 0, encode_control(&hello_for(&app)))).await;
+        let hello = decode_control(&n4.next().await.unwrap().body, "hello").unwrap();
+        RawConnection::connect_with_hello(&cluster.credentials("n4"), cluster.address(0), &hello).await.unwrap()
+    });
+    change(&cluster, &["--remove", "n4"]);
+    let reason = runtime.block_on(connection.closed());
+    assert!(reason.contains("no longer a member"), "{reason}");
+}
+
+#[test]
+fn removed_node_at_a_seed_address_cannot_add_grants() {
+    let mut cluster = TestCluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
+    cluster.nodes[3].signal(Signal::TERM);
+    cluster.nodes[3].wait();
+    change(&cluster, &["--remove", "n4", "--dead", "--timeout", "2s"]);
+    cluster.start_node(3);
+    // This stands for an edit of the removed node's disk.
+    cluster.change_access(3, &AccessPolicy::full_access(&"eve".parse().unwrap()));
+    cluster.nodes[2].kill();
+    std::fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    let seeds = format!("{},{}", cluster.address(3), cluster.address(0));
+    cluster.nodes[2].set_env("QUORATE_SEEDS", seeds);
+    cluster.start_node(2);
+    cluster.nodes[2].wait_for_log("rejoined the cluster");
+    let policy = runtime().block_on(async {
+        AdminClient::connect(&cluster.credentials("ops"), cluster.address(2), DEADLINE).await?.access_policy().await
+    });
+    assert!(policy.unwrap().grants().all(|(principal, ..)| principal.as_str() == "app"));
+}
+
+#[test]
+fn join_and_layout_change_cannot_carry_grants() {
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    cluster.nodes[2].kill();
+    std::fs::remove_dir_all(cluster.path("n3")).expect("failed to remove the data directory");
+    cluster.start_node(2);
+    let (spec, metadata) = runtime().block_on(async {
+        let admin = AdminClient::connect(&cluster.credentials("ops"), cluster.address(0), DEADLINE).await.unwrap();
+        (admin.state().await.unwrap().spec.unwrap(), admin.metadata().await.unwrap())
+    });
+    let forged = metadata.with_access(AccessPolicy::full_access(&"eve".parse().unwrap()));
+    for (node, kind, prefix) in
+        [(2, Kind::Join, encode_control(&spec)), (0, Kind::Change, encode_control(&spec.layout))]
+    {
+        let request = frame(kind, 1, [prefix, forged.to_record().into()].concat());
+        let failure = Connection::open(&cluster, "ops", cluster.address(node)).call(&request).unwrap_err();
+        assert!(failure.message.contains("cannot contain an access policy"), "{failure}");
+    }
+    cluster.create_without_grants(3, &[]).expect_code(0);
+    let mut joined = Connection::to_shard(&cluster, "app", 2);
+    wait_for("the node fetches the policy from the members", || {
+        let reply = joined.call(&get("carts")).inspect_err(|failure| assert!(failure.code.is_retryable(), "{failure}"));
+        reply.map_err(|failure| failure.message)
+    });
 }
 
 #[test]

@@ -158,18 +158,25 @@ fn hostile_requests_cannot_flood_inject_or_hide_entries() {
     runtime().block_on(async {
         let connect = async |name| AdminClient::connect(&cluster.credentials(name), cluster.address(0), DEADLINE).await;
         let (app, ops) = (connect("app").await.unwrap(), connect("ops").await.unwrap());
-        for _ in 0..50 {
+        let metadata = ops.metadata().await.unwrap();
+        app.change_metadata(metadata.layout().id(), &metadata).await.unwrap_err();
+        for _ in 1..50 {
             app.compact(CompactRequest::Start).await.unwrap_err();
         }
         let name = "t\n{\"audit\":true\x1b".to_owned();
         ops.change_table(&TableChange { name, expected: None, settings: None }).await.unwrap_err();
-        // More grants than fit on one page of a range read, inside a request that normally changes the layout.
+        // More grants than fit on one page of a range read.
         let grants = (0..60).map(|number| AccessPolicy::full_access(&format!("eve{number:02}").parse().unwrap()));
-        let metadata = grants.fold(ops.metadata().await.unwrap(), quorate_protocol::ring::ClusterMetadata::with_access);
-        ops.change_metadata(metadata.layout().id(), &metadata).await.unwrap();
+        ops.change_access(&grants.reduce(AccessPolicy::join).unwrap()).await.unwrap();
     });
     let injected = r#"table.drop  t\n{\"audit\":true\u{1b}  failed (bad_input)"#;
-    let expected = [&["app..node.compact  -  denied"; 20][..], &[injected], &["access.grant  eve"; 120]].concat();
+    let expected = [
+        &["app..cluster.change  -  denied"][..],
+        &["app..node.compact  -  denied"; 19],
+        &[injected],
+        &["access.grant  eve"; 120],
+    ]
+    .concat();
     assert_eq!(wait_for_last_lines(&cluster, &expected).lines().count(), logged(&cluster, 0).len());
     assert_eq!(cluster.http(0).metric("quorate_audit_refusals_suppressed_total").to_string(), "30");
 }

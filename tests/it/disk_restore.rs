@@ -168,6 +168,10 @@ fn second_process_on_a_cloned_disk_is_rejected_with_a_reason() {
     http_client.get("/readyz").expect_error(503, "not_ready", &["restored data directory"]);
     // No member sends the purge epoch to the clone, so it serves no requests.
     let target = item_path(TABLE, "key 0");
+    wait_for("the clone stops waiting for the members' access policies", || {
+        let text = http_client.get(&target).to_string();
+        if text.contains("just started") { Err(text) } else { Ok(()) }
+    });
     http_client.put(&target, None, b"x").expect_error(503, "unreadable", &["purge epoch"]);
     http_client.get(&target).expect_error(503, "unreadable", &["purge epoch"]);
     // The original process and the other nodes are unaffected.

@@ -170,9 +170,15 @@ impl AccessPolicy {
         self.clone().join(change.clone()) == *self
     }
 
+    /// Returns whether the policy has no entries, not even revocations.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.grants.is_empty() && self.credentials.is_empty()
+    }
+
     /// Returns a hash of the policy, or 0 if it has no entries.
     pub(crate) fn digest(&self) -> u64 {
-        if *self == Self::default() { 0 } else { xxh3_64(&self.to_record()) }
+        if self.is_empty() { 0 } else { xxh3_64(&self.to_record()) }
     }
 
     fn to_record(&self) -> Vec<u8> {

@@ -100,6 +100,12 @@ impl ClusterMetadata {
         self
     }
 
+    /// Returns a copy with an empty access policy, as a `Change` or a `Join` carries it.
+    #[must_use]
+    pub fn without_access(&self) -> Self {
+        Self { access: AccessPolicy::default(), ..self.clone() }
+    }
+
     /// Returns the grants, bearer tokens and S3 access keys.
     #[must_use]
     pub const fn access(&self) -> &AccessPolicy {

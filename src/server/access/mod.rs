@@ -4,8 +4,9 @@
 //! connections. Each thread caches the current [`GrantIndex`]. A check costs one atomic load and a lookup,
 //! without a lock, an allocation or a write to shared memory.
 //!
-//! A node that has just started enforces the policy on its disk, which may lack recent grants. Until it has merged the
-//! policies of a majority of the members, its denials are retryable, so that clients try another node.
+//! The policy on the disk of a restarted node may lack recent changes. Until the node has merged the policies of a
+//! majority of the members, its denials are retryable, so that clients try another node. For the first few seconds of
+//! that time, it also suspends all grants and credentials, because they may have been revoked.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,6 +36,7 @@ pub(crate) struct AccessControl {
     /// A number that changes after each change of `current`.
     version: AtomicU64,
     synchronized: AtomicBool,
+    suspended: AtomicBool,
     denials: AtomicU64,
     denial_log: RateLimitedLog,
 }
@@ -61,6 +63,19 @@ impl AccessControl {
         self.synchronized.store(true, Ordering::Release);
     }
 
+    /// Refuses the requests of all principals with a retryable error until [`Self::resume`] is called.
+    pub(crate) fn suspend(&self) {
+        self.suspended.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn resume(&self) {
+        self.suspended.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.suspended.load(Ordering::Acquire)
+    }
+
     /// Returns the number of requests that were denied.
     pub(crate) fn denials(&self) -> u64 {
         self.denials.load(Ordering::Relaxed)
@@ -85,6 +100,11 @@ impl AccessControl {
     /// Checks that `role` has at least `level` on `resource`. A denial is counted and logged.
     pub(crate) fn authorize(&self, role: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
         let (Role::Client(name) | Role::Admin(name)) = role else { return Ok(()) };
+        // An administrator's rights do not depend on the policy.
+        if matches!(role, Role::Admin(_)) {
+            let allowed = self.allows(role, resource, level).then_some(());
+            return allowed.ok_or_else(|| self.deny(resource.describe_denial(name, level)));
+        }
         self.check(|| {
             self.allows(role, resource, level).then_some(()).ok_or_else(|| resource.describe_denial(name, level))
         })
@@ -110,6 +130,10 @@ impl AccessControl {
     fn check<T>(&self, lookup: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
         // Read this first, so that a final denial is never based on the policy from before the synchronization.
         let is_final = self.is_synchronized();
+        if !is_final && self.is_suspended() {
+            let text = "this node has just started, so its access policy may be outdated; retry or use another node";
+            return Err(Failure::new(FailureCode::Unreadable, text));
+        }
         lookup().map_err(|reason| {
             if is_final {
                 return self.deny(reason);

@@ -2,8 +2,6 @@
 //!
 //! Several bodies contain secrets, so a description names its fields one by one and never formats a whole message.
 
-use std::collections::BTreeSet;
-
 use quorate_model::json::format_time;
 use quorate_protocol::access::{AccessPolicy, CredentialKind};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
@@ -90,12 +88,11 @@ fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Act
         let target = format!("layout {}{}", theirs.layout().id(), changes.concat());
         actions.insert(0, Action::new("cluster.change", target));
     }
-    // The CLI changes neither tables nor access with this request, but another client could.
+    // The CLI changes no tables with this request, but another client could.
     let tables = merged.tables().entries().filter(|(name, entry)| ours.tables().entry(name) != Some(entry));
     actions.extend(tables.map(|(name, entry)| table(name, entry.settings)));
-    let known: BTreeSet<_> = policy_entries(ours.access()).collect();
-    actions.extend(policy_entries(merged.access()).filter(|action| !known.contains(action)));
-    if actions.is_empty() && merged.access() != ours.access() {
+    if !theirs.access().is_empty() {
+        // The node refuses such a request.
         actions.push(Action::new("access.change", "-"));
     }
     actions

@@ -53,6 +53,9 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
     let is_denied = verdict == Verdict::Denied;
     let (name, described) = match frame.kind()? {
         Kind::Create => ("cluster.create", describe::create(body)),
+        // A description copies the cluster metadata, which is too much work for a sender without rights.
+        Kind::Join if is_denied => ("cluster.join", None),
+        Kind::Change if is_denied => ("cluster.change", None),
         Kind::Join => ("cluster.join", describe::join(body, shared.metadata().as_deref())),
         Kind::Change => ("cluster.change", describe::change(body, shared.metadata().as_deref())),
         Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),

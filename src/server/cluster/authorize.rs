@@ -26,6 +26,8 @@ use quorate_transport::{AuthPolicy, Peer};
 pub(crate) const LIVENESS_PROBE: &[u8] = b"alive?";
 /// The time within which a running process acknowledges a probe. It allows for several retransmissions.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a member that has left keeps its connections, to receive the acknowledgment of its departure.
+const DEPARTURE_GRACE: Duration = Duration::from_secs(5);
 
 /// The server process that is currently accepted as a given cluster member, tracked with its incoming connections to
 /// detect a second process with the same node ID.
@@ -81,15 +83,25 @@ impl AuthorizerState {
         }
     }
 
-    /// Closes the connections of `node` if it was forcibly removed, because a member's requests need no grants.
+    /// Closes the connections of `node` if it was removed, because a member's requests need no grants.
     fn disconnect_if_removed(&mut self, node: NodeId) {
-        let has_left = self.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself);
-        if has_left || self.roster.as_ref().is_some_and(|roster| roster.member(node).is_some()) {
+        if self.roster.as_ref().is_some_and(|roster| roster.member(node).is_some()) {
             return;
         }
         self.processes.remove(&node);
-        for (_, connection) in self.connections.remove(&node).unwrap_or_default() {
-            close(&connection, CloseCode::Unauthorized, "this node is no longer a member");
+        let connections = self.connections.remove(&node).unwrap_or_default();
+        let close_all = move || {
+            for (_, connection) in connections {
+                close(&connection, CloseCode::Unauthorized, "this node is no longer a member");
+            }
+        };
+        if self.registry.removal(node).is_some_and(|removal| removal.by == RemovedBy::Itself) {
+            tokio::spawn(async move {
+                tokio::time::sleep(DEPARTURE_GRACE).await;
+                close_all();
+            });
+        } else {
+            close_all();
         }
     }
 }
@@ -106,8 +118,7 @@ impl RosterAuthorizer {
         Self { me, state: Arc::default() }
     }
 
-    /// Replaces the list of members that may connect, and closes the connections of forcibly removed members. A member
-    /// that left gracefully closes its own connections once its departure is acknowledged.
+    /// Replaces the list of members that may connect, and closes the connections of removed members.
     pub(crate) fn set_roster(&self, roster: Roster, registry: MemberRegistry) {
         let mut state = self.lock();
         (state.roster, state.registry) = (Some(roster), registry);

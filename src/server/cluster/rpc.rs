@@ -198,7 +198,7 @@ impl ControlHandler {
             }
             Some(Kind::Change) => {
                 let (expected, record) = decode_with_layout(&frame.body, "change").map_err(bad_input)?;
-                let metadata = ClusterMetadata::from_record(record).map_err(bad_input)?;
+                let metadata = decode_admin_metadata(record)?;
                 let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
                 self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
                 Ok(None)
@@ -230,7 +230,7 @@ impl ControlHandler {
             Some(kind @ (Kind::Create | Kind::Join)) => {
                 let (spec, record) = decode_with_layout(&frame.body, "create").map_err(bad_input)?;
                 let bootstrap = match kind {
-                    Kind::Join => Bootstrap::joining(&spec, ClusterMetadata::from_record(record).map_err(bad_input)?),
+                    Kind::Join => Bootstrap::joining(&spec, decode_admin_metadata(record)?),
                     _ => Bootstrap::new(spec, record).map_err(bad_input)?,
                 };
                 let command = |reply_tx| ControlCommand::Create(Box::new(bootstrap), reply_tx);
@@ -381,6 +381,17 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
         cx.shared.add_link(member.id, link);
         tokio::spawn(task);
     }
+}
+
+/// Decodes the metadata of a `Change` or a `Join`, which must have no access policy. A joining node could not tell
+/// which entries are new, so gossip would spread them without an audit entry.
+fn decode_admin_metadata(record: &[u8]) -> Result<ClusterMetadata, Failure> {
+    let metadata = ClusterMetadata::from_record(record).map_err(bad_input)?;
+    if metadata.access().is_empty() {
+        return Ok(metadata);
+    }
+    let text = "a layout change or a join cannot contain an access policy; nothing was changed; use `quorate access`";
+    Err(Failure::new(FailureCode::BadInput, text))
 }
 
 /// The event handler for this node's outgoing gossip connection to one member.

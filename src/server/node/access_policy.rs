@@ -20,6 +20,9 @@ use crate::cluster::rpc::uninitialized;
 
 /// The time after which an unanswered request for a member's policy is repeated.
 const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time after which a restarted node without a majority serves clients by the policy that it has. It is long enough
+/// for the members to accept a node that was killed and has returned on another address.
+const SUSPENSION_MAX: Duration = Duration::from_secs(5);
 
 /// The progress of a starting node in fetching the access policy of each other member.
 pub(super) type PolicyFetches = BTreeMap<NodeId, PolicyFetch>;
@@ -63,9 +66,14 @@ impl ControlPlane {
                 _ => {}
             }
         }
-        // Half of the other members and this node are a majority.
-        if merged * 2 >= links.len() {
+        // Half of the other members and this node are a majority. Nodes join with an empty policy, so a majority
+        // without any entry may consist only of new nodes.
+        let needed = if shared.access.policy().is_empty() { links.len() } else { links.len().div_ceil(2) };
+        if merged >= needed {
             shared.access.set_synchronized();
+        }
+        if merged >= needed || shared.readiness.connecting_for(now) >= SUSPENSION_MAX {
+            shared.access.resume();
         }
         shared.merged_policies.store(merged, Ordering::Release);
     }

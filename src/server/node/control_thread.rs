@@ -212,6 +212,7 @@ impl ControlPlane {
             );
         }
         if let Some(spec) = self.spec.clone() {
+            self.shared.access.suspend();
             self.start_purge(self.disk_origin, &spec.roster).await?;
         }
         // This erases the evidence that the directory was restored, so both trackers must have stored their records.

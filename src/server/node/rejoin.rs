@@ -38,6 +38,7 @@ const OTHER_MEMBERS_MAX: usize = 8;
 
 /// One member's answer to a `Rejoin` request.
 struct SeedState {
+    node: NodeId,
     address: HostPort,
     reply: RejoinReply,
     metadata: ClusterMetadata,
@@ -84,13 +85,27 @@ async fn try_rejoin(cx: &ControlContext, attempt: usize) -> Result<(), String> {
 
 /// Merges the members' answers into the state with which `me` rejoins, or returns why it must not.
 fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
-    let base = states.iter().find(|state| state.reply.remembers_disk);
+    // A node certificate alone must not suffice to add grants or members. An answer that disowns the real members
+    // achieves only that the node keeps waiting.
+    let is_member = |state: &&SeedState| {
+        let mut registries = states.iter().map(|other| other.metadata.registry());
+        registries.all(|it| it.member(state.node).is_some() && it.removal(state.node).is_none())
+    };
+    let (members, others): (Vec<_>, Vec<_>) = states.iter().partition(is_member);
+    if members.is_empty() {
+        let addresses: Vec<_> = others.iter().map(|state| state.address.to_string()).collect();
+        return Err(format!(
+            "{} belong to different clusters or disagree about the members; correct `seeds`",
+            addresses.join(", ")
+        ));
+    }
+    let base = members.iter().find(|state| state.reply.remembers_disk);
     let base = base.ok_or("no reachable member remembers an earlier disk of this node")?;
     // Clusters under one CA have the same ID, but each has its own random hash seed.
     if let Some(other) = states.iter().find(|state| state.reply.spec.parameters != base.reply.spec.parameters) {
         return Err(format!("{} and {} belong to different clusters; correct `seeds`", base.address, other.address));
     }
-    let metadata = states.iter().fold(base.metadata.clone(), |merged, state| merged.join(state.metadata.clone()));
+    let metadata = members.iter().fold(base.metadata.clone(), |merged, state| merged.join(state.metadata.clone()));
     if let Some(removal) = metadata.registry().removal(me) {
         return Err(format!("this node is no longer a member: {}; give it a new certificate", removal.by));
     }
@@ -123,7 +138,8 @@ async fn query(cx: &ControlContext, address: &HostPort) -> Result<SeedState, Box
         return Err(format!("unexpected reply of kind {}", frame.header.kind).into());
     }
     let (reply, record) = decode_with_layout(&frame.body, "rejoin reply")?;
-    Ok(SeedState { address: address.clone(), reply, metadata: ClusterMetadata::from_record(record)? })
+    let node = rpc.peer().node().ok_or("the seed is not a node")?;
+    Ok(SeedState { node, address: address.clone(), reply, metadata: ClusterMetadata::from_record(record)? })
 }
 
 #[cfg(test)]
@@ -136,15 +152,17 @@ mod tests {
     use super::*;
 
     const ME: NodeId = NodeId::new(1);
+    const SEED: NodeId = NodeId::new(2);
 
     fn seed(hash_seed: u64, remembers_disk: bool) -> SeedState {
         let address: HostPort = "n1:7400".parse().unwrap();
         let member = Member { id: ME, name: "n1".to_owned(), zone: String::new(), weight: 1, address: address.clone() };
-        let roster = Roster::new(vec![member]).unwrap();
+        let other = Member { id: SEED, name: "n2".to_owned(), ..member.clone() };
+        let roster = Roster::new(vec![member, other]).unwrap();
         let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed };
         let metadata = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
         let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();
-        SeedState { address, reply: RejoinReply { spec, remembers_disk }, metadata }
+        SeedState { node: SEED, address, reply: RejoinReply { spec, remembers_disk }, metadata }
     }
 
     #[test]
