@@ -446,5 +446,5 @@ fn golden_frame_pins_the_header() {
     let header = Header::new(Kind::Merge, 0x0102_0304_0506_0708, 500, LayoutId::new(7, 0xabcd << 112));
     let bytes = Frame::new(header.as_forwarded(), Bytes::from_static(b"\xee")).to_bytes();
     let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    assert_eq!(hex, "00000021043200010102030405060708000001f400000007abcd00000000000000000000ee");
+    assert_eq!(hex, "00000021053200010102030405060708000001f400000007abcd00000000000000000000ee");
 }

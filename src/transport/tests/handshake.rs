@@ -27,7 +27,7 @@ async fn handshake_identifies_the_server_for_every_role() {
         let session = fixture.connect(role, &server).await.unwrap();
         assert_eq!(session.peer().node(), Some(SERVER));
         assert_eq!(session.peer().hello(), &hello(Some(SERVER)));
-        assert_eq!(session.peer().version(), 4);
+        assert_eq!(session.peer().version(), quorate_protocol::wire::PROTOCOL_VERSION);
     }
     assert_eq!(server.stats.snapshot().sessions, 3);
 }
@@ -85,9 +85,9 @@ async fn hello_that_contradicts_the_certificate_is_rejected() {
 async fn disjoint_version_ranges_are_rejected() {
     let fixture = Fixture::new();
     let server = fixture.serve(echo);
-    let newer = Hello { version_min: 5, version_max: 6, ..hello(Some(PEER)) };
+    let newer = Hello { version_min: 8, version_max: 9, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
-    assert_both_report(&server, result, "no common protocol version: the peer supports 5 to 6, this process 4 to 4")
+    assert_both_report(&server, result, "no common protocol version: the peer supports 8 to 9, this process 5 to 5")
         .await;
 }
 
