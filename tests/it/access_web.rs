@@ -59,7 +59,7 @@ fn tls_address(cluster: &TestCluster) -> SocketAddr {
 }
 
 /// Runs `quorate access` and asserts that it succeeds.
-fn access(cluster: &TestCluster, line: &str) -> CommandOutput {
+pub(crate) fn access(cluster: &TestCluster, line: &str) -> CommandOutput {
     cluster.access(line).expect_code(0)
 }
 
@@ -69,7 +69,7 @@ fn add_token(cluster: &TestCluster, arguments: &str) -> [String; 2] {
     ["id", "token"].map(|name| added[name].as_str().expect("expected a string").to_owned())
 }
 
-fn http_client(cluster: &TestCluster, principal: &str) -> HttpClient {
+pub(crate) fn http_client(cluster: &TestCluster, principal: &str) -> HttpClient {
     cluster.http(0).with_token(Some(&add_token(cluster, principal)[1]))
 }
 

@@ -13,6 +13,7 @@ use quorate_protocol::wire::{
 };
 use tokio::runtime::Runtime;
 
+use crate::access_web::{access, http_client};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::item_path;
 use crate::support::process::Signal;
@@ -295,6 +296,8 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
+    access(&cluster, "grant reports read table:flood");
+    let reports = http_client(&cluster, "reports");
     http.put(&item_path("flood", "kept"), None, b"kept").expect(200);
     let writers = clients(&runtime, &app, shard_address(&cluster, 0), 5, 1024 * 1024);
     // With the other two nodes paused, no write reaches W = 2, so accepted writes stay in flight until their deadline.
@@ -314,8 +317,8 @@ fn blocked_requests_of_one_client_do_not_starve_others() {
         let rejected = http.metric("quorate_requests_rejected_total");
         if rejected > 0.0 { Ok(()) } else { Err(format!("{rejected} rejected")) }
     });
-    // HTTP clients and clients with another certificate are unaffected.
-    http.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
+    // Other principals are unaffected, over both HTTP and QUIC.
+    reports.get(&format!("{}?quorum=strict&r=1", item_path("flood", "kept"))).expect(200);
     let ops = cluster.credentials("ops");
     let mut other =
         runtime.block_on(RawConnection::connect(&ops, shard_address(&cluster, 0))).expect("connect as an admin");
