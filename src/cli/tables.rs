@@ -311,6 +311,7 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
         output::print_stderr("nothing was changed");
         return Ok(CommandOutcome::Failed);
     }
+    tables.start_drop(name).await?;
     let deleted = delete_all(&tables, name).await?;
     let mut text = format!("dropped table {} ({} deleted)\n", name.as_str(), plural(deleted, "item"));
     // A table without settings needs this request too, because the audit log records it.

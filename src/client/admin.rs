@@ -10,11 +10,11 @@ use bytes::Bytes;
 use quorate_pki::Credentials;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
-use quorate_protocol::types::{HostPort, NodeId, TableName};
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState, NodeStatsReply, NodeStatus,
-    ReachRequest, ReachTarget, RekeyRequest, TableChange, ViewReply, WireError, decode_control, decode_with_layout,
-    encode_control, encode_with_layout,
+    ReachRequest, ReachTarget, RekeyRequest, TableAdminCheck, TableChange, ViewReply, WireError, decode_control,
+    decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -219,8 +219,8 @@ impl AdminClient {
     }
 
     /// Checks that this client has `admin` access to a table, without changing anything.
-    pub async fn check_table_admin(&self, table: &TableName) -> Result<(), ClientError> {
-        self.call(Kind::CheckTableAdmin, encode_control(&table.as_str()), Kind::Pong).await.map(drop)
+    pub async fn check_table_admin(&self, check: &TableAdminCheck) -> Result<(), ClientError> {
+        self.call(Kind::CheckTableAdmin, encode_control(check), Kind::Pong).await.map(drop)
     }
 
     /// Starts or polls a compaction of all of the node's data. Returns its progress, or `None` if none was requested

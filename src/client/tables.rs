@@ -14,7 +14,7 @@ use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{Address, PartitionId, TableName};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{Kind, TableChange, UsageRequest, decode_usage_reply};
+use quorate_protocol::wire::{Kind, TableAdminCheck, TableChange, UsageRequest, decode_usage_reply};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -119,7 +119,17 @@ impl TableAdmin {
     /// # Errors
     /// Fails if access is denied or no member responds.
     pub async fn check_admin(&self, name: &TableName) -> Result<(), ClientError> {
-        self.any_member().await?.check_table_admin(name).await
+        let check = TableAdminCheck { name: name.as_str().to_owned(), starts_drop: false };
+        self.any_member().await?.check_table_admin(&check).await
+    }
+
+    /// Records in the audit log that the client is about to drop a table with [`Self::delete_all`].
+    ///
+    /// # Errors
+    /// Fails if the client lacks `admin` access to the table or no member responds.
+    pub async fn start_drop(&self, name: &TableName) -> Result<(), ClientError> {
+        let check = TableAdminCheck { name: name.as_str().to_owned(), starts_drop: true };
+        self.any_member().await?.check_table_admin(&check).await
     }
 
     /// Sets or clears a table's settings, provided that they have not changed since the caller read them as `current`.

@@ -11,7 +11,7 @@ use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, Strictness, Wal
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanReply,
-    ScanRequest, TableChange, UpdateRequest, UsageRequest, WriteMode, decode_control, encode_control,
+    ScanRequest, TableAdminCheck, TableChange, UpdateRequest, UsageRequest, WriteMode, decode_control, encode_control,
 };
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
@@ -144,7 +144,9 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
             encode_control(&TableChange { name: "payroll".to_owned(), expected: None, settings: None }),
             AccessLevel::Admin,
         ),
-        Kind::CheckTableAdmin => (encode_control(&"payroll"), AccessLevel::Admin),
+        Kind::CheckTableAdmin => {
+            (encode_control(&TableAdminCheck { name: "payroll".to_owned(), starts_drop: false }), AccessLevel::Admin)
+        }
         _ => return None,
     })
 }

@@ -82,6 +82,7 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
             "n1,n2,n3  cluster.rotate_tokens  sign with key 1, accept key 2  ok",
             "n1,n2,n3  cluster.rotate_tokens  sign with key 2, accept key 1  ok",
             "cluster.change..pause  ok",
+            "  app  ..table.drop.start  t  ok",
             "  app  ..table.drop  t  ok",
             "  app  ..bucket.create  photos  ok",
             "  app  ..bucket.delete  photos  ok",
@@ -94,8 +95,8 @@ fn each_command_is_listed_once_in_order_and_without_secrets() {
 
     let json = run("audit --principal app --json").text();
     let lines: Vec<Json> = json.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(lines.len() == 3 && lines[0]["role"] == "client", "{json}");
-    assert_eq!(run(&format!("audit --since {}", lines[1]["timestamp"].as_str().unwrap())).text().lines().count(), 2);
+    assert!(lines.len() == 4 && lines[0]["role"] == "client", "{json}");
+    assert_eq!(run(&format!("audit --since {}", lines[2]["timestamp"].as_str().unwrap())).text().lines().count(), 2);
     assert_eq!([run("audit --since 7d").text(), run("audit --since 0s").text()], [text, String::new()]);
     admin(&cluster, "audit --since yesterday").expect_code(2);
 }

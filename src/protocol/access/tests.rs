@@ -8,8 +8,8 @@ use super::*;
 use crate::register::{Change, Condition, Revision};
 use crate::types::{Address, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
 use crate::wire::{
-    AccessRule, Body, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanRequest, TableChange,
-    UpdateRequest, WriteMode, decode_control, encode_control,
+    AccessRule, Body, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanRequest, TableAdminCheck,
+    TableChange, UpdateRequest, WriteMode, decode_control, encode_control,
 };
 
 fn shop() -> Principal {
@@ -143,7 +143,7 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
         }
         Kind::Scan => return Some((ScanRequest::decode(body).ok()?.table, Read)),
         Kind::ChangeTable => return Some((decode_control::<TableChange>(&body, "").ok()?.name.into(), Admin)),
-        Kind::CheckTableAdmin => return Some((decode_control::<String>(&body, "").ok()?.into(), Admin)),
+        Kind::CheckTableAdmin => return Some((decode_control::<TableAdminCheck>(&body, "").ok()?.name.into(), Admin)),
         _ => panic!("add the decoder of {kind:?}"),
     };
     Some((address.table().as_bytes().clone(), level))
@@ -161,7 +161,7 @@ fn sample_bodies() -> Vec<Bytes> {
         scan("tt".into()).to_body(),
         scan(Bytes::new()).to_body(),
         encode_control(&TableChange { name: "tt".to_owned(), expected: None, settings: None }),
-        encode_control(&"tt"),
+        encode_control(&TableAdminCheck { name: "tt".to_owned(), starts_drop: true }),
     ];
     let (never, later) = (Expiry::NEVER, Expiry::from_millis(9).unwrap());
     for (expires_at, preserved_time) in [(never, None), (later, None), (never, Some(Hlc::from_bits(1)))] {

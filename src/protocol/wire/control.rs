@@ -75,6 +75,15 @@ pub struct TableChange {
     pub settings: Option<TableSettings>,
 }
 
+/// A request to check that the sender has `admin` access to a table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableAdminCheck {
+    /// The table's name. It must be the first field, which the access check reads.
+    pub name: String,
+    /// Whether the sender is about to delete the table's items. The audit log then shows even an interrupted drop.
+    pub starts_drop: bool,
+}
+
 /// The initial definition of a cluster, byte for byte identical on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {

@@ -139,7 +139,7 @@ kinds! {
     UsageReply = 43,
     /// Merges an [`AccessPolicy`](crate::access::AccessPolicy) into a member's. The reply has the cluster metadata.
     ChangeAccess = 44,
-    /// Checks that the sender has `admin` access to the named table. The reply is a [`Kind::Pong`].
+    /// Checks that the sender has `admin` access to a table: a [`super::TableAdminCheck`]. The reply is a `Pong`.
     CheckTableAdmin = 45,
     /// Changes a linearizable item if a condition holds: a [`super::UpdateRequest`].
     Update = 46,
@@ -321,40 +321,7 @@ impl Kind {
     /// Returns whether this frame kind is a reply.
     #[must_use]
     pub const fn is_reply(self) -> bool {
-        matches!(
-            self,
-            Self::Error
-                | Self::Pong
-                | Self::EpochCheckReply
-                | Self::RejoinReply
-                | Self::MembersReply
-                | Self::Created
-                | Self::CompactReply
-                | Self::ReachReply
-                | Self::StateReply
-                | Self::StatusReply
-                | Self::ViewReply
-                | Self::StatsReply
-                | Self::MovesReply
-                | Self::TablesReply
-                | Self::MetadataReply
-                | Self::GetReply
-                | Self::PutReply
-                | Self::UpdateReply
-                | Self::Vote
-                | Self::ScanReply
-                | Self::UsageReply
-                | Self::InspectReply
-                | Self::ReadReply
-                | Self::PreReadReply
-                | Self::RangeReply
-                | Self::RangeDigestReply
-                | Self::MergeReply
-                | Self::HintReply
-                | Self::CompareReply
-                | Self::DiffReply
-                | Self::ReplicaConfigReply
-                | Self::PageReply
-        )
+        // Replies are exactly the kinds that no role may send as a request.
+        matches!(self.access_rule(), AccessRule::Roles([]))
     }
 }

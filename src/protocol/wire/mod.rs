@@ -34,8 +34,8 @@ pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
     AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, DiskEpoch, EpochCheck, EpochCheckReply, Hello,
     NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest, ReachTarget,
-    RejoinReply, RekeyRequest, TableChange, TableRecord, ViewReply, decode_control, decode_with_layout, encode_control,
-    encode_with_layout,
+    RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply, decode_control,
+    decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,

@@ -7,10 +7,11 @@ use quorate_protocol::access::{AccessPolicy, CredentialKind};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
-    ClusterSpec, CompactRequest, RekeyRequest, TableChange, decode_control, decode_with_layout,
+    ClusterSpec, CompactRequest, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout,
 };
 
 use super::Action;
+use super::frames::Verdict;
 
 pub(super) fn create(body: &[u8]) -> Option<Vec<Action>> {
     let (spec, _) = decode_with_layout::<ClusterSpec>(body, "create").ok()?;
@@ -55,8 +56,13 @@ pub(super) fn change_table(body: &[u8]) -> Option<Vec<Action>> {
     Some(vec![table(&change.name, change.settings)])
 }
 
-pub(super) fn check_table_admin(body: &[u8]) -> Option<Vec<Action>> {
-    Some(vec![Action::new("table.change", decode_control::<String>(body, "table name").ok()?)])
+pub(super) fn check_table_admin(body: &[u8], verdict: Verdict) -> Option<Vec<Action>> {
+    let TableAdminCheck { name, starts_drop } = decode_control(body, "table check").ok()?;
+    Some(match (starts_drop, verdict) {
+        (true, _) => vec![Action::new("table.drop.start", name)],
+        (false, Verdict::Denied) => vec![Action::new("table.change", name)],
+        (false, Verdict::Permitted) => Vec::new(),
+    })
 }
 
 pub(super) fn change_access(body: &[u8]) -> Option<Vec<Action>> {

@@ -21,7 +21,7 @@ const CLIENT_BODY_BYTES_MAX: usize = 4_096;
 
 /// The result of the access check of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+pub(super) enum Verdict {
     Permitted,
     Denied,
 }
@@ -64,8 +64,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::ChangeAccess => ("access.change", describe::change_access(body)),
         Kind::Update if writes_to(frame, BUCKETS_TABLE) => ("bucket.change", bucket_actions(frame)),
         Kind::Put | Kind::Update if is_denied && writes_to(frame, AUDIT_TABLE) => ("audit.write", None),
+        Kind::CheckTableAdmin => ("table.change", describe::check_table_admin(body, verdict)),
         // These change nothing, but they are the first request of a command that would.
-        Kind::CheckTableAdmin if is_denied => ("table.change", describe::check_table_admin(body)),
         Kind::State | Kind::Metadata if is_denied => ("cluster.read_secrets", None),
         Kind::Hello
         | Kind::Error
@@ -103,7 +103,6 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::RangeReply
         | Kind::Usage
         | Kind::UsageReply
-        | Kind::CheckTableAdmin
         | Kind::Update
         | Kind::UpdateReply
         | Kind::Read

@@ -14,7 +14,7 @@ use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
     CompactRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind, NodeState,
-    RekeyRequest, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{
     AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
@@ -244,7 +244,7 @@ impl ControlHandler {
                 Ok(None)
             }
             Some(Kind::CheckTableAdmin) => {
-                decode_control::<String>(&frame.body, "table name").map_err(bad_input)?;
+                decode_control::<TableAdminCheck>(&frame.body, "table check").map_err(bad_input)?;
                 Ok(Some((Kind::Pong, Bytes::new())))
             }
             Some(Kind::ChangeAccess) => {
