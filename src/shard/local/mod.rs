@@ -225,11 +225,11 @@ impl ShardContext<'_> {
         if self.shrink(&mut stored) && before.map_or(stored.item.is_empty(), |it| it.item.same_metadata(&stored.item)) {
             return;
         }
-        // A write of this node is coming back, so its record was lost. This copy may lack the actor's later dots: I1
-        // (dots are unique).
-        if before.is_none()
-            && let Some(issuer) = self.local.issuers.get(&(partition, None))
-            && stored.item.versions().iter().any(|version| issuer.issued_earlier(version.dot))
+        // A dot of this node is coming back, as a version or in the vector, so its record was lost. This copy may lack
+        // the actor's later dots: I1 (dots are unique).
+        let is_unknown = |dot| before.is_none_or(|before| !before.item.knows(dot));
+        if let Some(issuer) = self.local.issuers.get(&(partition, None))
+            && stored.item.dots().any(|dot| issuer.issued_earlier(dot) && is_unknown(dot))
             && !self.env.has_bug(InjectedBug::KeepActorAfterRecordLoss)
         {
             self.local.rotate_actors(partition);
@@ -245,8 +245,8 @@ impl ShardContext<'_> {
             }
         }
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
-        let is_new = |dot| !is_register && before.is_none_or(|before| !before.item.knows(dot));
-        for version in stored.item.versions().iter().filter(|version| is_new(version.dot)) {
+
+        for version in stored.item.versions().iter().filter(|version| !is_register && is_unknown(version.dot)) {
             log.record(key, version);
         }
         let stored = Some(stored).filter(|stored| !stored.item.is_empty());
