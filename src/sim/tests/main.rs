@@ -39,6 +39,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_354_972_886, "the checker did not wait for a node to learn who had replaced a dead owner"),
     (1_798_354_985_327, "the checker missed a last-writer-wins loser that one commit replaced and pruned"),
     (1_798_427_629_859, "a lost record came back with the node's actor only in its vector, and the actor was reused"),
+    (1_798_427_630_635, "the checker took the relative TTL of a read lease for its expiry time"),
     (4_576, "the gossip checker did not allow for the updates that every node sends at startup"),
     (11_074, "the gossip checker did not allow for startup updates in a run of under a second"),
     (6_000_064, "a retry was deduplicated against a logged write that was lost with a corrupt copy"),

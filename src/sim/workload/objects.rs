@@ -432,6 +432,8 @@ fn send_request(sim: &mut SimCluster, session_idx: usize, request: ItemRequest) 
         ItemRequest::Get(GetRequest { address, r, .. }) => OperationKind::Get { item: object_item(sim, &address), r },
         ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
             let item = object_item(sim, &address);
+            // The checkers need the expiry time in advance, so the simulated client resolves the TTL of a read lease.
+            let expires_at = expires_at.resolve(WallTime::from_millis(sim.wall_clock()));
             requests::new_write(sim, item, mode, write_id, token, value, expires_at)
         }
         ItemRequest::Range(RangeRequest { first, until, limit, .. }) => {
