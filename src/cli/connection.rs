@@ -1,12 +1,13 @@
 //! Creates a client from a profile, and the async runtime on which commands run.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use quorate_client::{Client, ClientOptions};
-use quorate_config::Profile;
+use quorate_config::profile::PROFILE_PATH;
+use quorate_config::{PROFILE_VARIABLE, Profile};
 use quorate_pki::{CertTime, Credentials};
 use tracing_subscriber::EnvFilter;
 
@@ -30,6 +31,14 @@ impl Connector {
     pub(super) fn arguments(&self) -> Vec<OsString> {
         let named = self.profile.iter().flat_map(|profile| ["--profile".into(), profile.clone().into_os_string()]);
         named.collect()
+    }
+
+    /// Returns the administrator's connector if this one falls back to the profile of `quorate dev`.
+    pub(super) fn dev_admin(&self) -> Option<Self> {
+        let is_default = self.profile.is_none() && std::env::var_os(PROFILE_VARIABLE).is_none_or(|it| it.is_empty());
+        let profile = Path::new(PROFILE_PATH).with_file_name("admin.toml");
+        // The discovery refuses a directory that another user controls.
+        (is_default && profile.exists() && Profile::discover(None).is_ok()).then(|| Self::new(Some(profile)))
     }
 
     /// Loads the client configuration file and its certificate, and returns the connection options. `timeout` overrides

@@ -35,6 +35,7 @@ pub mod server;
 mod suggest;
 pub mod units;
 
+pub use environment::PROFILE_VARIABLE;
 pub use error::ConfigError;
 pub use profile::{Profile, ProfileError};
 pub use server::{HttpConfig, HttpData, LogConfig, LogFormat, LogLevel, ServerConfig, StorageConfig};

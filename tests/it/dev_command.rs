@@ -210,3 +210,18 @@ fn cluster_restarts_with_another_listen_address() {
     assert!(dev.start().contains("quic 127.0.0.2:"));
     assert_eq!(dev.run(&format!("{program} get greeting")).expect_code(0).text(), "hello");
 }
+
+#[test]
+fn administrative_commands_need_no_flags_on_a_dev_cluster() {
+    let mut dev = DevProcess::new(&[]);
+    dev.start();
+    let run = |arguments: &str| dev.run(&format!("{} {arguments}", crate::support::process::PROGRAM));
+    run("access revoke '*' 'table:*'").expect_code(0);
+    // Data commands still use the client's certificate.
+    run("put greeting hello").expect_code(8);
+    run("access grant dev write table:default").expect_code(0);
+    run("put greeting hello").expect_code(0);
+    // A profile that the user chose is never replaced.
+    run("access list --profile .quorate/client.toml").expect_code(1);
+    dev.stop();
+}

@@ -98,7 +98,9 @@ impl MemberArgs {
         self,
         connector: &Connector,
     ) -> anyhow::Result<(Vec<HostPort>, Credentials, Duration)> {
-        let profile = connector.options(None);
+        // `--member` may name a node of another cluster than the development cluster.
+        let dev_admin = connector.dev_admin().filter(|_| self.member.is_none());
+        let profile = dev_admin.as_ref().unwrap_or(connector).options(None);
         if let Ok(options) = &profile
             && self.admin.flags().is_empty()
             && matches!(options.credentials.identity().role, Role::Admin(_))
