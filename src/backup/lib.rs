@@ -1,0 +1,1 @@
+//! Incremental, encrypted backups of a cluster.
