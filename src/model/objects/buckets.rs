@@ -55,6 +55,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         written.map_err(|_| ObjectError::BucketExists(name.clone()))
     }
 
+    /// Creates a bucket with its original creation time. An existing bucket is left unchanged.
+    pub async fn restore_bucket(&self, name: &BucketName, created: WallTime) -> Result<(), StoreError<I>> {
+        self.create_register(bucket_address(name.to_key()), record::encode(&created.as_millis())).await
+    }
+
     /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
     pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
         let found = self.read(bucket_address(name.to_key())).await?;

@@ -10,6 +10,7 @@
 //! No write can thus come between a condition and its change. [Object GC](super::gc_record) relies on this order.
 
 use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Expiry, Hlc};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
 
@@ -71,7 +72,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         name: &ObjectName,
         condition: &ObjectCondition,
     ) -> Result<bool, StoreError<I>> {
-        let outcome = self.commit((bucket, name), condition, None).await;
+        let outcome = self.commit((bucket, name), condition, None, None).await;
         if matches!(outcome, Ok(CommitOutcome::AlreadyAbsent) | Err(ObjectError::NoSuchObject(..))) {
             self.find_bucket(bucket).await?;
         }
@@ -86,9 +87,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         (bucket, name): (&BucketName, &ObjectName),
         condition: &ObjectCondition,
         new: Option<&Manifest>,
+        preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
         let (address, upload) = (manifest_address(bucket, name), new.and_then(Manifest::upload));
-        let change = new.map_or(Change::Delete, |new| Change::put(new.encode()));
+        let change = new.map_or(Change::Delete, |new| Change::Put {
+            value: new.encode(),
+            expires_at: Expiry::NEVER,
+            preserved_time,
+        });
         let may_create = matches!(condition, ObjectCondition::None | ObjectCondition::Absent);
         let mut found = if may_create && new.is_some() && upload.is_none() {
             // Creating an inline object involves no chunks, so it needs no read.
@@ -101,7 +107,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         // The parts of a superseded completion could not be discarded, because another one may still commit them.
         let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
-        // Unlike the revision, the write time stays the same when object GC bumps the revision.
+        // Unlike the revision, the write time stays the same when object GC bumps the revision. A restore can move it
+        // backward, or keep it, which only costs another attempt.
         let write_time = |found: &GetReply| found.versions.first().map(Version::write_time);
         let first_seen = write_time(&found);
         for _ in 0..CAS_ATTEMPTS_MAX {

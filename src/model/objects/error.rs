@@ -17,6 +17,9 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The object's headers or metadata are invalid or too large. No request was sent.
     #[error(transparent)]
     Labels(LabelError),
+    /// The snapshot to restore does not describe a valid object. No request was sent.
+    #[error("cannot restore the object because {0}; use another backup")]
+    InvalidSnapshot(&'static str),
     /// The bucket does not exist. Nothing changed.
     #[error("the bucket {0} does not exist")]
     NoSuchBucket(BucketName),

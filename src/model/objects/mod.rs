@@ -36,6 +36,7 @@ mod names;
 mod read;
 mod read_lease;
 mod record;
+mod restore;
 mod store;
 mod upload;
 mod write;
@@ -50,8 +51,9 @@ pub use listing::{ListOptions, ObjectListing};
 pub use manifest::{HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, PARTS_MAX};
 pub use multipart::{PART_BYTES_MIN, PartSelection};
 pub use names::{BucketName, NameError, ObjectName};
-pub use read::{Object, ObjectInfo};
+pub use read::{Object, ObjectInfo, manifest_address, object_at};
 pub use record::FormatError;
+pub use restore::ObjectSnapshot;
 pub use store::ObjectStore;
 pub use upload::{ListedPart, Upload, UploadedPart, first_manifest_address};
 

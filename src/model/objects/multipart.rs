@@ -9,7 +9,7 @@ use std::io;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, Hlc};
 use quorate_protocol::wire::{GetReply, RangeRequest};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -152,6 +152,18 @@ impl<I: RegisterStore> ObjectStore<I> {
         selected: &[PartSelection],
         etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
+        self.complete_with_time((bucket, name, upload), condition, selected, etag, None).await
+    }
+
+    /// Completes a multipart upload. A restore passes the original write time.
+    pub(super) async fn complete_with_time(
+        &self,
+        (bucket, name, upload): (&BucketName, &ObjectName, u128),
+        condition: &ObjectCondition,
+        selected: &[PartSelection],
+        etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
+        preserved_time: Option<Hlc>,
+    ) -> Result<ObjectInfo, StoreError<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
             Err(ObjectError::NoSuchUpload) => {
                 // Parts are stored under the upload ID alone. Without this check, the errors below would reveal the
@@ -178,7 +190,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.create_register(part_list_address(upload, list_hash), listed).await?;
         let labels = record.multipart.unwrap_or_default();
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
-        let info = match self.commit((bucket, name), condition, Some(&manifest)).await {
+        let info = match self.commit((bucket, name), condition, Some(&manifest), preserved_time).await {
             Ok(_) => ObjectInfo::new(name, manifest, self.items.now()),
             Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use quorate_protocol::types::{Address, Strictness, WallTime};
+use quorate_protocol::types::{Address, Hlc, Strictness, WallTime};
 use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
@@ -16,6 +16,7 @@ use super::manifest::{Manifest, ManifestContent, ObjectLabels, decode_extents};
 use super::names::{BucketName, ObjectName};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
 use super::record::FormatError;
+use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
 use super::upload::{OBJECTS_TABLE, part_list_address};
 use crate::registers::RegisterStore;
@@ -45,6 +46,7 @@ pub struct Object<I> {
     bucket: BucketName,
     name: ObjectName,
     info: ObjectInfo,
+    write_time: Hlc,
     data: ObjectData,
     /// The time at which the reader last checked whether this version is still current.
     checked_at: WallTime,
@@ -59,8 +61,20 @@ enum ObjectData {
 }
 
 /// Returns the address of the item that stores an object's metadata and the location of its bytes.
-pub(super) fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
+#[must_use]
+pub fn manifest_address(bucket: &BucketName, name: &ObjectName) -> Address {
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), name.to_sort_key()).expect("both names are already validated")
+}
+
+/// Returns the bucket and name of the object whose manifest is at `address`, or `None` for any other item.
+#[must_use]
+pub fn object_at(address: &Address) -> Option<(BucketName, ObjectName)> {
+    if address.table().as_str() != OBJECTS_TABLE {
+        return None;
+    }
+    // The sort key of an upload record contains a zero byte, so it is not a valid name.
+    let (bucket, name) = (str::from_utf8(address.key()).ok()?, str::from_utf8(address.sort()).ok()?);
+    BucketName::new(bucket).ok().zip(ObjectName::new(name).ok())
 }
 
 impl ObjectInfo {
@@ -103,6 +117,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 bucket: bucket.clone(),
                 name: name.clone(),
                 info,
+                write_time: version.write_time(),
                 data,
                 checked_at: self.items.now(),
             });
@@ -155,6 +170,24 @@ impl<I: RegisterStore> Object<I> {
             }
             ObjectData::Extents { .. } | ObjectData::Inline(_) => None,
         }
+    }
+
+    /// Returns an ID of the object's bytes, or `None` if they are stored inline. Equal IDs imply equal bytes.
+    #[must_use]
+    pub const fn content_id(&self) -> Option<u128> {
+        match self.data {
+            // Chunks are immutable, and an upload is committed at most once.
+            ObjectData::Extents { upload, .. } => Some(upload),
+            ObjectData::Inline(_) => None,
+        }
+    }
+
+    /// Returns the description from which [`ObjectStore::restore_object`] recreates the object.
+    #[must_use]
+    pub fn snapshot(&self) -> ObjectSnapshot {
+        let ObjectInfo { size, etag, labels, .. } = self.info.clone();
+        let part_sizes = self.parts().unwrap_or_default().iter().map(|part| part.size).collect();
+        ObjectSnapshot { size, etag, write_time: self.write_time, labels, part_sizes }
     }
 
     /// Streams a byte range of the object. The range is clamped to the object's size.

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, Hlc};
 
 use super::chunking::{ByteSource, Chunker};
 use super::commit::{CommitOutcome, ObjectCondition};
@@ -66,8 +66,21 @@ impl<I: RegisterStore> ObjectStore<I> {
         digest: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
         labels.validate()?;
+        self.put_with_time((bucket, name), condition, labels, source, digest, None).await
+    }
+
+    /// Stores an object whose labels are already validated. A restore passes the original write time.
+    pub(super) async fn put_with_time<S: Into<ObjectDigest>>(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        labels: ObjectLabels,
+        source: impl ByteSource,
+        digest: impl FnOnce() -> io::Result<S> + Send,
+        preserved_time: Option<Hlc>,
+    ) -> Result<ObjectInfo, StoreError<I>> {
         let created = self.find_bucket(bucket).await?;
-        let stored = self.store_object((bucket, name), condition, labels, source, digest).await?;
+        let stored = self.store_object((bucket, name), condition, labels, source, digest, preserved_time).await?;
         // The object is stored, so an error would misreport the outcome of a conditional put.
         drop(self.keep_bucket(bucket, created).await);
         Ok(stored)
@@ -80,6 +93,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         mut labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
+        preserved_time: Option<Hlc>,
     ) -> Result<ObjectInfo, StoreError<I>> {
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
@@ -91,7 +105,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 let ObjectDigest { etag, headers } = digest().map_err(ObjectError::Source)?.into();
                 labels.headers.extend(headers);
                 let manifest = Manifest { etag, labels, ..manifest };
-                self.commit((bucket, name), condition, Some(&manifest)).await?;
+                self.commit((bucket, name), condition, Some(&manifest), preserved_time).await?;
                 return Ok(ObjectInfo::new(name, manifest, self.items.now()));
             }
         }
@@ -114,7 +128,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let ObjectDigest { etag, headers } = digest().map_err(ObjectError::Source)?.into();
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
-        let outcome = self.commit((bucket, name), condition, Some(&manifest)).await;
+        let outcome = self.commit((bucket, name), condition, Some(&manifest), preserved_time).await;
         // A failed cleanup does not change the outcome. It leaves the upload record, which object GC will find.
         let is_finished = match outcome {
             Ok(CommitOutcome::Written) => true,

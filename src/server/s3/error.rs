@@ -43,7 +43,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::Contended => Code::SlowDown,
         ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
-        ObjectError::Name(_) => Code::InvalidArgument,
+        ObjectError::Name(_) | ObjectError::InvalidSnapshot(_) => Code::InvalidArgument,
         ObjectError::Labels(_) => Code::MetadataTooLarge,
         ObjectError::NoSuchUpload | ObjectError::UploadAbandoned => Code::NoSuchUpload,
         ObjectError::NoSuchPart(_) => Code::InvalidPart,

@@ -2,6 +2,7 @@
 
 mod memory;
 mod races;
+mod restore;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -375,7 +376,7 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
         content: manifest::ManifestContent::Inline(b"x".to_vec()),
         is_unconditional: true,
     };
-    poll_once(fixture.objects.commit((&fixture.bucket, &object_name("late")), ALWAYS, Some(&manifest))).unwrap();
+    poll_once(fixture.objects.commit((&fixture.bucket, &object_name("late")), ALWAYS, Some(&manifest), None)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
     poll_once(fixture.objects.find_bucket(&fixture.bucket)).unwrap();
     assert_eq!(fixture.get("late").unwrap(), b"x");

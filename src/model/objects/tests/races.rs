@@ -5,11 +5,11 @@ use super::*;
 /// A size that needs one chunk.
 const SIZE: usize = 5_000;
 /// An upper bound on the number of requests of one operation.
-const REQUESTS_MAX: usize = 12;
+pub(super) const REQUESTS_MAX: usize = 12;
 
 impl Fixture {
     /// Puts the object `a`, with `seed` as its ETag.
-    async fn put_if(&self, condition: ObjectCondition, size: usize, seed: usize) -> TestResult<ObjectInfo> {
+    pub(super) async fn put_if(&self, condition: ObjectCondition, size: usize, seed: usize) -> TestResult<ObjectInfo> {
         let (labels, content, etag) = (ObjectLabels::default(), source(&bytes(size, seed)), || Ok(seed.to_string()));
         self.objects.put((&self.bucket, &object_name("a")), &condition, labels, content, etag).await
     }
@@ -31,7 +31,7 @@ impl Fixture {
     }
 
     /// Lets every grace period pass, and returns the number of chunks that remain.
-    fn collect_all(&self) -> usize {
+    pub(super) fn collect_all(&self) -> usize {
         for _ in 0..2 {
             self.memory.advance(IDLE_MULTIPART_MS);
             self.collect_garbage();
@@ -40,7 +40,7 @@ impl Fixture {
     }
 
     /// Runs `work` until it has made `requests` requests, then `meanwhile`, and then the rest of `work`.
-    fn stall<T>(&self, work: impl Future<Output = T>, requests: usize, meanwhile: impl FnOnce()) -> T {
+    pub(super) fn stall<T>(&self, work: impl Future<Output = T>, requests: usize, meanwhile: impl FnOnce()) -> T {
         let mut work = Box::pin(work);
         self.memory.stall_after(Some(requests));
         let early = work.as_mut().now_or_never();

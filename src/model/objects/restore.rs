@@ -1,0 +1,150 @@
+//! Restoring objects from a backup.
+//!
+//! A restore is an ordinary single-part or multipart upload whose manifest keeps the original write time. It has new
+//! upload and extent IDs, so no GC record of the original object applies to its chunks.
+
+use std::io;
+use std::task::{Poll, ready};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use quorate_protocol::types::Hlc;
+
+use super::chunking::ByteSource;
+use super::commit::ObjectCondition;
+use super::error::ObjectError;
+use super::manifest::{Manifest, ManifestContent, ObjectLabels, PARTS_MAX};
+use super::multipart::{PART_BYTES_MIN, PartSelection};
+use super::names::{BucketName, ObjectName};
+use super::store::{ObjectStore, StoreError};
+use crate::registers::RegisterStore;
+
+/// The resume key of a restore's multipart upload, and the ETag of its parts. No part that another client adds to the
+/// upload has this ETag.
+const RESTORE_TAG: &str = "restore";
+
+/// Everything that a reader can observe of an object, except for its name and its bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObjectSnapshot {
+    /// The size of the object in bytes.
+    pub size: u64,
+    /// The entity tag.
+    pub etag: String,
+    /// The time at which the object was written.
+    pub write_time: Hlc,
+    /// The HTTP headers, including checksums, and the user metadata.
+    pub labels: ObjectLabels,
+    /// The size of each part in bytes. Empty unless the object is from a multipart upload.
+    pub part_sizes: Vec<u64>,
+}
+
+impl ObjectSnapshot {
+    fn validate(&self) -> Result<(), &'static str> {
+        if self.write_time == Hlc::ZERO {
+            return Err("its write time is zero");
+        }
+        // `ObjectLabels::validate` is too strict here, because a put adds the checksums after that check.
+        let content = ManifestContent::Multipart { upload: u128::MAX, list_hash: u128::MAX };
+        let (etag, labels) = (self.etag.clone(), self.labels.clone());
+        let largest = Manifest { size: self.size, etag, labels, content, is_unconditional: true };
+        if Manifest::decode(&largest.encode()).is_err() {
+            return Err("its size, ETag or metadata exceeds the limit");
+        }
+        let Some((last, others)) = self.part_sizes.split_last() else { return Ok(()) };
+        if self.part_sizes.len() > usize::from(PARTS_MAX) || others.iter().any(|size| *size < PART_BYTES_MIN) {
+            return Err("its parts are too many or too small");
+        }
+        if others.iter().try_fold(*last, |sum, size| sum.checked_add(*size)) != Some(self.size) {
+            return Err("its parts do not add up to its size");
+        }
+        Ok(())
+    }
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Stores an object as `snapshot` describes it, if `condition` holds.
+    ///
+    /// The source is read to its end first. If it fails or has the wrong length, the existing object is unchanged. The
+    /// bytes are not compared with the ETag or the checksums.
+    pub async fn restore_object(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        snapshot: &ObjectSnapshot,
+        source: impl ByteSource,
+    ) -> Result<(), StoreError<I>> {
+        snapshot.validate().map_err(ObjectError::InvalidSnapshot)?;
+        let mut source = SizedSource::new(source, snapshot.size);
+        let labels = snapshot.labels.clone();
+        if snapshot.part_sizes.is_empty() {
+            let (source, etag) = (source.take(snapshot.size), || Ok(snapshot.etag.clone()));
+            let time = Some(snapshot.write_time);
+            return self.put_with_time((bucket, name), condition, labels, source, etag, time).await.map(drop);
+        }
+        let upload = self.create_upload((bucket, name), labels, RESTORE_TAG).await?;
+        let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source).await;
+        if restored.is_err() {
+            // If the abort fails too, object GC abandons the idle upload.
+            drop(self.abort(bucket, name, upload).await);
+        }
+        restored
+    }
+
+    async fn restore_parts(
+        &self,
+        upload: (&BucketName, &ObjectName, u128),
+        condition: &ObjectCondition,
+        snapshot: &ObjectSnapshot,
+        mut source: SizedSource<impl ByteSource>,
+    ) -> Result<(), StoreError<I>> {
+        let mut selected = Vec::new();
+        for (number, size) in (1..).zip(&snapshot.part_sizes) {
+            let part = self.put_part(upload, number, source.take(*size), || Ok(RESTORE_TAG.to_owned())).await?;
+            selected.push(PartSelection { number, etag: Some(part.etag) });
+        }
+        let time = Some(snapshot.write_time);
+        self.complete_with_time(upload, condition, &selected, |_| Ok(snapshot.etag.clone()), time).await.map(drop)
+    }
+}
+
+/// A [`ByteSource`] that must have exactly `size` bytes, and is read in consecutive parts.
+struct SizedSource<S> {
+    source: stream::Fuse<S>,
+    /// The bytes from `position` on that were already received.
+    pending: Bytes,
+    position: u64,
+    size: u64,
+}
+
+impl<S: ByteSource> SizedSource<S> {
+    fn new(source: S, size: u64) -> Self {
+        Self { source: source.fuse(), pending: Bytes::new(), position: 0, size }
+    }
+
+    /// Streams the next `count` bytes. If they are the last, the stream ends only when the source has ended.
+    fn take(&mut self, count: u64) -> impl ByteSource {
+        let (end, size) = (self.position + count, self.size);
+        let wrong_length = move |relation: &str| {
+            let message = format!("the data is {relation} than the object's size of {size} bytes");
+            Poll::Ready(Some(Err(io::Error::new(io::ErrorKind::InvalidData, message))))
+        };
+        stream::poll_fn(move |cx| {
+            if self.position == end && end < size {
+                return Poll::Ready(None);
+            }
+            while self.pending.is_empty() {
+                match ready!(self.source.poll_next_unpin(cx)) {
+                    Some(received) => self.pending = received?,
+                    None if self.position == size => return Poll::Ready(None),
+                    None => return wrong_length("shorter"),
+                }
+            }
+            if self.position == size {
+                return wrong_length("longer");
+            }
+            let length = usize::try_from(end - self.position).unwrap_or(usize::MAX).min(self.pending.len());
+            self.position += length as u64;
+            Poll::Ready(Some(Ok(self.pending.split_to(length))))
+        })
+    }
+}

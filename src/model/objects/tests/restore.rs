@@ -1,0 +1,159 @@
+//! Restoring objects and buckets from snapshots.
+
+use futures_util::StreamExt as _;
+use quorate_protocol::types::{Address, Hlc, WallTime};
+
+use super::races::REQUESTS_MAX;
+use super::*;
+
+/// The sizes and part sizes of an inline, a single-part and a multipart object.
+const SHAPES: [(usize, &[u64]); 3] = [(9, &[]), (5_000, &[]), (9, &[9])];
+
+fn snapshot(size: usize, part_sizes: &[u64]) -> ObjectSnapshot {
+    ObjectSnapshot {
+        size: size as u64,
+        etag: "original".to_owned(),
+        write_time: Hlc::from_bits(0x7_0003),
+        labels: ObjectLabels::with_content_type("image/png"),
+        part_sizes: part_sizes.to_vec(),
+    }
+}
+
+impl Fixture {
+    fn restore(
+        &self,
+        snapshot: &ObjectSnapshot,
+        source: impl ByteSource,
+    ) -> impl Future<Output = TestResult<()>> + Send {
+        let name = object_name("a");
+        async move { self.objects.restore_object((&self.bucket, &name), ALWAYS, snapshot, source).await }
+    }
+
+    fn open(&self) -> Object<MemoryStore> {
+        poll_once(self.objects.open(&self.bucket, &object_name("a"))).unwrap()
+    }
+}
+
+#[test]
+fn restored_object_equals_its_snapshot_and_survives_gc() {
+    let (fixture, mut ids) = (Fixture::new(), BTreeSet::new());
+    let part = usize::try_from(PART_BYTES_MIN).unwrap();
+    let more: [(usize, &[u64]); 5] =
+        [(0, &[]), (0, &[0]), (CHUNK_BYTES, &[]), (part, &[PART_BYTES_MIN, 0]), (part + 8, &[PART_BYTES_MIN + 1, 7])];
+    for (size, parts) in SHAPES.into_iter().chain(more) {
+        let (snapshot, content) = (snapshot(size, parts), bytes(size, 1));
+        for _ in 0..2 {
+            poll_once(fixture.restore(&snapshot, source(&content))).unwrap();
+            let is_inline = size <= 9 && parts.is_empty();
+            assert_eq!(fixture.open().content_id().map(|id| ids.insert(id)), (!is_inline).then_some(true));
+        }
+        assert_eq!(fixture.memory.count("quorate.objects.cas"), 1, "no upload record remains");
+        fixture.collect_all();
+        assert_eq!(fixture.open().snapshot(), snapshot);
+        assert_eq!(fixture.open().info().modified, snapshot.write_time.wall_time());
+        assert!(fixture.get("a").unwrap() == content);
+    }
+}
+
+#[test]
+fn largest_labels_with_checksums_are_restored() {
+    let fill = |bytes: usize| (0..32).map(|n| (format!("{n:02}"), "x".repeat(bytes / 32 - 2))).collect();
+    let labels = ObjectLabels { headers: fill(HEADER_BYTES_MAX), metadata: fill(METADATA_BYTES_MAX) };
+    let digest = ObjectDigest { etag: "e".repeat(40), headers: [("checksum".into(), "c".repeat(240))].into() };
+    for size in (0..1_000).step_by(50) {
+        let (from, to, name, content) = (Fixture::new(), Fixture::new(), object_name("a"), bytes(size, 1));
+        let digest = || Ok(digest.clone());
+        poll_once(from.objects.put((&from.bucket, &name), ALWAYS, labels.clone(), source(&content), digest)).unwrap();
+        poll_once(to.restore(&from.open().snapshot(), source(&content))).unwrap();
+        assert_eq!(to.open().snapshot(), from.open().snapshot());
+    }
+}
+
+#[test]
+fn failed_restore_keeps_the_object_and_leaves_only_garbage() {
+    for (size, parts) in SHAPES.into_iter().chain([(CHUNK_BYTES, &[][..])]) {
+        let (fixture, snapshot, name) = (Fixture::new(), snapshot(size, parts), object_name("a"));
+        fixture.put("a", &bytes(3, 1)).unwrap();
+        for (length, error) in [(size - 1, None), (size + 1, None), (size, Some(Err(io::Error::other("corrupt"))))] {
+            let result = poll_once(fixture.restore(&snapshot, source(&bytes(length, 2)).chain(stream::iter(error))));
+            assert!(matches!(result, Err(ObjectError::Source(_))), "{result:?}");
+        }
+        let (target, content) = ((&fixture.bucket, &name), source(&bytes(size, 2)));
+        let result = poll_once(fixture.objects.restore_object(target, &ObjectCondition::Absent, &snapshot, content));
+        assert!(matches!(result, Err(ObjectError::ConditionFailed(_))));
+        assert_eq!(poll_once(fixture.objects.uploads(&fixture.bucket)).unwrap(), []);
+        assert_eq!(fixture.collect_all(), 0);
+        assert_eq!(fixture.get("a").unwrap(), bytes(3, 1));
+    }
+}
+
+#[test]
+fn restore_interrupted_at_any_request_leaves_only_garbage() {
+    for (size, parts) in SHAPES {
+        let finishes = |requests| {
+            let (fixture, content) = (Fixture::new(), bytes(size, 2));
+            fixture.put("a", &bytes(5_000, 1)).unwrap();
+            fixture.memory.stall_after(Some(requests));
+            let result = fixture.restore(&snapshot(size, parts), source(&content)).now_or_never();
+            fixture.memory.stall_after(None);
+            assert_eq!(fixture.collect_all(), usize::from(fixture.open().content_id().is_some()));
+            assert!([bytes(5_000, 1), content].contains(&fixture.get("a").unwrap().into()));
+            result.transpose().unwrap().is_some()
+        };
+        assert!((0..3 * REQUESTS_MAX).any(finishes));
+    }
+}
+
+/// The restored manifest has the write time of the one that it replaces, as after a revision bump by object GC.
+#[test]
+fn put_that_races_a_restore_of_the_same_object_leaks_no_chunks() {
+    for requests in 0..=REQUESTS_MAX {
+        let (fixture, old, new) = (Fixture::new(), bytes(5_000, 1), bytes(5_000, 2));
+        fixture.put("a", &old).unwrap();
+        let (snapshot, mut was_first) = (fixture.open().snapshot(), false);
+        let restore = || {
+            was_first = fixture.get("a").unwrap() == new;
+            poll_once(fixture.restore(&snapshot, source(&old))).unwrap();
+        };
+        fixture.stall(fixture.put_if(ObjectCondition::None, 5_000, 2), requests, restore).unwrap();
+        assert_eq!(fixture.collect_all(), 1);
+        assert!(fixture.get("a").unwrap() == if was_first { old } else { new });
+    }
+}
+
+#[test]
+fn invalid_snapshots_are_rejected_before_any_request() {
+    let fixture = Fixture::new();
+    fixture.memory.stall_after(Some(0));
+    let too_many = vec![PART_BYTES_MIN; usize::from(PARTS_MAX) + 1];
+    for invalid in [
+        ObjectSnapshot { write_time: Hlc::ZERO, ..snapshot(9, &[]) },
+        ObjectSnapshot { etag: "e".repeat(41), ..snapshot(9, &[]) },
+        ObjectSnapshot { labels: ObjectLabels::with_content_type(&"x".repeat(4_050)), ..snapshot(9, &[]) },
+        ObjectSnapshot { size: OBJECT_BYTES_MAX + 1, ..snapshot(9, &[]) },
+        ObjectSnapshot { size: too_many.iter().sum(), ..snapshot(9, &too_many) },
+        snapshot(9, &[8]),
+        snapshot(9, &[4, 5]),
+        snapshot(9, &[u64::MAX, 10]),
+    ] {
+        let result = poll_once(fixture.restore(&invalid, source(&bytes(9, 1))));
+        assert!(matches!(result, Err(ObjectError::InvalidSnapshot(_))), "{result:?}");
+    }
+}
+
+#[test]
+fn restored_bucket_has_its_creation_time_unless_it_exists() {
+    let (fixture, name) = (Fixture::new(), BucketName::new("restored").unwrap());
+    for created in [7, 8] {
+        poll_once(fixture.objects.restore_bucket(&name, WallTime::from_millis(created))).unwrap();
+        assert_eq!(poll_once(fixture.objects.find_bucket(&name)).unwrap().as_millis(), 7);
+    }
+}
+
+#[test]
+fn only_manifest_addresses_name_an_object() {
+    let (bucket, name) = (BucketName::new("photos").unwrap(), object_name("a"));
+    assert_eq!(object_at(&upload::upload_address(&bucket, &name, 7)), None);
+    assert_eq!(object_at(&Address::new("t".into(), "photos".into(), "a".into()).unwrap()), None);
+    assert_eq!(object_at(&manifest_address(&bucket, &name)), Some((bucket, name)));
+}
