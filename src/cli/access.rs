@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::wall_clock_now;
+use quorate_client::{PolicySession, wall_clock_now};
 use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_protocol::access::{AccessLevel, AccessPolicy, CredentialKind, Principal, ResourcePattern};
 use quorate_protocol::types::WallTime;
@@ -15,7 +15,6 @@ use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 use super::output::{self, Colors};
 use super::text_table::{TableCell, TableColumn, TextTable};
-use session::PolicySession;
 
 mod session;
 
@@ -191,7 +190,7 @@ async fn set_level(
     }
     let is_reduction = patterns.iter().any(|pattern| level < policy.level(principal, pattern));
     let change = policy.grant_change(principal, patterns, level, wall_clock_now());
-    session.apply(&change).await?;
+    session::apply(session, &change).await?;
     for pattern in patterns {
         anyhow::ensure!(
             session.policy().level(principal, pattern) == level,
@@ -206,7 +205,7 @@ async fn set_level(
             warn_of_higher_grants(session.policy(), principal, pattern, level);
         }
     }
-    Ok(if is_reduction { session.revocation_outcome() } else { CommandOutcome::Success })
+    Ok(if is_reduction { session::revocation_outcome(session) } else { CommandOutcome::Success })
 }
 
 /// Prints the grants that give `principal` more than `level` on a resource that matches `pattern`.
@@ -256,7 +255,7 @@ fn add_credential(
     secret_text: &str,
 ) -> anyhow::Result<CommandOutcome> {
     session::run(member, connector, async |session| {
-        session.apply(change).await?;
+        session::apply(session, change).await?;
         output::print(format!("{secret_text}\n").as_bytes())?;
         for (id, _) in change.credentials() {
             let kind = CredentialKind::of_id(id).as_str();
@@ -283,9 +282,9 @@ fn revoke_credential(
             ));
             return Ok(CommandOutcome::NotFound);
         }
-        session.apply(&AccessPolicy::credential_revocation(id.clone())).await?;
+        session::apply(session, &AccessPolicy::credential_revocation(id.clone())).await?;
         output::print(format!("revoked {noun} {id}\n").as_bytes())?;
-        Ok(session.revocation_outcome())
+        Ok(session::revocation_outcome(session))
     })
 }
 

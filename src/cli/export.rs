@@ -21,7 +21,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
-use futures_util::future::join_all;
 use quorate_client::{Client, Cursor, Scan, Versions};
 use quorate_protocol::types::{Address, TableName, plural};
 use tokio::sync::mpsc;
@@ -72,7 +71,10 @@ pub(crate) struct ExportArgs {
 pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let in_flight = usize::from(args.in_flight);
     connector.with_client(Some(args.timeout), async |client| {
-        let hints = tokio::spawn(count_hints(client.clone()));
+        let hints = tokio::spawn({
+            let client = client.clone();
+            async move { client.pending_hints().await }
+        });
         let stats = match &args.output {
             None => export(client, args.table, in_flight, &mut BufWriter::new(io::stdout().lock())).await?,
             Some(path) => {
@@ -99,18 +101,6 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
         }
         Ok(CommandOutcome::Success)
     })
-}
-
-/// The time to wait for a member's hint count, so that an unreachable member does not delay the export.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns the number of writes that await hinted handoff on the members that respond. An export can miss such writes,
-/// because it scans only the regular replicas of each partition.
-async fn count_hints(client: Client) -> u64 {
-    let view = client.view();
-    let members = view.roster.members().iter();
-    let requests = members.map(|member| tokio::time::timeout(STATUS_TIMEOUT, client.status(&member.name)));
-    join_all(requests).await.into_iter().flatten().flatten().map(|status| status.hints).sum()
 }
 
 /// Creates a file that only its owner can read. An existing file is removed first, because it would keep its mode.

@@ -53,6 +53,11 @@ impl AdminClient {
         Self::connect_with(dialer, member.address.clone(), Some(member.id), timeout).await
     }
 
+    /// Connects to another member with the same UDP socket and timeout.
+    pub(crate) async fn connect_other(&self, member: &Member) -> Result<Self, ClientError> {
+        Self::connect_with(self.dialer.clone(), member.address.clone(), Some(member.id), self.timeout).await
+    }
+
     pub(crate) async fn connect_with(
         dialer: Arc<Dialer>,
         address: HostPort,

@@ -1,8 +1,10 @@
 //! [`Client`], the entry point for all requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_model::objects::ObjectStore;
 use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
@@ -22,6 +24,9 @@ use crate::request::{Get, Put};
 use crate::scan::Scan;
 use crate::set::ValueSet;
 use crate::shared::{ClientInner, refresh_while_disconnected};
+
+/// The time to wait for a member's hint count, so that an unreachable member does not delay the caller.
+const HINT_COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client for one cluster. Clones are cheap and share connections, which close when the last clone is dropped.
 #[derive(Clone)]
@@ -176,6 +181,15 @@ impl Client {
         let member = view.roster.members().iter().find(|member| member.name == node || member.id.to_string() == node);
         let member = member.ok_or_else(|| ClientError::NoSuchNode(node.to_owned()))?;
         self.admin(member.id).await?.status().await
+    }
+
+    /// Returns the number of writes that await hinted handoff on the members that respond. A scan can miss such writes,
+    /// because it queries only the owners of each partition.
+    pub async fn pending_hints(&self) -> u64 {
+        let view = self.view();
+        let members = view.roster.members().iter();
+        let requests = members.map(|member| tokio::time::timeout(HINT_COUNT_TIMEOUT, self.status(&member.name)));
+        join_all(requests).await.into_iter().flatten().flatten().map(|status| status.hints).sum()
     }
 
     /// Opens a connection for administrative requests to a member, sharing this client's UDP socket.

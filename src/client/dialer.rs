@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_pki::tls::quic_client_config;
-use quorate_pki::{Credentials, ExpectedNode, TlsError};
+use quorate_pki::{Credentials, ExpectedNode, Role, TlsError};
 use quorate_protocol::types::{BootGeneration, DiskId, HostPort, NodeId};
 use quorate_protocol::wire::{Hello, PROTOCOL_VERSION};
 use quorate_transport::{
@@ -44,6 +44,10 @@ impl Dialer {
     pub(crate) fn new(credentials: Credentials) -> Self {
         let (endpoints, stats) = (Mutex::default(), Arc::default());
         Self { credentials, runtime: Handle::current(), endpoints, stats, latency: Arc::default() }
+    }
+
+    pub(crate) fn role(&self) -> &Role {
+        &self.credentials.identity().role
     }
 
     pub(crate) const fn runtime(&self) -> &Handle {

@@ -114,6 +114,7 @@
 //! | `tables` | Table settings, and operations on all items of a table |
 //! | [`inspect`] | Inspection of each node's local copy of an item |
 //! | `admin` | Administration of one node |
+//! | `policy_session` | Reading and changing the access policy on all members |
 //! | `test_util` | An in-memory fake cluster for tests (feature `test-util`) |
 
 mod admin;
@@ -134,6 +135,7 @@ mod liveness;
 mod node;
 mod object_body;
 mod options;
+mod policy_session;
 mod range;
 mod record;
 mod register;
@@ -158,6 +160,7 @@ pub use item_store::ClientItemStore;
 pub use keys::KeysPage;
 pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
+pub use policy_session::PolicySession;
 pub use quorate_model::records::{Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};

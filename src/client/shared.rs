@@ -93,15 +93,7 @@ impl ClientInner {
         if !Arc::ptr_eq(&before, &map) {
             return Ok(());
         }
-        // Seeds precede the disconnected members, whose addresses this client may be unable to reach.
-        let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
-        let mut addresses: Vec<_> = up.iter().map(|node| node.address.clone()).collect();
-        for address in self.seeds.iter().chain(down.iter().map(|node| &node.address)) {
-            if !addresses.contains(address) {
-                addresses.push(address.clone());
-            }
-        }
-        let fetched = fetch_first_view(&self.dialer, &addresses, self.timeouts.connect).await?;
+        let fetched = self.fetch_any_view().await?;
         if fetched.view.layout.number() < map.layout_id().number() {
             // The node's view is older than ours.
             map.record_seed(&fetched.admin);
@@ -112,6 +104,20 @@ impl ClientInner {
         tracing::debug!(old = %map.layout_id(), new = %fresh.layout_id(), "refreshed the cluster view");
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(fresh);
         Ok(())
+    }
+
+    /// Fetches the view of the first member or seed that responds.
+    pub(crate) async fn fetch_any_view(&self) -> Result<FetchedView, ClientError> {
+        let map = self.map();
+        // Seeds precede the disconnected members, whose addresses this client may be unable to reach.
+        let (up, down): (Vec<_>, Vec<_>) = map.nodes().iter().partition(|node| node.is_up());
+        let mut addresses: Vec<_> = up.iter().map(|node| node.address.clone()).collect();
+        for address in self.seeds.iter().chain(down.iter().map(|node| &node.address)) {
+            if !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        fetch_first_view(&self.dialer, &addresses, self.timeouts.connect).await
     }
 
     /// Starts refreshing the client's routing table in the background, unless a refresh ran recently.
@@ -156,8 +162,8 @@ pub(crate) async fn refresh_while_disconnected(client: Weak<ClientInner>) {
 }
 
 /// The cluster's members and partition layout, with the connection over which the client fetched them.
-struct FetchedView {
-    admin: AdminClient,
+pub(crate) struct FetchedView {
+    pub(crate) admin: AdminClient,
     view: ViewReply,
     layout: Layout,
 }

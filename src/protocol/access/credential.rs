@@ -47,6 +47,12 @@ impl TokenHash {
         Self(bytes)
     }
 
+    /// Returns the bytes of the hash.
+    #[must_use]
+    pub const fn as_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+
     /// Returns the public ID of the token, which contains the first 64 bits of the hash.
     #[must_use]
     pub fn id(&self) -> String {
@@ -88,13 +94,21 @@ pub struct Credential {
     pub principal: Principal,
     /// The time at which the credential was created.
     pub created: WallTime,
-    pub(super) verifier: Verifier,
+    /// The hash of the token or the secret of the key.
+    pub verifier: Verifier,
 }
 
 /// The data with which a node verifies a credential.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Verifier {
-    Token { hash: TokenHash, expires: Option<WallTime> },
+pub enum Verifier {
+    /// A bearer token.
+    Token {
+        /// The hash of the token.
+        hash: TokenHash,
+        /// The time from which the token is invalid, if there is one.
+        expires: Option<WallTime>,
+    },
+    /// The secret of an S3 access key.
     Key(AccessSecret),
 }
 

@@ -1,0 +1,126 @@
+//! Reading and changing the access policy on all members.
+//!
+//! A session starts from the merged policies of all reachable members, so its change supersedes every entry that any of
+//! them has. It sends the change to one member, which passes it on, and then asks each member to confirm.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_pki::Role;
+use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::wire::{Failure, FailureCode};
+
+use crate::admin::AdminClient;
+use crate::client::Client;
+use crate::error::ClientError;
+
+/// The interval at which a member is asked whether it has received a change. It stays below the control rate limit.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The number of polls after which a member is probably cut off from the others, and is sent the change directly.
+const POLLS_MAX: u32 = 80;
+
+/// An administrator's connections to the members, with the merge of their access policies.
+pub struct PolicySession {
+    policy: AccessPolicy,
+    /// The member that was reached first, and receives changes.
+    first: AdminClient,
+    others: Vec<(String, AdminClient)>,
+    failed: Vec<(String, ClientError)>,
+}
+
+impl Client {
+    /// Connects to all members to read or change the access policy. Dropping the session closes only its connections.
+    ///
+    /// # Errors
+    /// Fails if no member responds. Without an administrator certificate, access is denied and nothing is sent.
+    pub async fn policy_session(&self) -> Result<PolicySession, ClientError> {
+        // A node would record the denial in the audit log.
+        if !matches!(self.0.dialer.role(), Role::Admin(_)) {
+            let message = "cannot read the access policy; use an administrator certificate";
+            return Err(ClientError::Local(Failure::new(FailureCode::NotAllowed, message)));
+        }
+        PolicySession::open(self.0.fetch_any_view().await?.admin).await
+    }
+}
+
+/// A member's name, with its policy and the connection to it.
+type MemberReply = (String, Result<(AccessPolicy, AdminClient), ClientError>);
+
+impl PolicySession {
+    /// Reads the policy from `first`, and from the other members through the same UDP socket.
+    pub async fn open(first: AdminClient) -> Result<Self, ClientError> {
+        let metadata = first.metadata().await?;
+        let roster = metadata.roster();
+        let others = roster.members().iter().filter(|member| Some(member.id) != first.node());
+        let replies = join_all(others.map(|member| async {
+            let fetch = async {
+                let admin = first.connect_other(member).await?;
+                Ok((admin.access_policy().await?, admin))
+            };
+            (member.name.clone(), fetch.await)
+        }))
+        .await;
+        let mut session = Self { policy: metadata.access().clone(), first, others: Vec::new(), failed: Vec::new() };
+        session.record(replies);
+        Ok(session)
+    }
+
+    /// Returns the merged policies of the members that responded.
+    #[must_use]
+    pub const fn policy(&self) -> &AccessPolicy {
+        &self.policy
+    }
+
+    /// Applies a change, and waits until every reachable member has persisted it.
+    pub async fn apply(&mut self, change: &AccessPolicy) -> Result<(), ClientError> {
+        let changed = self.first.change_access(change).await?;
+        self.merge(changed);
+        let confirmations = self.others.drain(..).map(|(name, admin)| async move {
+            let confirmed = confirm(&admin, change).await;
+            (name, confirmed.map(|policy| (policy, admin)))
+        });
+        let replies = join_all(confirmations).await;
+        self.record(replies);
+        Ok(())
+    }
+
+    /// Returns the names of the members that failed to respond or to confirm a change, with the errors.
+    #[must_use]
+    pub fn failed(&self) -> &[(String, ClientError)] {
+        &self.failed
+    }
+
+    /// Closes the UDP socket, like [`AdminClient::close`]. Do not call this on a session from
+    /// [`Client::policy_session`], which shares the socket of that `Client`.
+    pub async fn close(self) {
+        self.first.close().await;
+    }
+
+    fn record(&mut self, replies: Vec<MemberReply>) {
+        for (name, reply) in replies {
+            match reply {
+                Ok((policy, admin)) => {
+                    self.merge(policy);
+                    self.others.push((name, admin));
+                }
+                Err(error) => self.failed.push((name, error)),
+            }
+        }
+    }
+
+    fn merge(&mut self, policy: AccessPolicy) {
+        self.policy = std::mem::take(&mut self.policy).join(policy);
+    }
+}
+
+/// Returns a member's policy once it includes `change`.
+async fn confirm(admin: &AdminClient, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
+    for _ in 0..POLLS_MAX {
+        let policy = admin.access_policy().await?;
+        if policy.includes(change) {
+            return Ok(policy);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    admin.change_access(change).await
+}
