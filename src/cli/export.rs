@@ -18,11 +18,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, Cursor, Scan, Versions};
-use quorate_protocol::types::{Address, TableName, plural};
+use quorate_model::objects::BUCKETS_TABLE;
+use quorate_protocol::types::{Address, TableName, TableOwner, plural};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -47,6 +48,8 @@ use super::request::parse_timeout;
 ///
 /// An export is not a snapshot. It may miss concurrent writes, and writes that fallback nodes still hold as hints. A
 /// warning is printed if there are hints.
+///
+/// An export omits objects and the access policy. To back up a cluster, use `quorate backup`.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// Export only this table.
@@ -69,6 +72,9 @@ pub(crate) struct ExportArgs {
 /// Fails if too few owners list a partition, an item cannot be read, or the output cannot be written. The partial
 /// output is not a valid export.
 pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    if let Some(table) = args.table.as_ref().filter(|table| is_object_table(table)) {
+        bail!("cannot export {}, an internal table of the object store; use `quorate backup`", table.as_str());
+    }
     let in_flight = usize::from(args.in_flight);
     connector.with_client(Some(args.timeout), async |client| {
         let hints = tokio::spawn({
@@ -92,6 +98,12 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
             plural(stats.items, "item"),
             stats.with_siblings
         ));
+        if stats.omitted_buckets > 0 {
+            output::print_stderr(&format!(
+                "note: the export omits the objects in {}; use `quorate backup` to save them",
+                plural(stats.omitted_buckets, "bucket")
+            ));
+        }
         if let hints @ 1.. = hints.await? {
             output::print_stderr(&format!(
                 "warning: fallback nodes held {} when the export started, so writes that had not reached \
@@ -101,6 +113,12 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
         }
         Ok(CommandOutcome::Success)
     })
+}
+
+/// Returns whether a table belongs to the object store. Copying its items one by one would lose objects, because a
+/// manifest and its chunks would be read at different times.
+fn is_object_table(table: &TableName) -> bool {
+    TableOwner::of(table.as_bytes()) == TableOwner::ObjectStore
 }
 
 /// Creates a file that only its owner can read. An existing file is removed first, because it would keep its mode.
@@ -118,11 +136,12 @@ fn partial_path(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Counts of the items that an export wrote, and of those among them that had siblings.
+/// The counts that an export reports.
 #[derive(Debug, Default)]
 struct ExportStats {
     items: u64,
     with_siblings: u64,
+    omitted_buckets: u64,
 }
 
 /// The maximum number of items that an export fetches per range read. It bounds the memory used by results that are
@@ -207,6 +226,10 @@ async fn scan_addresses(mut scan: Scan, tx: mpsc::Sender<(ExportRead, usize)>) -
     let mut batcher = ReadBatcher::default();
     loop {
         let next = scan.next().await?;
+        // Bucket records are read to count them, because the scan also lists deleted buckets.
+        if next.as_ref().is_some_and(|next| is_object_table(next.table()) && next.table().as_str() != BUCKETS_TABLE) {
+            continue;
+        }
         let is_last = next.is_none();
         let is_closed = match batcher.push(next) {
             Some(batch) => tx.send((batch, scan.partitions_left())).await.is_err(),
@@ -241,6 +264,10 @@ async fn export(
             let Some(read) = tasks.pop_front() else { break };
             let (items, rest) = read.await??;
             for (address, read) in items {
+                if address.table().as_str() == BUCKETS_TABLE {
+                    stats.omitted_buckets += u64::from(!read.is_absent());
+                    continue;
+                }
                 out.write_items(&encode_lines(&address, &read)?)?;
                 stats.items += u64::from(!read.is_absent());
                 stats.with_siblings += u64::from(read.values.len() > 1);

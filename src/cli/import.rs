@@ -75,10 +75,6 @@ pub(crate) struct ImportArgs {
     /// Action to take when an item already exists.
     #[arg(long, value_enum, default_value_t = ExistingPolicy::Skip, value_name = "ACTION")]
     existing: ExistingPolicy,
-    /// Also write to the internal tables of the object store (quorate.*). Use only with an unmodified export: one wrong
-    /// line can destroy an object.
-    #[arg(long)]
-    objects: bool,
     /// Import only the items of an export, not its table settings.
     #[arg(long)]
     skip_settings: bool,
@@ -206,7 +202,7 @@ impl<'a> Importer<'a> {
         Self {
             args,
             client,
-            options: WriteOptions { existing: args.existing, objects: args.objects, attempt },
+            options: WriteOptions { existing: args.existing, attempt },
             checkpoint_path,
             // Invalid lines that an earlier run reported still count as errors.
             stats: ImportStats { invalid: checkpoint.invalid, ..ImportStats::default() },

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::wire::{
     Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
     UpdateRequest,
@@ -29,8 +29,8 @@ const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct ClientItemStore {
     shared: Arc<ClientInner>,
-    /// Whether writes may modify reserved tables; see [`Put::as_model`](crate::Put::as_model).
-    pub(crate) by_model: bool,
+    /// Whether writes may modify the object store's tables.
+    by_model: bool,
     /// Timeout for each request, including retries.
     request_timeout: Duration,
     /// Overall deadline for all requests.
@@ -51,6 +51,10 @@ impl ClientItemStore {
     /// Creates a handle for reading and writing items that may also modify the tables reserved for object storage.
     pub(crate) fn for_objects(shared: &Arc<ClientInner>) -> Self {
         Self { by_model: true, ..Self::new(shared, OBJECTS_TIMEOUT) }
+    }
+
+    fn require_writable(&self, address: &Address) -> Result<(), ClientError> {
+        if self.by_model { Ok(()) } else { Ok(address.table().require_directly_writable()?) }
     }
 
     fn next_timeout(&self) -> Duration {
@@ -110,13 +114,7 @@ impl RegisterStore for ClientItemStore {
         attempt: Attempt,
     ) -> Result<UpdateReply, WriteError<ClientError>> {
         check_size(request).map_err(WriteError::NotApplied)?;
-        if !self.by_model {
-            request
-                .address
-                .table()
-                .require_directly_writable()
-                .map_err(|error| WriteError::NotApplied(error.into()))?;
-        }
+        self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
         let kind = RequestKind { kind: Kind::Update, attempt };
         RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
     }
@@ -138,12 +136,13 @@ impl TimedItemStore for ClientItemStore {
     /// Writes an item, and retries after transient rejections until the timeout. Giving up earlier would waste the
     /// reads and other work that the caller did to prepare the write.
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, ClientError> {
+        self.require_writable(&request.address)?;
         let deadline = Instant::now() + self.next_timeout();
         let mut rounds = 0;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let attempt = if rounds == 0 { attempt } else { Attempt::Repeat };
-            let error = match write(&self.shared, &request, self.by_model, attempt, remaining).await {
+            let error = match write(&self.shared, &request, attempt, remaining).await {
                 Ok(written) => return Ok(written),
                 Err(error) => error,
             };

@@ -125,7 +125,6 @@ pub struct Put<'a> {
     ordinary_feature: Option<&'static str>,
     write_id: Option<WriteId>,
     attempt: Attempt,
-    by_model: bool,
     ttl: Ttl,
     preserved_time: Option<Hlc>,
     timeout: Duration,
@@ -170,7 +169,6 @@ impl<'a> Put<'a> {
             ordinary_feature: None,
             write_id: None,
             attempt: Attempt::First,
-            by_model: false,
             ttl: Ttl::TableDefault,
             preserved_time: None,
             timeout: shared.timeouts.request,
@@ -269,14 +267,6 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Allows writing to the reserved tables that store buckets and objects.
-    ///
-    /// Use this only to restore an export. Changing individual items in those tables can destroy objects.
-    pub const fn as_model(mut self) -> Self {
-        self.by_model = true;
-        self
-    }
-
     /// Sets the value's time to live, from 1 ms to ten years, measured by the coordinator's clock.
     ///
     /// Reads do not return expired values. A write that replaces the value does not inherit its TTL.
@@ -323,8 +313,9 @@ impl<'a> Put<'a> {
             // Boxed, so that the future of an ordinary write stays small.
             return Box::pin(self.send_conditional()).await;
         }
-        let Self { shared, timeout, by_model, attempt, .. } = self;
-        write(shared, &self.into_request()?, by_model, attempt, timeout).await.map(WriteResult::from_reply)
+        self.address.table().require_directly_writable()?;
+        let Self { shared, timeout, attempt, .. } = self;
+        write(shared, &self.into_request()?, attempt, timeout).await.map(WriteResult::from_reply)
     }
 
     async fn send_conditional(self) -> Result<WriteResult, ClientError> {
@@ -345,8 +336,7 @@ impl<'a> Put<'a> {
             _ if is_delete => return invalid("a delete cannot have a TTL"),
             expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
         };
-        let mut store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
-        store.by_model = self.by_model;
+        let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
         let decision = register::apply(&store, self.address, self.write_id, condition, change).await?;
         Ok(WriteResult {
             dot: decision.dot,
@@ -380,18 +370,14 @@ pub(crate) fn check_size(request: &impl Body) -> Result<(), ClientError> {
     if found > limit { Err(ClientError::TooLarge { found, limit }) } else { Ok(()) }
 }
 
-/// Sends a write, with retries. `by_model` allows writing to reserved tables; see [`Put::as_model`].
+/// Sends a write, with retries.
 pub(crate) async fn write(
     shared: &Arc<ClientInner>,
     request: &PutRequest,
-    by_model: bool,
     attempt: Attempt,
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
     check_size(request)?;
-    if !by_model {
-        request.address.table().require_directly_writable()?;
-    }
     let request_kind = RequestKind { kind: Kind::Put, attempt };
     let mut retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
     let spec =

@@ -42,8 +42,8 @@ pub enum OpenError {
     FormatUnknown { path: PathBuf, family: String, found: u16 },
     /// The directory has an older format, which is not converted.
     #[error(
-        "{} has storage format {found}, which is not supported (this quorate reads format {FORMAT}); export the data \
-         with the version that wrote it, and import it into a new cluster", path.display()
+        "{} has storage format {found}, which is not supported (this quorate reads format {FORMAT}); back up the data \
+         with the version that wrote it, and restore it into a new cluster", path.display()
     )]
     FormatOutdated { path: PathBuf, found: u16 },
     /// A column family contains data but no valid format version record.

@@ -150,7 +150,7 @@ fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() 
     assert!(differences == 0.0, "anti-entropy found {differences} differences");
 }
 
-/// An export that may be missing acknowledged writes must not look like a complete backup.
+/// An export that may be missing acknowledged writes must not look complete.
 #[test]
 fn export_with_a_node_down_warns_about_pending_hints() {
     let mut cluster = TestCluster::start(ClusterOptions::FIVE_NODES);

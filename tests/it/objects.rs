@@ -197,16 +197,16 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
 }
 
 #[test]
-fn import_into_object_tables_requires_the_objects_flag() {
+fn export_omits_and_import_refuses_the_object_tables() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
     run("object put photos/cat client.toml").expect_code(0);
-    let exported = run("export --table quorate.objects.cas").expect_code(0).stdout;
-    fs::write(cluster.path("all.jsonl"), exported).expect("write the file");
-    run("object rm photos/cat").expect_code(0);
-    run("import all.jsonl").expect_code(1).expect_stderr(&["--objects"]);
-    run("object info photos/cat").expect_code(4);
-    run("import all.jsonl --objects").expect_code(0);
+    let exported = run("export").expect_code(0).expect_stderr(&["objects in 1 bucket", "quorate backup"]);
+    assert_eq!(exported.item_lines(), [""; 0]);
+    run("export --table quorate.objects.cas").expect_code(1).expect_stderr(&["quorate backup"]);
+    let line = r#"{"table":"quorate.objects.cas","key":"photos","sort":"cat","value":"x"}"#;
+    fs::write(cluster.path("all.jsonl"), line).expect("write the file");
+    run("import all.jsonl --existing replace").expect_code(1).expect_stderr(&["reserved for object storage"]);
     run("object info photos/cat").expect_code(0);
     run("table drop quorate.objects.cas --yes --admin ops")
         .expect_code(1)

@@ -24,8 +24,6 @@ pub(super) enum ExistingPolicy {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteOptions {
     pub(super) existing: ExistingPolicy,
-    /// Allows writes to the tables of the object store.
-    pub(super) objects: bool,
     /// Whether writes are marked as possible retries. It is `Repeat` in a resumed import, because any remaining line
     /// may have been sent before the interruption.
     pub(super) attempt: Attempt,
@@ -60,6 +58,7 @@ pub(super) async fn store(
     options: WriteOptions,
     mut item: ImportItem,
 ) -> Result<WriteCounts, ClientError> {
+    item.address().table().require_directly_writable()?;
     let mut counts = WriteCounts::default();
     let (now, count) = (wall_clock_now(), item.versions.len());
     item.versions.retain(|version| !matches!(version.expiry, ImportExpiry::At(expiry) if expiry <= now));
@@ -105,7 +104,7 @@ async fn put_all(
 ) -> Result<WriteCounts, ClientError> {
     let address = item.address().clone();
     for version in item.versions.iter().filter(|version| !is_stored(version.write_id)) {
-        let put = new_put(client, options, &address, version);
+        let put = new_put(client, &address, version);
         let put = match options.attempt {
             Attempt::First => put.unused_write_id(version.write_id),
             Attempt::Repeat => put.write_id(version.write_id),
@@ -139,7 +138,7 @@ async fn put_linearizable(
 ) -> Result<WriteCounts, ClientError> {
     let no_siblings = || TableKindError::NotOrdinary(item.address().table().clone(), "siblings").into();
     let [version] = item.versions.as_slice() else { return Err(no_siblings()) };
-    let put = new_put(client, options, item.address(), version);
+    let put = new_put(client, item.address(), version);
     let put = if options.existing == ExistingPolicy::Replace { put } else { put.if_absent() };
     match put.send().await {
         Ok(_) => counts.written += 1,
@@ -157,10 +156,9 @@ async fn put_linearizable(
 }
 
 /// Returns a put of an imported value with its write time and expiry.
-fn new_put<'a>(client: &'a Client, options: WriteOptions, address: &Address, version: &ImportVersion) -> Put<'a> {
+fn new_put<'a>(client: &'a Client, address: &Address, version: &ImportVersion) -> Put<'a> {
     let put = client.put(address.clone(), version.value.clone());
     let put = if let Some(time) = version.write_time { put.preserve_time(time) } else { put };
-    let put = if options.objects { put.as_model() } else { put };
     match version.expiry {
         ImportExpiry::TableDefault => put,
         ImportExpiry::Never => put.no_expiry(),

@@ -41,7 +41,7 @@ pub enum TableKindError {
     /// The table belongs to the object store, and the write does not.
     #[error(
         "table {0:?} is reserved for object storage, and writing to it directly could lose objects; use \
-         `quorate object` or another table, or `quorate import --objects` to restore an export"
+         `quorate object` or another table"
     )]
     ObjectTable(TableName),
 }

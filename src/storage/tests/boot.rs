@@ -202,11 +202,11 @@ fn unknown_format_is_rejected_with_both_versions() {
 }
 
 #[test]
-fn older_format_is_rejected_with_advice_to_export() {
+fn older_format_is_rejected_with_advice_to_back_up() {
     let temp_dir = tempfile::tempdir().unwrap();
     rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&2_u16.to_be_bytes()));
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
-    assert!(error.contains("storage format 2") && error.contains("export"), "{error}");
+    assert!(error.contains("storage format 2") && error.contains("back up"), "{error}");
 }
 
 #[test]
