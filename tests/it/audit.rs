@@ -183,6 +183,29 @@ fn hostile_requests_cannot_flood_inject_or_hide_entries() {
 }
 
 #[test]
+fn policy_session_applies_and_audits_thousands_of_grants() {
+    let (cluster, runtime) = (TestCluster::start(ClusterOptions::SMALL), runtime());
+    assert!(runtime.block_on(cluster.client(&runtime).policy_session()).is_err_and(|error| error.is_access_denied()));
+    let options = ClientOptions::new(cluster.addresses(), cluster.credentials("ops"));
+    let task = runtime.spawn(async {
+        let grants = (0..5_000).map(|number| AccessPolicy::full_access(&format!("eve{number:04}").parse().unwrap()));
+        let change = grants.reduce(AccessPolicy::join).unwrap();
+        let client = Client::connect(options).await.unwrap();
+        let mut session = client.policy_session().await.unwrap();
+        session.apply(&change).await.unwrap();
+        assert!(session.failed().is_empty() && session.policy().includes(&change), "{:?}", session.failed());
+        drop(session);
+        client.status("n1").await.unwrap();
+    });
+    runtime.block_on(task).unwrap();
+    wait_for("the audit table lists every grant", || match admin(&cluster, "audit").text().matches(" eve").count() {
+        10_000 => Ok(()),
+        count => Err(format!("{count} grants")),
+    });
+    assert!((0..3).flat_map(|node| logged(&cluster, node)).all(|entry| entry["outcome"] != "denied"));
+}
+
+#[test]
 fn actions_without_a_quorum_are_recorded_and_survive_a_restart() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     (1..3).for_each(|node| cluster.nodes[node].kill());

@@ -10,8 +10,14 @@ use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout,
 };
 
-use super::Action;
 use super::frames::Verdict;
+use super::{ADMIN_TARGET_BYTES_MAX, Action};
+
+/// The number of entries above which a policy change is recorded in groups. A restore can change tens of thousands,
+/// which would overflow the audit queue.
+const UNGROUPED_ENTRIES_MAX: usize = 256;
+/// The number of policy entries per group. Each has less than 256 bytes, so the group's target is never truncated.
+const GROUP_ENTRIES: usize = ADMIN_TARGET_BYTES_MAX / 256;
 
 pub(super) fn create(body: &[u8]) -> Option<Vec<Action>> {
     let (spec, _) = decode_with_layout::<ClusterSpec>(body, "create").ok()?;
@@ -66,7 +72,17 @@ pub(super) fn check_table_admin(body: &[u8], verdict: Verdict) -> Option<Vec<Act
 }
 
 pub(super) fn change_access(body: &[u8]) -> Option<Vec<Action>> {
-    Some(policy_entries(&decode_control(body, "access policy").ok()?).collect())
+    let mut entries: Vec<_> = policy_entries(&decode_control(body, "access policy").ok()?).collect();
+    if entries.len() <= UNGROUPED_ENTRIES_MAX {
+        return Some(entries);
+    }
+    entries.sort();
+    let groups = entries.chunk_by(|one, next| one.name == next.name).flat_map(|same| same.chunks(GROUP_ENTRIES));
+    let combine = |group: &[Action]| {
+        let targets: Vec<_> = group.iter().map(|entry| entry.target.as_str()).collect();
+        Some(Action::new(group.first()?.name, targets.join(", ")))
+    };
+    groups.map(combine).collect()
 }
 
 /// Returns what merging `theirs` would change. The result is empty on a member that already has the change.
