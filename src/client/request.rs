@@ -95,7 +95,6 @@ pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
         write_id: version.write_id,
         written_at: version.write_time().wall_time(),
         hlc: version.write_time(),
-        is_imported: version.preserved_time.is_some(),
         expires_at: version.expires_at.time(),
         bytes: version.value,
     };

@@ -87,20 +87,13 @@ pub struct Value {
     pub written_at: WallTime,
     /// The write time at full precision, which the data models use to order writes.
     pub hlc: Hlc,
-    /// Whether an import restored this value, with its original write time.
-    pub is_imported: bool,
     /// The time at which the value expires, if it has a TTL.
     pub expires_at: Option<WallTime>,
 }
 
 impl<'a> From<&'a Value> for StampedValue<'a> {
-    fn from(Value { bytes, dot, hlc, expires_at, is_imported, .. }: &'a Value) -> Self {
-        Self {
-            stamp: WriteStamp { hlc: *hlc, dot: *dot },
-            expires_at: *expires_at,
-            value: bytes,
-            is_imported: *is_imported,
-        }
+    fn from(Value { bytes, dot, hlc, expires_at, .. }: &'a Value) -> Self {
+        Self { stamp: WriteStamp::new(*hlc, *dot, bytes), expires_at: *expires_at, value: bytes }
     }
 }
 

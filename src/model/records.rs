@@ -5,11 +5,12 @@
 //! when the record is read and before its next write. Replicas never do this, because values are opaque to them.
 //!
 //! ```text
-//!   value       1 u8 | flags u8 | seen u64 | [stamp] | count u32 | attribute* | count u32 | stamp* (the history)
+//!   value       1 u8 | flags u8 | seen u64 | [stamp] | count u32 | attribute* | count u32 | history* | evicted u64
 //!               flags: 1 = replaced entirely by this write, 2 = by an earlier write, whose stamp follows `seen`
 //!   attribute   name len u8 | name | flags u8 | [stamp] | [value len u32 | value]
 //!               flags: 1 = removed, 2 = changed by an earlier write, whose stamp follows
-//!   stamp       HLC u64 | actor u64 | counter u64
+//!   stamp       HLC u64 | value hash u32 | actor u64 | counter u64
+//!   history     HLC u64 | actor u64 | counter u64
 //! ```
 //!
 //! Attributes are sorted by name, and the history by actor.
@@ -33,8 +34,13 @@
 //! Without its marker, a removal no longer wins over a concurrent change that it has not seen. Markers and history
 //! entries are dropped once they are below the purge horizon, when all siblings of that age have been merged.
 //!
+//! The history can also cover writes that its writer never read, because they were deleted and are later restored. It
+//! therefore applies only to changes up to `evicted`, the timestamp of the newest marker that exceeded the limit.
+//!
 //! # Limitations
 //!
+//! - If an old version is imported as a sibling of a record that has evicted markers, its attributes can count as
+//!   removed.
 //! - A removal applies only to attributes that its writer read. An attribute that is created concurrently survives.
 //! - If a record is deleted during an update, it survives as the update wrote it.
 //! - In a last-writer-wins table, one of two concurrent updates is lost.
@@ -54,7 +60,7 @@ use crate::timestamp::{StampedValue, WriteStamp};
 /// it.
 pub const ATTRIBUTES_MAX: usize = 1_024;
 /// The maximum number of existing attribute tombstones that are kept when an attribute map is updated. They take about
-/// 5 KiB with short names, and at most 35 KiB.
+/// 5 KiB with short names, and at most 36 KiB.
 pub const REMOVAL_MARKERS_MAX: usize = 128;
 /// The maximum length of an attribute name in bytes.
 pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
@@ -103,6 +109,8 @@ pub struct Attributes {
     /// from one that was never seen. Each entry is timestamped by the last update that found a write covered by that
     /// entry.
     history: VersionVector,
+    /// The timestamp of the newest removal marker that was dropped because of [`REMOVAL_MARKERS_MAX`], or zero.
+    evicted: Hlc,
     /// The latest expiry time among the merged versions.
     expiry: WallTime,
 }
@@ -176,7 +184,7 @@ impl RecordUpdate {
         if live > ATTRIBUTES_MAX && live > current.iter().count() {
             return Err(RecordError::TooManyAttributes(live));
         }
-        drop_oldest_markers(&mut kept);
+        let evicted = drop_oldest_markers(&mut kept).max(current.evicted);
         let mut out = Vec::new();
         out.put_u8(FORMAT);
         let replaced_at = current.replaced_at.filter(|_| !self.replace);
@@ -202,20 +210,24 @@ impl RecordUpdate {
         }
         out.put_u32(u32::try_from(current.history.len()).unwrap_or(u32::MAX));
         for entry in current.history.entries() {
-            put_stamp(&mut out, WriteStamp { hlc: entry.stamp, dot: entry.dot });
+            out.put_u64(entry.stamp.to_bits());
+            put_dot(&mut out, entry.dot);
         }
+        out.put_u64(evicted.to_bits());
         Ok(out.into())
     }
 }
 
 /// Discards all but the newest [`REMOVAL_MARKERS_MAX`] tombstones of removed attributes, to bound the item's size.
-fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) {
+/// Returns the timestamp of the newest one that it discards, or zero.
+fn drop_oldest_markers(attributes: &mut BTreeMap<&String, &AttributeState>) -> Hlc {
     let markers = attributes.iter().filter(|(_, state)| state.value.is_none());
     let mut markers: Vec<_> = markers.map(|(name, state)| (Reverse(state.stamp), *name)).collect();
     markers.sort_unstable();
-    for (_, name) in markers.into_iter().skip(REMOVAL_MARKERS_MAX) {
+    for (_, name) in markers.iter().skip(REMOVAL_MARKERS_MAX) {
         attributes.remove(name);
     }
+    markers.get(REMOVAL_MARKERS_MAX).map_or(Hlc::ZERO, |(Reverse(stamp), _)| stamp.hlc)
 }
 
 impl Attributes {
@@ -224,18 +236,14 @@ impl Attributes {
     /// # Errors
     /// Returns [`RecordError::NotARecord`] if any version is not an encoded attribute map.
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
-        let decode = |StampedValue { stamp, expires_at, value, is_imported }| {
+        let decode = |StampedValue { stamp, expires_at, value }| {
             let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
-            Ok((Self { expiry: expires_at.unwrap_or(NEVER), ..one }, is_imported))
+            Ok(Self { expiry: expires_at.unwrap_or(NEVER), ..one })
         };
-        let (versions, imported): (Vec<Self>, Vec<bool>) =
-            versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
+        let versions: Vec<Self> = versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
         let mut all = versions.iter().fold(Self::default(), Self::merge);
         for (name, state) in &mut all.by_name {
-            // An import brings back old dots, which the history of a later write covers whether or not it read them.
-            let mut versions = versions.iter().zip(&imported);
-            let is_restored = versions.clone().any(|(it, imported)| *imported && it.by_name.get(name) == Some(state));
-            if versions.any(|(it, imported)| (*imported || !is_restored) && it.has_removed(name, state)) {
+            if versions.iter().any(|version| version.has_removed(name, state)) {
                 state.value = None;
             }
         }
@@ -246,10 +254,12 @@ impl Attributes {
         Ok(all)
     }
 
-    /// Returns whether this attribute map has removed the attribute `name`. That is the case if the map has no value
-    /// for the attribute, although its version vector covers the write that produced `state`.
+    /// Returns whether this attribute map has removed the attribute `name` and may have evicted the marker. The map
+    /// then has no value for the attribute, although its history covers the write that produced `state`.
     fn has_removed(&self, name: &str, state: &AttributeState) -> bool {
-        self.history.covers(state.stamp.dot) && self.by_name.get(name).is_none_or(|own| own.value.is_none())
+        state.stamp.hlc <= self.evicted
+            && self.history.covers(state.stamp.dot)
+            && self.by_name.get(name).is_none_or(|own| own.value.is_none())
     }
 
     /// Drops the attribute tombstones and version vector entries older than `horizon`, the cutoff for tombstone garbage
@@ -257,11 +267,15 @@ impl Attributes {
     fn purge(&mut self, horizon: Hlc) {
         self.by_name.retain(|_, state| state.value.is_some() || state.stamp.hlc >= horizon);
         self.history.prune(horizon);
+        if self.evicted < horizon {
+            self.evicted = Hlc::ZERO;
+        }
     }
 
     /// Merges the attribute maps of two siblings. The operation is commutative, associative and idempotent.
     fn merge(mut self, other: &Self) -> Self {
         self.history.join(&other.history);
+        self.evicted = self.evicted.max(other.evicted);
         self.replaced_at = self.replaced_at.max(other.replaced_at);
         self.expiry = self.expiry.max(other.expiry);
         for (name, state) in &other.by_name {
@@ -321,7 +335,7 @@ impl Attributes {
             return None;
         }
         let flags = buf.try_get_u8().ok()?;
-        let write_stamp = version_stamp.advance_past(Hlc::from_bits(buf.try_get_u64().ok()?));
+        let write_stamp = version_stamp.advance_past(take_hlc(buf)?);
         let replaced_at = match flags {
             0 => None,
             REPLACED_BY_THIS_WRITE => Some(write_stamp),
@@ -348,23 +362,36 @@ impl Attributes {
             by_name.insert(name, AttributeState { stamp, value });
         }
         let entries = (0..buf.try_get_u32().ok()?).map(|_| {
-            let WriteStamp { hlc, dot } = take_stamp(buf)?;
+            let (hlc, dot) = (take_hlc(buf)?, take_dot(buf)?);
             Some(VectorEntry { dot, stamp: if hlc == VectorEntry::UNREPLACED { write_stamp.hlc } else { hlc } })
         });
         let history = VersionVector::from_sorted(entries.collect::<Option<_>>()?)?;
-        buf.is_empty().then_some(Self { replaced_at, by_name, history, expiry: NEVER })
+        let evicted = take_hlc(buf)?;
+        buf.is_empty().then_some(Self { replaced_at, by_name, history, evicted, expiry: NEVER })
     }
 }
 
-fn put_stamp(out: &mut Vec<u8>, WriteStamp { hlc, dot }: WriteStamp) {
+fn put_stamp(out: &mut Vec<u8>, WriteStamp { hlc, value_hash, dot }: WriteStamp) {
     out.put_u64(hlc.to_bits());
+    out.put_u32(value_hash);
+    put_dot(out, dot);
+}
+
+fn put_dot(out: &mut Vec<u8>, dot: Dot) {
     out.put_u64(dot.actor().as_u64());
     out.put_u64(dot.counter());
 }
 
 fn take_stamp(buf: &mut Bytes) -> Option<WriteStamp> {
-    let mut next_u64 = || buf.try_get_u64().ok();
-    Some(WriteStamp { hlc: Hlc::from_bits(next_u64()?), dot: Dot::new(ActorId::new(next_u64()?), next_u64()?) })
+    Some(WriteStamp { hlc: take_hlc(buf)?, value_hash: buf.try_get_u32().ok()?, dot: take_dot(buf)? })
+}
+
+fn take_hlc(buf: &mut Bytes) -> Option<Hlc> {
+    buf.try_get_u64().ok().map(Hlc::from_bits)
+}
+
+fn take_dot(buf: &mut Bytes) -> Option<Dot> {
+    Some(Dot::new(ActorId::new(buf.try_get_u64().ok()?), buf.try_get_u64().ok()?))
 }
 
 fn take_bytes(buf: &mut Bytes, len: usize) -> Option<Bytes> {

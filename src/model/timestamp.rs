@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::types::{Hlc, WallTime};
 use quorate_protocol::version::{Dot, Version};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// One sibling's value with its write time, unique ID and expiry, from which attribute maps and wide-column cells are
 /// decoded.
@@ -14,17 +15,14 @@ pub struct StampedValue<'a> {
     pub expires_at: Option<WallTime>,
     /// The stored bytes.
     pub value: &'a Bytes,
-    /// Whether an import restored the value.
-    pub is_imported: bool,
 }
 
 impl<'a> From<&'a Version> for StampedValue<'a> {
     fn from(version: &'a Version) -> Self {
         Self {
-            stamp: WriteStamp::from_version(version),
+            stamp: WriteStamp::new(version.write_time(), version.dot, &version.value),
             expires_at: version.expires_at.time(),
             value: &version.value,
-            is_imported: version.preserved_time.is_some(),
         }
     }
 }
@@ -32,25 +30,28 @@ impl<'a> From<&'a Version> for StampedValue<'a> {
 /// Combines a value with the timestamp and ID of its write. The value never expires.
 impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
     fn from((stamp, value): (WriteStamp, &'a Bytes)) -> Self {
-        Self { stamp, expires_at: None, value, is_imported: false }
+        Self { stamp, expires_at: None, value }
     }
 }
 
-/// Orders the writes of an item for conflict resolution: by timestamp, and then by unique version ID, so that no two
-/// writes tie.
+/// Orders the writes of an item for conflict resolution: by timestamp, then by a hash of the value, and then by dot.
+///
+/// A restore keeps timestamps and values but assigns new dots, so the dot must not decide between different values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteStamp {
     /// The coordinator's timestamp, or the original one if the write was imported.
     pub hlc: Hlc,
-    /// The write's unique identifier, which breaks ties between equal timestamps.
+    /// A hash of the written value, which breaks ties between equal timestamps.
+    pub value_hash: u32,
+    /// The write's unique identifier.
     pub dot: Dot,
 }
 
 impl WriteStamp {
-    /// Returns the timestamp and unique ID of the write that created `version`.
+    /// Returns the stamp of the write that stored `value`.
     #[must_use]
-    pub fn from_version(version: &Version) -> Self {
-        Self { hlc: version.write_time(), dot: version.dot }
+    pub fn new(hlc: Hlc, dot: Dot, value: &[u8]) -> Self {
+        Self { hlc, value_hash: (xxh3_64(value) >> 32) as u32, dot }
     }
 
     /// Returns a copy whose write timestamp is later than `seen`, the latest timestamp that the writer had read. This

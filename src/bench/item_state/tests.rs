@@ -120,7 +120,6 @@ fn range_verification_detects_missing_items() {
         state.end_write(key, number, true);
         let bytes = values.tagged(ValueTag { key, sequence: number.unwrap() }, 100, state.arena());
         let value = Value {
-            is_imported: false,
             bytes,
             dot: Dot::new(ActorId::new(1), 1),
             write_id: WriteId::new(1),

@@ -11,7 +11,6 @@ use crate::cli::{Cli, Command};
 
 fn value(bytes: &'static str, counter: u64) -> Value {
     Value {
-        is_imported: false,
         bytes: Bytes::from_static(bytes.as_bytes()),
         dot: Dot::new(ActorId::new(1), counter),
         write_id: WriteId::new(1),

@@ -52,7 +52,6 @@ fn invalid_lines_are_rejected_with_a_reason() {
 #[test]
 fn encoded_lines_round_trip() {
     let value = |bytes: &'static [u8], counter| Value {
-        is_imported: false,
         bytes: Bytes::from_static(bytes),
         dot: Dot::new(ActorId::new(9), counter),
         write_id: WriteId::new(1),
@@ -93,7 +92,6 @@ fn encoded_lines_round_trip() {
 #[test]
 fn siblings_are_exported_oldest_first() {
     let value = |(text, counter, stamp): (&'static str, u64, u64)| Value {
-        is_imported: false,
         bytes: text.into(),
         dot: Dot::new(ActorId::new(9), counter),
         write_id: WriteId::new(1),

@@ -8,7 +8,7 @@ use quorate_protocol::types::WallTime;
 use super::*;
 
 fn stamp(millis: u64, counter: u64) -> WriteStamp {
-    WriteStamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(millis)), dot: Dot::new(ActorId::new(7), counter) }
+    WriteStamp::new(Hlc::ZERO.tick(WallTime::from_millis(millis)), Dot::new(ActorId::new(7), counter), &[])
 }
 
 fn any_attributes() -> impl Strategy<Value = Attributes> {
@@ -68,6 +68,14 @@ fn read(versions: &[TrackedVersion]) -> Attributes {
     Attributes::read(versions.iter().map(|(stamp, value, _)| (*stamp, value))).unwrap()
 }
 
+/// Returns the versions as a restore writes them: with new dots from `first_actor` on, here in the reverse order.
+fn restore(versions: &[TrackedVersion], first_actor: u64) -> Vec<TrackedVersion> {
+    let rewrite = |(actor, (stamp, value, known)): (u64, TrackedVersion)| {
+        (WriteStamp::new(stamp.hlc, Dot::new(ActorId::new(actor), 1), &value), value, known)
+    };
+    (first_actor..).zip(versions.iter().rev().cloned()).map(rewrite).collect()
+}
+
 proptest! {
     #[test]
     fn merge_is_commutative_associative_and_idempotent(
@@ -78,7 +86,8 @@ proptest! {
         prop_assert_eq!(a.clone().merge(&a), a);
     }
 
-    /// Each writer reads the current or an older state, and replaces only the versions that it read.
+    /// Each writer reads the current or an older state, and replaces only the versions that it read. Timestamps are
+    /// often equal, and a restore must not change the result.
     #[test]
     fn concurrent_updates_match_sequential_application(steps in prop::collection::vec(any_step(), 1..12)) {
         let mut states: Vec<Vec<TrackedVersion>> = vec![Vec::new()];
@@ -92,6 +101,7 @@ proptest! {
             let latest = seen.iter().map(|(stamp, ..)| stamp.hlc.wall_time().as_millis()).max().unwrap_or(0);
             let stamp = stamp(latest + 1 + waited, at as u64 + 1);
             let value = changes.apply_to(&record).unwrap();
+            let stamp = WriteStamp::new(stamp.hlc, stamp.dot, &value);
             known.insert(at);
             // A removal affects only attributes that its writer read.
             let acts = |(name, value): &(String, Option<Bytes>)| value.is_some() || before.contains_key(name);
@@ -104,6 +114,9 @@ proptest! {
         }
         let last = states.last().unwrap();
         prop_assert_eq!(to_map(&read(last)), apply_sequentially(&(0..done.len()).collect(), &done));
+        let restored = restore(last, 100);
+        prop_assert_eq!(to_map(&read(&restored)), to_map(&read(last)));
+        prop_assert_eq!(to_map(&read(&restore(&restored, 20))), to_map(&read(last)));
     }
 
     #[test]
@@ -148,7 +161,6 @@ fn record_expires_with_its_last_sibling() {
             stamp: stamp(1, counter),
             expires_at: end.map(WallTime::from_millis),
             value: &value,
-            is_imported: false,
         };
         let read = Attributes::read((1..).zip(ends).map(version)).unwrap();
         read.expires_at().map(WallTime::as_millis)
@@ -209,8 +221,10 @@ fn churn_keeps_a_record_small_and_its_removals_permanent() {
         current = [write(&churn(number), &current, number)];
         assert!(current[0].1.len() < 5_000);
     }
-    let merged = read(&[current[0].clone(), late]);
-    assert_eq!(to_map(&merged).into_keys().collect::<Vec<_>>(), ["sku1100", "unseen"]);
+    let siblings = vec![current[0].clone(), late];
+    for siblings in [restore(&siblings, 100), siblings] {
+        assert_eq!(to_map(&read(&siblings)).into_keys().collect::<Vec<_>>(), ["sku1100", "unseen"]);
+    }
 }
 
 #[test]
@@ -248,9 +262,8 @@ fn imported_attributes_survive_a_sibling_written_after_the_delete() {
         two.apply_to(&current).unwrap()
     };
     let (exported, newer) = (write_twice(1, ["a", "b"]), write_twice(4, ["c", "d"]));
-    for (is_imported, expected) in [(true, "abcd"), (false, "bcd")] {
-        let old = StampedValue { is_imported, ..(stamp(2, 6), &exported).into() };
-        let record = Attributes::read([old, (stamp(5, 5), &newer).into()]).unwrap();
-        assert_eq!(record.iter().map(|(name, _)| name).collect::<String>(), expected);
+    let siblings = vec![(stamp(2, 6), exported, BTreeSet::new()), (stamp(5, 5), newer, BTreeSet::new())];
+    for siblings in [restore(&siblings, 100), siblings] {
+        assert_eq!(to_map(&read(&siblings)).into_keys().collect::<String>(), "abcd");
     }
 }

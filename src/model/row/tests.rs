@@ -34,7 +34,7 @@ impl FakeRow {
         for cell in family.excess_cells(&existing, &sort_key) {
             self.0.remove(&cell.sort);
         }
-        let stamp = WriteStamp { hlc: Hlc::ZERO.tick(WallTime::from_millis(now)), dot: Dot::new(ActorId::new(1), now) };
+        let stamp = WriteStamp::new(Hlc::ZERO.tick(WallTime::from_millis(now)), Dot::new(ActorId::new(1), now), &value);
         self.0.insert(sort_key, (stamp, value));
     }
 
@@ -138,4 +138,20 @@ fn last_write_is_newest_even_if_clocks_go_backward() {
     }
     let values: Vec<Bytes> = items.row(2, 1, None).0.into_iter().map(|cell| cell.value).collect();
     assert_eq!(values, ["third", "second"]);
+}
+
+#[test]
+fn cell_with_equal_timestamps_is_the_same_after_a_restore() {
+    let sort = ColumnFamily::new("f", 1).unwrap().sort_key("c".into(), None, &[], Timestamp(0)).unwrap();
+    let (one, other) = (Bytes::from("one"), Bytes::from("other"));
+    for siblings in [[(&one, None), (&other, None)], [(&one, None), (&one, Some(WallTime::from_millis(9)))]] {
+        let read = |actors: [u64; 2]| {
+            let versions = siblings.into_iter().zip(actors).map(|((value, expires_at), actor)| {
+                let stamp = WriteStamp::new(Hlc::from_bits(1), Dot::new(ActorId::new(actor), 1), value);
+                StampedValue { stamp, expires_at, value }
+            });
+            Cell::read(&sort, versions).unwrap()
+        };
+        assert_eq!(read([1, 2]), read([4, 3]));
+    }
 }
