@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig};
-use rustls::SupportedCipherSuite;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::crypto::tls13::{Hkdf, OkmBlock};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -159,7 +158,7 @@ const RESET_KEY_LABEL: &[u8] = b"quorate stateless reset";
 
 impl ResetKey {
     fn new(secret: &NodeSecret) -> Self {
-        let SupportedCipherSuite::Tls13(suite) = TLS13_AES_128_GCM_SHA256;
+        let suite = TLS13_AES_128_GCM_SHA256.tls13().expect("the suite is a TLS 1.3 suite");
         let hkdf = suite.hkdf_provider;
         let derived = hkdf.hmac_sign(&OkmBlock::new(secret.0.as_slice()), RESET_KEY_LABEL);
         Self { key: OkmBlock::new(derived.as_ref()), hkdf }
