@@ -8,7 +8,8 @@ use futures_util::future::join_all;
 use quorate_model::objects::ObjectStore;
 use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, TableName, WriteId};
+use quorate_protocol::replica::{Listing, ScanOrder, overlapping_read_quorum};
+use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, PartitionId, TableName, WriteId};
 use quorate_protocol::wire::{Decision, NodeStatus, UpdateRequest, ViewReply, WriteMode};
 
 use crate::admin::AdminClient;
@@ -153,7 +154,26 @@ impl Client {
     /// Returns a cursor over the item addresses of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn scan(&self, table: Option<&TableName>) -> Scan {
-        Scan::new(self.0.clone(), table)
+        Scan::new(self.0.clone(), Listing::new(self.0.map().ring(), table))
+    }
+
+    /// Returns a cursor like [`Client::scan`] that covers only one partition.
+    #[must_use]
+    pub fn scan_partition(&self, partition: PartitionId, table: Option<&TableName>) -> Scan {
+        Scan::new(self.0.clone(), Listing::of_partition(self.0.map().ring(), partition, table))
+    }
+
+    /// Returns the order in which scans list the items of this cluster. It never changes.
+    #[must_use]
+    pub fn scan_order(&self) -> ScanOrder {
+        ScanOrder::of(self.0.map().ring())
+    }
+
+    /// Returns the R at which a strict read overlaps every write made with the cluster's default W, and every scan.
+    #[must_use]
+    pub fn overlapping_read_quorum(&self) -> u8 {
+        let view = &self.0.map().view;
+        overlapping_read_quorum(view.parameters.replicas, view.read_quorum, view.write_quorum)
     }
 
     /// Generates a unique write ID. Keep it until the write is acknowledged: a retry with the same ID counts as the

@@ -167,7 +167,7 @@ pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamil
 pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;
 pub use quorate_protocol::register::{Condition, Outcome, Revision};
-pub use quorate_protocol::replica::KeysCursor;
+pub use quorate_protocol::replica::{KeysCursor, ScanEntry, ScanOrder, ScanPosition};
 pub use quorate_protocol::types::{Address, HostPort};
 pub use quorate_protocol::wire::{Cursor, CursorError, Decision};
 pub use range::{Page, Range, RangeItem};

@@ -110,7 +110,7 @@ impl<'a> Add<'a> {
         let change = Change::Add { delta: self.delta, bounds: self.min..=self.max, expires_at: self.ttl.expiry()? };
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
         let Decision { outcome, revision, write_id, .. } =
-            apply(&store, self.address, self.write_id, self.condition, change).await?;
+            apply(&store, self.address, self.write_id, self.condition, change, None).await?;
         let Outcome::Added(sum) = outcome else { unreachable!("the reply was checked against the request") };
         Ok(AddResult { sum, revision, write_id })
     }
@@ -123,10 +123,14 @@ pub(crate) async fn apply(
     write_id: Option<WriteId>,
     condition: Condition,
     change: Change,
+    revision_floor: Option<Revision>,
 ) -> Result<Decision, ClientError> {
     let decision = match write_id {
-        Some(id) => registers::write_with_id(store, &UpdateRequest::new(address, id, condition, change)).await?,
-        None => registers::write(store, address, condition, change).await?,
+        Some(id) => {
+            let request = UpdateRequest { revision_floor, ..UpdateRequest::new(address, id, condition, change) };
+            registers::write_with_id(store, &request).await?
+        }
+        None => registers::write_above(store, address, condition, change, revision_floor).await?,
     };
     let Decision { outcome, revision, current: Some(current), .. } = decision else { return Ok(decision) };
     let failure = ConditionFailure { outcome, revision, current: to_versions_unchecked(current) };

@@ -126,6 +126,7 @@ pub struct Put<'a> {
     attempt: Attempt,
     ttl: Ttl,
     preserved_time: Option<Hlc>,
+    revision_floor: Option<Revision>,
     timeout: Duration,
 }
 
@@ -170,6 +171,7 @@ impl<'a> Put<'a> {
             attempt: Attempt::First,
             ttl: Ttl::TableDefault,
             preserved_time: None,
+            revision_floor: None,
             timeout: shared.timeouts.request,
         }
     }
@@ -290,6 +292,16 @@ impl<'a> Put<'a> {
         self
     }
 
+    /// Gives the write, if it is applied, a revision above `revision`, so that fencing tokens keep rising after a
+    /// restore. This includes the delete of an absent item.
+    ///
+    /// The table's name must end in `.cas`, and `revision` must not exceed [`Revision::FLOOR_MAX`]. The write needs
+    /// `admin` access to the table.
+    pub const fn above_revision(mut self, revision: Revision) -> Self {
+        self.revision_floor = Some(revision);
+        self
+    }
+
     /// Keeps the value until it is replaced or deleted, even if the table has a default TTL.
     pub const fn no_expiry(mut self) -> Self {
         self.ttl = Ttl::Forever;
@@ -308,7 +320,8 @@ impl<'a> Put<'a> {
     /// In a `.cas` table, fails with [`ClientError::ConditionFailed`] if the condition does not hold. A failed write
     /// to such a table may have been applied only if the error is [`ClientError::OutcomeUnknown`].
     pub async fn send(self) -> Result<WriteResult, ClientError> {
-        if self.address.table().is_linearizable() || self.condition != Condition::None {
+        if self.address.table().is_linearizable() || self.condition != Condition::None || self.revision_floor.is_some()
+        {
             // Boxed, so that the future of an ordinary write stays small.
             return Box::pin(self.send_conditional()).await;
         }
@@ -336,7 +349,8 @@ impl<'a> Put<'a> {
             expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
         };
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
-        let decision = register::apply(&store, self.address, self.write_id, condition, change).await?;
+        let decision =
+            register::apply(&store, self.address, self.write_id, condition, change, self.revision_floor).await?;
         Ok(WriteResult {
             dot: decision.dot,
             write_id: decision.write_id,

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Listing, ListingStep};
-use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::replica::{Listing, ListingStep, ScanEntry};
+use quorate_protocol::types::Address;
 use quorate_protocol::wire::{Kind, ScanReply};
 
 use crate::error::ClientError;
@@ -29,8 +29,7 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(crate) fn new(shared: Arc<ClientInner>, table: Option<&TableName>) -> Self {
-        let listing = Listing::new(shared.map().ring(), table);
+    pub(crate) const fn new(shared: Arc<ClientInner>, listing: Listing) -> Self {
         Self { shared, listing }
     }
 
@@ -55,9 +54,14 @@ impl Scan {
     /// Returns the address of the next item in the table scan, or `None` at the end. The call can be retried after an
     /// error.
     pub async fn next(&mut self) -> Result<Option<Address>, ClientError> {
+        Ok(self.next_entry().await?.map(|entry| entry.address))
+    }
+
+    /// Like [`next`](Self::next), but also returns the hash and size of the item's record and whether it has a value.
+    pub async fn next_entry(&mut self) -> Result<Option<ScanEntry>, ClientError> {
         loop {
             let request = match self.listing.take_next() {
-                ListingStep::Item(address) => return Ok(Some(address)),
+                ListingStep::Item(entry) => return Ok(Some(entry)),
                 ListingStep::End => return Ok(None),
                 ListingStep::Fetch(request) => request,
             };

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use quorate_model::registers::test_util::evaluate;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{Authority, CertTime, Credentials, Identity, Role};
+use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::register::RegisterState;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, Layout, Member, RingParameters, Roster, Tables, partition_of};
@@ -639,7 +640,11 @@ fn list(node: &FakeNode, request: &ScanRequest) -> ScanReply {
     let mut keys: Vec<Bytes> = items.keys().filter(matches_request).take(4).cloned().collect();
     let more = keys.len() == 4;
     keys.truncate(3);
-    ScanReply { more, keys }
+    let describe = |key: Bytes| {
+        let ListedItem { hash, bytes, live, .. } = ListedItem::of(key.clone(), &items[&key].to_record());
+        ScannedItem { key, hash: Some(hash), bytes, live }
+    };
+    ScanReply { more, items: keys.into_iter().map(describe).collect() }
 }
 
 pub fn item_key(address: &Address) -> Bytes {

@@ -359,8 +359,8 @@ impl Shard {
     }
 
     /// Handles a page of keys that the storage has read for a partition scan.
-    pub fn handle_scan(&mut self, id: ReadId, result: Result<ScanPage, ReadError>) {
-        self.dispatcher.scans.handle_page(&mut self.env, id, result);
+    pub fn handle_scan(&mut self, now: Now, id: ReadId, page: Result<ScanPage, ReadError>, storage: &mut dyn Storage) {
+        self.with_context(now, storage, |dispatcher, cx| dispatcher.scans.handle_page(cx, id, page));
     }
 
     /// Handles the result of a `Storage::list_items` or `Storage::list_digests` call.

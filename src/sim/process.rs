@@ -256,7 +256,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 shard.handle_response(now, PeerIndex::new(peer), frame, &mut shard_disk);
             }
             ShardInput::Read { id, result } => shard.handle_read(now, id, result, &mut shard_disk),
-            ShardInput::Scan { id, page } => shard.handle_scan(id, Ok(page)),
+            ShardInput::Scan { id, page } => shard.handle_scan(now, id, Ok(page), &mut shard_disk),
             ShardInput::Hints { id, page } => shard.handle_hints(now, id, Ok(page), &mut shard_disk),
             ShardInput::Items { id, page } => shard.handle_items(now, id, Ok(page), &mut shard_disk),
             ShardInput::Scrub { id, page } => shard.handle_scrub(now, id, Ok(page), &mut shard_disk),

@@ -102,7 +102,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.range_readers, options.network.loss) = (10, 4, 50_000);
         }
-        InjectedBug::ScanWithoutQuorum => {
+        InjectedBug::ScanWithoutQuorum | InjectedBug::ScanKeepsFirstHash => {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.scanners, options.network.loss) = (200, 4, 50_000);
         }

@@ -136,7 +136,15 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
             // The reply to a failed condition contains the current value.
             let (address, condition, change) = (address("payroll.cas"), Condition::Absent, Change::Delete);
             (
-                UpdateRequest { address, write_id: WriteId::new(1), checksum: 0, condition, change }.to_body(),
+                UpdateRequest {
+                    address,
+                    write_id: WriteId::new(1),
+                    checksum: 0,
+                    condition,
+                    change,
+                    revision_floor: None,
+                }
+                .to_body(),
                 AccessLevel::Write,
             )
         }
@@ -220,7 +228,11 @@ fn open_ended_scan_stays_in_its_table() {
     }
     let [mut app, mut carol] = ["app", "carol"].map(|identity| Connection::to_shard(&cluster, identity, 0));
     let keys = |reply: Result<Bytes, Failure>| {
-        ScanReply::decode(reply.expect("the scan is allowed")).expect("invalid reply").keys
+        ScanReply::decode(reply.expect("the scan is allowed"))
+            .expect("invalid reply")
+            .items
+            .into_iter()
+            .map(|item| item.key)
     };
     let mut listed = 0;
     for (partition, use_quorum) in partitions(&cluster).into_iter().zip([true, false].into_iter().cycle()) {
@@ -228,7 +240,7 @@ fn open_ended_scan_stays_in_its_table() {
         carol.expect_denied(&everything);
         carol.expect_denied(&scan(partition, "sho", Bytes::new(), use_quorum));
         // The cursors are in the table itself and in the tables before and after it.
-        for cursor in keys(app.call(&everything)).into_iter().chain([Bytes::new()]) {
+        for cursor in keys(app.call(&everything)).chain([Bytes::new()]) {
             for key in keys(carol.call(&scan(partition, "shop", cursor.clone(), use_quorum))) {
                 let (_, address) = ItemKey::parse(&key).expect("invalid key");
                 assert_eq!(address.table().as_str(), "shop");

@@ -175,3 +175,14 @@ async fn request_for_the_other_kind_of_table_is_not_sent() {
     client.put(item(), "a").strict().send().await.unwrap();
     client.get(item()).strict().send().await.unwrap();
 }
+
+#[tokio::test]
+async fn above_revision_raises_the_revision_and_needs_a_cas_table() {
+    let (_cluster, client) = start().await;
+    let writes = [client.delete(item()), client.put(item(), "a").write_id(client.next_write_id())];
+    for (write, floor) in writes.into_iter().zip([Revision::new(1 << 62), Revision::FLOOR_MAX]) {
+        assert!(write.above_revision(floor).send().await.unwrap().revision() > Some(floor));
+    }
+    let error = client.put(address("k"), "a").above_revision(Revision::new(1)).send().await.unwrap_err();
+    assert!(error.to_string().contains(".cas"), "{error}");
+}

@@ -79,3 +79,18 @@ async fn transient_quorum_failure_does_not_abort_a_scan() {
     cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::RejectsNext(FailureCode::QuorumNotMet)));
     assert_eq!(scan_all(&client, None).await.len(), items.len());
 }
+
+#[tokio::test]
+async fn partition_scan_lists_the_entries_of_that_partition_in_scan_order() {
+    let (_cluster, client, items) = fifty_items().await;
+    let order = client.scan_order();
+    let partition = order.partition(&address("item 7"));
+    let mut expected: Vec<_> = items.into_iter().filter(|item| order.partition(item) == partition).collect();
+    expected.sort_by_key(|item| order.position(item));
+    let mut scan = client.scan_partition(partition, None);
+    for address in expected {
+        let entry = scan.next_entry().await.unwrap().unwrap();
+        assert!(entry.address == address && entry.hash.is_some() && entry.bytes > 0 && entry.live, "{entry:?}");
+    }
+    assert_eq!(scan.next_entry().await.unwrap(), None);
+}

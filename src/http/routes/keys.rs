@@ -23,7 +23,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_model::item_store::Attempt;
 use quorate_model::item_store::{ItemsPage, read_page};
-use quorate_protocol::replica::{KeysCursor, Listing, ListingStep};
+use quorate_protocol::replica::{KeysCursor, Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::{Body as _, Cursor, FailureCode, Kind, RangeRequest, ScanReply};
 use schemars::JsonSchema;
@@ -159,7 +159,7 @@ impl<D: Backend> KeyScan<'_, D> {
             let request = match self.listing.take_next() {
                 ListingStep::End => return Ok(NextKey::End),
                 ListingStep::Fetch(request) => request,
-                ListingStep::Item(address) => {
+                ListingStep::Item(ScanEntry { address, .. }) => {
                     self.listing.skip_key(&address);
                     let (table, key) = (address.table().as_bytes().clone(), address.key().clone());
                     return Ok(NextKey::Key(path::address(table, key, Bytes::new())?));

@@ -152,11 +152,25 @@ pub async fn write<S: RegisterStore>(
     condition: Condition,
     change: Change,
 ) -> Result<Decision, WriteError<S::Error>> {
+    write_above(store, address, condition, change, None).await
+}
+
+/// Like [`write()`], with an optional [`UpdateRequest::revision_floor`].
+///
+/// # Errors
+/// See [`write()`].
+pub async fn write_above<S: RegisterStore>(
+    store: &S,
+    address: Address,
+    condition: Condition,
+    change: Change,
+    revision_floor: Option<Revision>,
+) -> Result<Decision, WriteError<S::Error>> {
     check_table::<S>(&address)?;
     let callers = &store.session().callers;
     let new_caller = || store.new_write_id().caller();
     let write_id = callers.take(&address, store.now(), new_caller);
-    let mut request = UpdateRequest::new(address, write_id, condition, change);
+    let mut request = UpdateRequest { revision_floor, ..UpdateRequest::new(address, write_id, condition, change) };
     for _ in 0..WRITE_IDS_MAX {
         // After an error, the caller is not used again. Its next write would replace the receipt of this one.
         match store.send_update(&request, Attempt::First).await? {

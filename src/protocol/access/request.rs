@@ -43,8 +43,13 @@ impl TableOperation {
             Self::Scan if table.is_empty() => return Some((Resource::Everything, AccessLevel::Read)),
             Self::Read | Self::Scan => AccessLevel::Read,
             Self::Put if !is_restore(put_has_preserved_time(rest)) => AccessLevel::Write,
-            Self::Update if !is_restore(update_has_preserved_time(rest)) => AccessLevel::Write,
-            Self::Put | Self::Update | Self::Administer => AccessLevel::Admin,
+            Self::Update => match update_restore_fields(rest) {
+                Some(fields) if fields.has_revision_floor || is_restore(Some(fields.has_preserved_time)) => {
+                    AccessLevel::Admin
+                }
+                _ => AccessLevel::Write,
+            },
+            Self::Put | Self::Administer => AccessLevel::Admin,
         };
         Some((Resource::Table(table), level))
     }
@@ -73,14 +78,32 @@ fn put_has_preserved_time(mut rest: &[u8]) -> Option<bool> {
     Some(rest.len() > size_of::<u64>())
 }
 
-fn update_has_preserved_time(mut rest: &[u8]) -> Option<bool> {
+/// The fields of an update that only a restore may set.
+struct RestoreFields {
+    has_preserved_time: bool,
+    has_revision_floor: bool,
+}
+
+fn update_restore_fields(mut rest: &[u8]) -> Option<RestoreFields> {
     const CONDITION_REVISION: u8 = 3;
     const CHANGE_PUT: u8 = 0;
+    const CHANGE_ADD: u8 = 2;
     skip_write_prefix(&mut rest)?;
     let _checksum = rest.try_get_u64().ok()?;
     if rest.try_get_u8().ok()? == CONDITION_REVISION {
         rest.try_get_u64().ok()?;
     }
-    let (change, _expiry) = (rest.try_get_u8().ok()?, rest.try_get_u64().ok()?);
-    Some(change == CHANGE_PUT && rest.try_get_u64().ok()? != 0)
+    let has_preserved_time = match rest.try_get_u8().ok()? {
+        CHANGE_PUT => {
+            let (_expiry, time) = (rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);
+            let _value = field::<4>(&mut rest)?;
+            time != 0
+        }
+        CHANGE_ADD => {
+            let _expiry_delta_and_bounds = rest.split_off(..4 * size_of::<u64>())?;
+            false
+        }
+        _ => false,
+    };
+    Some(RestoreFields { has_preserved_time, has_revision_floor: !rest.is_empty() })
 }

@@ -139,7 +139,8 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
         Kind::Put => PutRequest::decode(body).map(|put| (put.address, write(put.preserved_time.is_some()))).ok()?,
         Kind::Update => {
             let update = UpdateRequest::decode(body).ok()?;
-            (update.address, write(matches!(update.change, Change::Put { preserved_time: Some(_), .. })))
+            let has_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });
+            (update.address, write(has_time || update.revision_floor.is_some()))
         }
         Kind::Scan => return Some((ScanRequest::decode(body).ok()?.table, Read)),
         Kind::ChangeTable => return Some((decode_control::<TableChange>(&body, "").ok()?.name.into(), Admin)),
@@ -181,8 +182,12 @@ fn sample_bodies() -> Vec<Bytes> {
         bodies.push(put.to_body());
         for condition in [Condition::None, Condition::Revision(Revision::new(1))] {
             let change = Change::Put { value: put.value.clone(), expires_at, preserved_time };
-            bodies.push(UpdateRequest { address: address(), write_id, checksum, condition, change }.to_body());
+            bodies.push(UpdateRequest::new(address(), write_id, condition, change).to_body());
         }
+    }
+    for change in [Change::put("v"), Change::Delete, Change::add(1)] {
+        let update = UpdateRequest::new(address(), write_id, Condition::None, change);
+        bodies.push(UpdateRequest { revision_floor: Some(Revision::new(1)), ..update }.to_body());
     }
     bodies
 }

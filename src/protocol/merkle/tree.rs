@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 use super::delta::{ItemSummary, TreeDelta};
 use super::usage::PartitionUsage;
 use crate::types::WallTime;
-use crate::version::has_no_live_value;
+use crate::version::{has_no_live_value, verify_header};
 
 /// The number of children of the root and of each inner node of a Merkle tree.
 pub const FANOUT: usize = 64;
@@ -41,7 +41,9 @@ impl ListedItem {
     #[must_use]
     pub fn of(key: Bytes, record: &[u8]) -> Self {
         let (hash, bytes) = (item_hash(&key, record), u32::try_from(record.len()).unwrap_or(u32::MAX));
-        Self { key, hash, bytes, live: !has_no_live_value(record, WallTime::from_millis(0)) }
+        // A flipped bit can make a value look like a tombstone, which a backup would skip.
+        let is_deleted = has_no_live_value(record, WallTime::from_millis(0)) && verify_header(record).is_ok();
+        Self { key, hash, bytes, live: !is_deleted }
     }
 
     /// Returns the item's contribution to a Merkle tree.

@@ -24,6 +24,10 @@ pub struct Revision(u64);
 pub struct RevisionError(String);
 
 impl Revision {
+    /// The highest floor that a write may request. It is the revision that a clock in the year 6429 would assign, and
+    /// leaves room for 2^63 more writes.
+    pub const FLOOR_MAX: Self = Self(u64::MAX / 2);
+
     /// Wraps a raw revision.
     #[must_use]
     pub const fn new(value: u64) -> Self {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{CallerReceipt, CallerReceipts, Change, Condition, Outcome, ProposalId, Revision};
+use crate::types::limits::HLC_AHEAD_MAX;
 use crate::types::{Address, Expiry, Hlc, WallTime, WriteId};
 use crate::version::{Siblings, Version, checksum};
 use crate::wire::{GetReply, UpdateRequest};
@@ -25,6 +26,14 @@ pub struct RegisterClock {
 impl RegisterClock {
     fn timestamp(&self) -> Hlc {
         Hlc::at(self.now).max(self.cut)
+    }
+
+    /// Returns the write time of a value whose revision is too far in the future to serve as one. An import or a
+    /// restore would reject such a time. The revision's counter distinguishes the writes of one millisecond.
+    fn write_time(&self, revision: Hlc) -> Option<Hlc> {
+        let now = self.timestamp().wall_time();
+        let counter = revision.to_bits() - Hlc::at(revision.wall_time()).to_bits();
+        (revision.ahead_of(now) > HLC_AHEAD_MAX).then(|| Hlc::from_bits(Hlc::at(now).to_bits() + counter))
     }
 
     fn expiry(&self, requested: Expiry) -> Expiry {
@@ -170,13 +179,16 @@ impl RegisterState {
                 (Some(Version { expires_at, ..new_version(request.write_id, value, checksum) }), Outcome::Added(sum))
             }
         };
+        self.revision = self.revision.max(Hlc::from_bits(request.revision_floor.unwrap_or_default().as_u64()));
         self.replace(value, clock);
         outcome
     }
 
     fn replace(&mut self, value: Option<Version>, clock: &RegisterClock) {
         self.revision = self.revision.tick(clock.timestamp().wall_time());
-        self.value = value.map(|version| Version { hlc: self.revision, ..version });
+        let write_time = clock.write_time(self.revision);
+        self.value =
+            value.map(|it| Version { hlc: self.revision, preserved_time: it.preserved_time.or(write_time), ..it });
     }
 
     /// Records that the state must be proposed. The first change of a batch also evicts the old receipts.

@@ -168,3 +168,17 @@ fn revisions_and_purge_times_are_not_below_the_cut() {
     state.apply(&request(1, NOW, Condition::None, Change::Delete), false, &slow);
     assert_eq!(state.revision().as_u64(), slow.cut.to_bits());
 }
+
+#[test]
+fn floor_raises_only_applied_writes_and_is_part_of_the_fingerprint() {
+    let (mut state, high) = (absent(), Revision::FLOOR_MAX.as_u64());
+    let mut delete = |caller, condition, floor| {
+        let revision_floor = Some(Revision::new(floor));
+        let request = UpdateRequest { revision_floor, ..request(caller, NOW, condition, Change::Delete) };
+        (state.apply(&request, true, &clock(NOW)), state.revision().as_u64())
+    };
+    assert_eq!(delete(1, Condition::Present, high).1, 0);
+    assert_eq!(delete(2, Condition::None, high).1, high + 1);
+    assert_eq!(delete(2, Condition::None, 1).0, Evaluation::Conflict);
+    assert_eq!(delete(3, Condition::None, 1).1, high + 2);
+}

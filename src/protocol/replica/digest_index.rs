@@ -263,11 +263,11 @@ impl ScanRange {
                 cursor.seek(&target);
                 continue;
             }
-            if page.keys.len() >= self.limit.max(1) {
+            if page.items.len() >= self.limit.max(1) {
                 page.more = true;
                 break;
             }
-            page.keys.push(codec.decode(key, value).key);
+            page.items.push(codec.decode(key, value));
             cursor.advance();
         }
         page

@@ -5,6 +5,7 @@
 //! (`shard/replica/scan.rs`).
 
 use core::fmt;
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::str::FromStr;
 
@@ -17,21 +18,97 @@ use crate::merkle::index_order;
 use crate::ring::{KeyHash, Layout, partition_of};
 use crate::types::limits::SORT_KEY_BYTES_MAX;
 use crate::types::{Address, PartitionId, TableName};
-use crate::wire::{CursorError, ScanReply, ScanRequest};
+use crate::wire::{CursorError, ScanReply, ScanRequest, ScannedItem};
 
-/// The number of keys per scan request. A reply takes about 30 KiB with short keys and never more than 5 MiB.
+/// The number of keys per scan request. A reply takes about 45 KiB with short keys and never more than 5 MiB.
 const PAGE_KEYS: u16 = 1_024;
+
+/// Returns the number of owners that a scan of ordinary tables needs, given the cluster's N, R and W. They overlap
+/// every write quorum and every majority.
+#[must_use]
+pub fn scan_quorum(n: u8, r: u8, w: u8) -> u8 {
+    r.max(n.saturating_sub(w.min(n / 2 + 1)).saturating_add(1))
+}
+
+/// Returns the R at which a read overlaps every write quorum and every scan, given the cluster's N, R and W.
+///
+/// A read that missed the owners of a scan could return an older state than the one whose hash the scan reported.
+#[must_use]
+pub fn overlapping_read_quorum(n: u8, r: u8, w: u8) -> u8 {
+    scan_quorum(n, r, w).max(n / 2 + 1)
+}
+
+/// An item that a scan found on at least one owner. See I20 (scans hide no writes).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScanEntry {
+    /// The address of the item.
+    pub address: Address,
+    /// The hash of the record, or `None` if the owners disagree, one lacks the item, or a copy is waiting for an fsync.
+    ///
+    /// An earlier hash can return if a sibling was added, deleted and purged in between.
+    pub hash: Option<u64>,
+    /// The length of the largest record in bytes.
+    pub bytes: u32,
+    /// Whether any owner has a value, which may have expired.
+    ///
+    /// In a `.cas` table, `false` does not prove that the item is absent, because the delete may never be chosen.
+    pub live: bool,
+}
+
+/// The parameters of a cluster that determine the order in which a scan lists items.
+#[derive(Debug, Clone, Copy)]
+pub struct ScanOrder {
+    /// The seed of the key hash.
+    pub hash_seed: u64,
+    /// The number of partitions, a power of two.
+    pub partitions: u32,
+}
+
+impl ScanOrder {
+    /// Returns the order of the cluster that has `layout`.
+    #[must_use]
+    pub fn of(layout: &Layout) -> Self {
+        Self { hash_seed: layout.parameters().hash_seed, partitions: layout.parameters().partitions }
+    }
+
+    /// Returns the position of an item within its partition.
+    #[must_use]
+    pub fn position(&self, address: &Address) -> ScanPosition {
+        ScanPosition(ItemKey::new(address, KeyHash::of(address, self.hash_seed)))
+    }
+
+    /// Returns the partition of an item.
+    #[must_use]
+    pub fn partition(&self, address: &Address) -> PartitionId {
+        partition_of(KeyHash::of(address, self.hash_seed), self.partitions.trailing_zeros())
+    }
+}
+
+/// A value that sorts the items of one partition in the order of a scan.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScanPosition(ItemKey);
+
+impl Ord for ScanPosition {
+    fn cmp(&self, other: &Self) -> Ordering {
+        index_order(self.0.as_bytes()).cmp(&index_order(other.0.as_bytes()))
+    }
+}
+
+impl PartialOrd for ScanPosition {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 /// A state machine that lists the items of one table, or of all tables, in the order of the digest index.
 #[derive(Debug)]
 pub struct Listing {
     table: Bytes,
-    hash_seed: u64,
-    partition_bits: u32,
+    order: ScanOrder,
     /// The partitions that have not been fully listed.
     partitions: VecDeque<PartitionId>,
-    /// The keys of the current partition that have been received but not yet returned.
-    keys: VecDeque<Bytes>,
+    /// The items of the current partition that have been received but not yet returned.
+    items: VecDeque<ScannedItem>,
     more: bool,
     /// The item key after which the listing continues.
     cursor: Bytes,
@@ -41,7 +118,7 @@ pub struct Listing {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListingStep {
     /// An item that at least one owner stores. It may be a tombstone.
-    Item(Address),
+    Item(ScanEntry),
     /// The caller must send this request and pass the reply to [`Listing::add_page`].
     Fetch(ScanRequest),
     /// The listing is complete.
@@ -52,12 +129,21 @@ impl Listing {
     /// Starts a listing of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn new(layout: &Layout, table: Option<&TableName>) -> Self {
+        Self::of_partitions(layout, layout.partitions().collect(), table)
+    }
+
+    /// Starts a listing like [`Self::new`] that covers only `partition`.
+    #[must_use]
+    pub fn of_partition(layout: &Layout, partition: PartitionId, table: Option<&TableName>) -> Self {
+        Self::of_partitions(layout, [partition].into(), table)
+    }
+
+    fn of_partitions(layout: &Layout, partitions: VecDeque<PartitionId>, table: Option<&TableName>) -> Self {
         Self {
             table: table.map_or_else(Bytes::new, |table| table.as_bytes().clone()),
-            hash_seed: layout.parameters().hash_seed,
-            partition_bits: layout.partition_bits(),
-            partitions: layout.partitions().collect(),
-            keys: VecDeque::new(),
+            order: ScanOrder::of(layout),
+            partitions,
+            items: VecDeque::new(),
             more: true,
             cursor: Bytes::new(),
         }
@@ -72,28 +158,28 @@ impl Listing {
     /// Skips the rest of the current partition.
     pub fn skip_partition(&mut self) {
         self.partitions.pop_front();
-        (self.keys, self.more, self.cursor) = (VecDeque::new(), true, Bytes::new());
+        (self.items, self.more, self.cursor) = (VecDeque::new(), true, Bytes::new());
     }
 
     /// Advances the listing past all items with the key of `address`, which must not precede the last returned item.
     pub fn skip_key(&mut self, address: &Address) {
-        let partition = partition_of(KeyHash::of(address, self.hash_seed), self.partition_bits);
+        let partition = self.order.partition(address);
         while self.partitions.front().is_some_and(|first| *first < partition) {
             self.skip_partition();
         }
-        self.cursor = last_item_key(address, self.hash_seed);
-        self.keys.drain(..self.keys.partition_point(|key| index_order(key) <= index_order(&self.cursor)));
+        self.cursor = last_item_key(address, self.order.hash_seed);
+        self.items.drain(..self.items.partition_point(|item| index_order(&item.key) <= index_order(&self.cursor)));
     }
 
     /// Returns the next item. If a page is needed first, keeps returning the same request until [`Self::add_page`] is
     /// called.
     pub fn take_next(&mut self) -> ListingStep {
         while let Some(partition) = self.partitions.front().copied() {
-            if let Some(key) = self.keys.pop_front() {
+            if let Some(ScannedItem { key, hash, bytes, live }) = self.items.pop_front() {
                 self.cursor = key;
                 // Skip malformed keys, which no request could address.
                 if let Some((_, address)) = ItemKey::parse(&self.cursor) {
-                    return ListingStep::Item(address);
+                    return ListingStep::Item(ScanEntry { address, hash, bytes, live });
                 }
             } else if self.more {
                 let (table, after) = (self.table.clone(), self.cursor.clone());
@@ -107,9 +193,8 @@ impl Listing {
 
     /// Adds a page of item keys to the listing, received in reply to a [`ListingStep::Fetch`].
     pub fn add_page(&mut self, page: ScanReply) {
-        // An empty page with `more` set would be requested forever.
-        self.more = page.more && !page.keys.is_empty();
-        self.keys = page.keys.into();
+        self.more = page.more;
+        self.items = page.items.into();
     }
 }
 
@@ -166,6 +251,27 @@ impl FromStr for KeysCursor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::Body;
+
+    #[test]
+    fn scans_overlap_writes_and_the_reads_that_follow_them() {
+        for n in 1..=7 {
+            for (r, w) in (1..=n).flat_map(|r| (1..=n).map(move |w| (r, w))) {
+                let (scan, read) = (scan_quorum(n, r, w), overlapping_read_quorum(n, r, w));
+                assert!(scan + w > n && scan + read > n && (scan..=n).contains(&read), "N={n} R={r} W={w}");
+            }
+        }
+        assert_eq!((scan_quorum(3, 2, 2), overlapping_read_quorum(3, 2, 2)), (2, 2));
+    }
+
+    #[test]
+    fn empty_page_that_announces_more_items_is_rejected() {
+        let (table, after) = (Bytes::new(), Bytes::new());
+        let request = ScanRequest { partition: PartitionId::new(0), limit: 1, table, after, use_quorum: true };
+        for more in [false, true] {
+            assert_eq!(ScanReply::decode_for(&request, ScanReply { more, items: Vec::new() }.to_body()).is_err(), more);
+        }
+    }
 
     #[test]
     fn keys_cursor_round_trips_and_rejects_invalid_text() {

@@ -17,7 +17,9 @@ pub use key::{
     DueIndex, HintId, HintKind, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
     hint_prefix, is_in_hints_family, replica_config_key, sort_key_suffix,
 };
-pub use listing::{KeysCursor, Listing, ListingStep};
+pub use listing::{
+    KeysCursor, Listing, ListingStep, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum, scan_quorum,
+};
 pub use page::{RangePage, RangeRow};
 pub use storage::{
     Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,

@@ -79,8 +79,8 @@ pub struct ScanRange {
 /// A page of item keys in the order of the digest index.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanPage {
-    /// The encoded item keys.
-    pub keys: Vec<Bytes>,
+    /// The index row of each item.
+    pub items: Vec<ListedItem>,
     /// Whether more keys may follow this page.
     pub more: bool,
 }

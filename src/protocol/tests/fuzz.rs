@@ -35,9 +35,9 @@ use quorate_protocol::wire::{
     GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult, KeysReply, Kind,
     MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply,
     PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply,
-    RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ShardStatsReply, StoredCopies,
-    StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, buckets_of, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ScannedItem, ShardStatsReply,
+    StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, buckets_of,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -264,7 +264,8 @@ fn linearizable_writes_and_votes() {
 fn client_replies() {
     let got = GetReply { token: token(), versions: item().visible(WallTime::default()).live, horizon: Hlc::ZERO };
     let put = PutReply { dot: dot(1, 2), write_id: WriteId::new(3), versions: 1, token: token(), stored: stored() };
-    let page = ScanReply { more: true, keys: vec![Bytes::from_static(b"k"); 4] };
+    let page =
+        ScanReply { more: true, items: vec![ScannedItem { key: "k".into(), hash: Some(1), bytes: 2, live: true }; 4] };
     let inspect_reply = |found| InspectReply { result: found, unverified: true, hinted: false };
     let item_header = inspect_reply(InspectResult::Header(ItemHeader::extract(&item().to_record()).unwrap()));
     let unreadable = inspect_reply(InspectResult::Unreadable("why".to_owned()));

@@ -298,7 +298,7 @@ pub(super) fn header_of(record: &[u8]) -> Result<&[u8], RecordError> {
     record.get(PREFIX_BYTES..end).ok_or(RecordError::Truncated)
 }
 
-pub(super) fn verify_header(record: &[u8]) -> Result<(), RecordError> {
+pub(crate) fn verify_header(record: &[u8]) -> Result<(), RecordError> {
     let mut claimed = record.get(CHECKSUM_AT).ok_or(RecordError::Truncated)?;
     if xxh3_64(header_of(record)?) == claimed.get_u64() { Ok(()) } else { Err(RecordError::Checksum) }
 }

@@ -36,7 +36,8 @@ pub struct Version {
     /// The coordinator sets this for a write that has no context itself or is last-writer-wins, if it read a quorum of
     /// owners first. Every copy with this version therefore has the [`Receipts`] that those owners had.
     pub replaceable: bool,
-    /// The time of the original write, if this version was imported or restored. See [`Version::write_time`].
+    /// The time of the original write, if this version was imported or restored, or if its revision is far in the
+    /// future. See [`Version::write_time`].
     pub preserved_time: Option<Hlc>,
     /// The end-to-end [`checksum`] of the address, write ID, tombstone flag and value, computed where the value entered
     /// the system.

@@ -52,7 +52,8 @@ pub use range::{
 pub use replica_config::{ReplicaConfigReply, ReplicaConfigRequest};
 pub use replication::{HintRequest, MergeReplies, MergeReply, MergeRequest, ReadReply, ReadRequest, ReadResult};
 pub use request::{
-    GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, StoredCopies, StoredCopy, WriteMode,
+    GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest, ScannedItem, StoredCopies, StoredCopy,
+    WriteMode,
 };
 pub use stats::{HistogramBucket, NodeStatsReply, OperationCounts, ShardStatsReply, buckets_of};
 pub use update::{Decision, UpdateReply, UpdateRequest};

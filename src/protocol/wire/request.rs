@@ -12,7 +12,7 @@
 //!              | optional preserved time u64; the expiry is then always present
 //!   PutReply   dot u128 | write id u128 | versions u16 | token len u32 | token | count u16 | (node u128 | flags u8)*
 //!   Scan       partition u16 | limit u16 | table len u16 | table | after len u16 | after | quorum u8
-//!   ScanReply  more u8 | count u16 | (key len u16 | key)*
+//!   ScanReply  more u8 | count u16 | (key len u16 | key | hash u64, 0 for none | record len u32 | live u8)*
 //! ```
 //!
 //! An expiry is in Unix milliseconds. In a put, an expiry with the highest bit set is a TTL in milliseconds.
@@ -182,8 +182,21 @@ pub struct ScanRequest {
 pub struct ScanReply {
     /// Whether more keys may follow this page.
     pub more: bool,
-    /// The encoded storage keys, which `replica::ItemKey` decodes.
-    pub keys: Vec<Bytes>,
+    /// The items, sorted by [`index_order`].
+    pub items: Vec<ScannedItem>,
+}
+
+/// An item in a [`ScanReply`], as the digest indexes of the owners that replied describe it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScannedItem {
+    /// The encoded storage key, which `replica::ItemKey` decodes.
+    pub key: Bytes,
+    /// The hash of the record, or `None` if the owners disagree, one lacks the item, or a copy is waiting for an fsync.
+    pub hash: Option<u64>,
+    /// The length of the largest record in bytes.
+    pub bytes: u32,
+    /// Whether any owner has a version that is not a tombstone, or cannot rule that out.
+    pub live: bool,
 }
 
 pub(super) fn strictness(reader: &mut Reader) -> Result<Strictness, WireError> {
@@ -460,9 +473,12 @@ impl ScanRequest {
 impl Body for ScanReply {
     fn encode(&self, out: &mut impl Sink) {
         out.put_u8(u8::from(self.more));
-        out.put_u16(u16::try_from(self.keys.len()).expect("a page is bounded by its request's u16 limit"));
-        for key in &self.keys {
-            put_bytes_u16(out, key);
+        out.put_u16(u16::try_from(self.items.len()).expect("a page is bounded by its request's u16 limit"));
+        for item in &self.items {
+            put_bytes_u16(out, &item.key);
+            out.put_u64(item.hash.unwrap_or(0));
+            out.put_u32(item.bytes);
+            out.put_u8(item.live.into());
         }
     }
 }
@@ -472,8 +488,9 @@ impl ScanReply {
     /// owner could make the caller request the same page forever.
     pub fn decode_for(request: &ScanRequest, body: Bytes) -> Result<Self, WireError> {
         let page = Self::decode(body)?;
-        let advances = page.keys.first().is_none_or(|first| index_order(first) > index_order(&request.after));
-        match advances && page.keys.is_sorted_by(|a, b| index_order(a) < index_order(b)) {
+        let advances =
+            page.items.first().map_or(!page.more, |first| index_order(&first.key) > index_order(&request.after));
+        match advances && page.items.is_sorted_by(|a, b| index_order(&a.key) < index_order(&b.key)) {
             true => Ok(page),
             false => Err(WireError::Field { what: "key order", found: 0 }),
         }
@@ -483,12 +500,17 @@ impl ScanReply {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let more = reader.u8("more")? != 0;
-        let count = reader.count(2, "keys")?;
-        let mut keys = Vec::with_capacity(count);
+        let count = reader.count(2 + 8 + 4 + 1, "items")?;
+        let mut items = Vec::with_capacity(count);
         for _ in 0..count {
-            keys.push(reader.bytes_u16("key")?);
+            items.push(ScannedItem {
+                key: reader.bytes_u16("key")?,
+                hash: Some(reader.u64("record hash")?).filter(|hash| *hash != 0),
+                bytes: reader.u32("record length")?,
+                live: reader.u8("live")? != 0,
+            });
         }
         reader.finish()?;
-        Ok(Self { more, keys })
+        Ok(Self { more, items })
     }
 }

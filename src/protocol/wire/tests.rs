@@ -111,7 +111,9 @@ proptest! {
         let (partition, table) = (PartitionId::new(9), Bytes::from_static(b"t"));
         let scan = ScanRequest { partition, limit: 7, table, after, use_quorum: r % 2 == 0 };
         prop_assert_eq!(ScanRequest::decode(scan.to_body()).unwrap(), scan.clone());
-        let scanned = ScanReply { more: true, keys: keys.clone() };
+        let (hash, live) = ((r % 3 > 0).then_some(9), r % 2 == 0);
+        let item = |key: &Bytes| ScannedItem { key: key.clone(), hash, bytes: 7, live };
+        let scanned = ScanReply { more: true, items: keys.iter().map(item).collect() };
         prop_assert_eq!(ScanReply::decode(scanned.to_body()).unwrap(), scanned);
         for wanted in [Vec::new(), vec![Dot::new(ActorId::new(7), 5)], vec![Dot::new(ActorId::new(7), 5); 4096]] {
             let read = ReadRequest { address: get_address.clone(), dots: wanted };
@@ -448,5 +450,5 @@ fn golden_frame_pins_the_header() {
     let header = Header::new(Kind::Merge, 0x0102_0304_0506_0708, 500, LayoutId::new(7, 0xabcd << 112));
     let bytes = Frame::new(header.as_forwarded(), Bytes::from_static(b"\xee")).to_bytes();
     let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    assert_eq!(hex, "00000021053200010102030405060708000001f400000007abcd00000000000000000000ee");
+    assert_eq!(hex, "00000021063200010102030405060708000001f400000007abcd00000000000000000000ee");
 }

@@ -1,7 +1,7 @@
 //! A client's write to a linearizable item, and its reply. Reads use `Get`.
 //!
 //! ```text
-//!   Update       address | write id u128 | checksum u64 | condition | change
+//!   Update       address | write id u128 | checksum u64 | condition | change | optional revision floor u64
 //!     condition  0 none, 1 absent, 2 present, or 3 | revision u64
 //!     change     0 put | expiry u64 | preserved time u64 (0 for none) | len u32 | value
 //!                1 delete
@@ -40,6 +40,8 @@ pub struct UpdateRequest {
     pub condition: Condition,
     /// The change to apply.
     pub change: Change,
+    /// A revision that a put or delete must exceed if it is applied, for a restore. At most [`Revision::FLOOR_MAX`].
+    pub revision_floor: Option<Revision>,
 }
 
 /// The reply to an [`UpdateRequest`].
@@ -85,7 +87,7 @@ impl Decision {
 impl UpdateRequest {
     /// Creates a request and computes its checksum.
     pub fn new(address: Address, write_id: WriteId, condition: Condition, change: Change) -> Self {
-        let request = Self { address, write_id, checksum: 0, condition, change };
+        let request = Self { address, write_id, checksum: 0, condition, change, revision_floor: None };
         Self { checksum: request.expected_checksum(), ..request }
     }
 
@@ -105,7 +107,8 @@ impl UpdateRequest {
             // No addition has an empty range.
             Change::Put { .. } | Change::Delete | Change::Resolve => [0, 1, 0],
         };
-        let words = [self.checksum, tag.into(), revision.unwrap_or_default().as_u64(), delta, min, max];
+        let [revision, floor] = [revision, self.revision_floor].map(|it| it.unwrap_or_default().as_u64());
+        let words = [self.checksum, tag.into(), revision, delta, min, max, floor];
         xxh3_64(words.map(u64::to_be_bytes).as_flattened()) as u32
     }
 
@@ -124,6 +127,10 @@ impl UpdateRequest {
                 other => return Err(WireError::Field { what: "condition", found: other.into() }),
             },
             change: decode_change(&mut reader)?,
+            revision_floor: match reader.is_at_end() {
+                true => None,
+                false => Some(Revision::new(reader.u64("revision floor")?)),
+            },
         };
         reader.finish()?;
         Ok(request)
@@ -184,6 +191,9 @@ impl Body for UpdateRequest {
                 }
             }
             Change::Resolve => out.put_u8(3),
+        }
+        if let Some(floor) = self.revision_floor {
+            out.put_u64(floor.as_u64());
         }
     }
 }

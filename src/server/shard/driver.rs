@@ -244,7 +244,9 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Completed(ReadCompletion::Read { id, result }) => {
                 self.shard.handle_read(now, id, result, &mut self.storage);
             }
-            ShardInput::Completed(ReadCompletion::Scan { id, result }) => self.shard.handle_scan(id, result),
+            ShardInput::Completed(ReadCompletion::Scan { id, result }) => {
+                self.shard.handle_scan(now, id, result, &mut self.storage);
+            }
             ShardInput::Completed(ReadCompletion::Items { id, result }) => {
                 self.shard.handle_items(now, id, result, &mut self.storage);
             }

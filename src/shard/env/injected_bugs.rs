@@ -34,6 +34,8 @@ pub enum InjectedBug {
     RangeWithoutQuorum,
     /// A partition scan returns the keys of the first owner that replies, instead of waiting for a quorum.
     ScanWithoutQuorum,
+    /// Violates I20 (scans hide no writes): a scan reports the first owner's record hash although another one differs.
+    ScanKeepsFirstHash,
     /// Deliberately violates I4 (unknown is not absent) and I5 (checksums are end to end): when a replica returns an
     /// item's metadata without the values, the coordinator treats the reply as the complete item.
     TreatHeaderAsItem,
@@ -165,7 +167,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 63] = [
+    pub const ALL: [Self; 64] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -177,6 +179,7 @@ impl InjectedBug {
         Self::ReplaceableWithoutQuorum,
         Self::RangeWithoutQuorum,
         Self::ScanWithoutQuorum,
+        Self::ScanKeepsFirstHash,
         Self::TreatHeaderAsItem,
         Self::DropSiblingValues,
         Self::VerifyBeforeFsync,

@@ -1,6 +1,6 @@
 //! A client's request for a linearizable item: its validation, evaluation and reply.
 
-use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState};
+use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState, Revision};
 use quorate_protocol::types::{Address, Expiry, Instant, NodeId};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
@@ -177,6 +177,15 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
     let invalid = |message| Err(Failure::new(FailureCode::BadInput, message));
     if update.checksum != update.expected_checksum() {
         return Err(checksum_mismatch());
+    }
+    if let Some(floor) = update.revision_floor {
+        if matches!(update.change, Change::Add { .. } | Change::Resolve) {
+            return invalid("only a put or a delete can have a revision floor");
+        }
+        if floor > Revision::FLOOR_MAX {
+            let message = format!("revision floor {floor} is too high; use at most {}", Revision::FLOOR_MAX);
+            return Err(Failure::new(FailureCode::BadInput, message));
+        }
     }
     let (expires_at, preserved_time): (Expiry, _) = match &update.change {
         Change::Put { value, expires_at, preserved_time } => {

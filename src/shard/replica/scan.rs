@@ -9,19 +9,20 @@
 //!   owner 1:  a b   e | end
 //! ```
 //!
+//! An item has a hash only if all of those owners report the same one: I20 (scans hide no writes).
+//!
 //! # Limitations
 //!
 //! An item that exists only in hints is not listed until they have been delivered.
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use quorate_protocol::coordinator::{JointQuorum, QuorumStatus, SlotSet};
-use quorate_protocol::merkle::index_order;
-use quorate_protocol::replica::{ItemKey, ReadError, ReadId, ScanPage, ScanRange};
+use quorate_protocol::merkle::{ListedItem, index_order};
+use quorate_protocol::replica::{self, ItemKey, ReadError, ReadId, ScanPage, ScanRange};
 use quorate_protocol::types::{Instant, PartitionId, TableName};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, ScannedItem};
 
 use crate::env::{
     Correlation, InjectedBug, Output, Owners, RETRY_AFTER, ShardEnv, Source, deadline_of, decode_failure, remaining_ms,
@@ -37,15 +38,24 @@ const SCANS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     coordinated: BTreeMap<u64, CoordinatedScan>,
-    reads: BTreeMap<ReadId, ScanRequester>,
+    reads: BTreeMap<ReadId, PageRead>,
     last_id: u64,
+}
+
+/// A read of a page from the local digest index.
+#[derive(Debug)]
+struct PageRead {
+    requester: ScanRequester,
+    partition: PartitionId,
+    /// The incarnation of the local copy when the read began.
+    incarnation: u64,
 }
 
 /// The recipient of a page of local keys: a scan that this shard coordinates, or a remote sender.
 #[derive(Debug)]
 enum ScanRequester {
     Local(u64),
-    Remote { partition: PartitionId, source: Source, correlation: u64 },
+    Remote { source: Source, correlation: u64 },
 }
 
 /// A listing of a partition's keys for which this shard is collecting pages from a quorum of owners.
@@ -108,13 +118,13 @@ impl Scans {
         if cx.is_unverified(partition) || !from_peer && cx.env().is_catching_up(partition) {
             return Err(unverified_failure(partition));
         }
-        self.read(cx, partition, range, ScanRequester::Remote { partition, source, correlation: header.correlation });
+        self.read(cx, partition, range, ScanRequester::Remote { source, correlation: header.correlation });
         Ok(())
     }
 
-    fn read(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, range: ScanRange, reader: ScanRequester) {
+    fn read(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId, range: ScanRange, requester: ScanRequester) {
         let id = cx.next_read_id();
-        self.reads.insert(id, reader);
+        self.reads.insert(id, PageRead { requester, partition, incarnation: cx.local().incarnation(partition) });
         cx.scan(id, partition, range);
     }
 
@@ -153,19 +163,25 @@ impl Scans {
     }
 
     /// Handles a page of keys that the storage has read for a scan.
-    pub(crate) fn handle_page(&mut self, env: &mut ShardEnv, id: ReadId, page: Result<ScanPage, ReadError>) {
-        let list = page.map(|page| ScanReply { more: page.more, keys: page.keys });
-        match self.reads.remove(&id) {
-            None => {}
-            Some(ScanRequester::Local(scan_id)) => self.record_page(env, env.view.my_index(), scan_id, list.ok()),
-            Some(ScanRequester::Remote { partition, source, correlation }) => match list {
-                // The partition may have been dropped before it was read.
-                Ok(_) if !env.owns(partition) => env.reply_failure(source, correlation, &unverified_failure(partition)),
+    pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ScanPage, ReadError>) {
+        let Some(PageRead { requester, partition, incarnation }) = self.reads.remove(&id) else { return };
+        // The partition may have been dropped, created again or found to be damaged before it was read.
+        let is_intact = cx.env().owns(partition)
+            && !cx.is_unverified(partition)
+            && cx.local().incarnation(partition) == incarnation;
+        let list = match page {
+            Ok(ScanPage { items, more }) if is_intact => {
+                Ok(ScanReply { more, items: items.into_iter().map(|row| describe(cx, row)).collect() })
+            }
+            Ok(_) => Err(unverified_failure(partition)),
+            Err(error) => Err(Failure::new(FailureCode::Unreadable, error.to_string())),
+        };
+        let env = cx.env_mut();
+        match requester {
+            ScanRequester::Local(scan_id) => self.record_page(env, env.view.my_index(), scan_id, list.ok()),
+            ScanRequester::Remote { source, correlation } => match list {
                 Ok(list) => env.reply(source, Frame::encode(env.response_header(Kind::ScanReply, correlation), &list)),
-                Err(error) => {
-                    let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-                    env.reply_failure(source, correlation, &failure);
-                }
+                Err(failure) => env.reply_failure(source, correlation, &failure),
             },
         }
     }
@@ -201,7 +217,8 @@ impl Scans {
             QuorumStatus::Failed => scan.fail(env),
             QuorumStatus::Met => {
                 let header = env.response_header(Kind::ScanReply, scan.frame.header.correlation);
-                env.reply(scan.source, Frame::encode(header, &merge(&scan.pages, limit_of(&scan.request))));
+                let page = merge(env, scan.pages, limit_of(&scan.request));
+                env.reply(scan.source, Frame::encode(header, &page));
             }
         }
     }
@@ -249,32 +266,56 @@ impl CoordinatedScan {
     }
 }
 
-/// Returns the number of owners that a scan needs: N - W + 1, and at least R. It uses the cluster's default W, because
-/// the scanning client's own W does not apply to other clients' writes.
+/// Returns the number of owners that a scan needs. It uses the cluster's default W, because the scanning client's own W
+/// does not apply to other clients' writes.
 fn scan_quorum(env: &ShardEnv, request: &ScanRequest) -> u8 {
     if env.has_bug(InjectedBug::ScanWithoutQuorum) {
         return 1;
     }
     let view = &env.view;
-    // Linearizable items are written to a majority, whatever W is. An empty table name selects all tables.
-    let w = match TableName::new(request.table.clone()) {
-        Ok(table) if table.is_linearizable() => return env.majority(),
-        Ok(_) => view.write_quorum,
-        Err(_) => view.write_quorum.min(env.majority()),
-    };
-    view.read_quorum.max(view.layout.parameters().replicas.saturating_sub(w) + 1)
+    // Linearizable items are written to a majority, whatever W is.
+    match TableName::new(request.table.clone()) {
+        Ok(table) if table.is_linearizable() => env.majority(),
+        _ => replica::scan_quorum(view.layout.parameters().replicas, view.read_quorum, view.write_quorum),
+    }
 }
 
-/// Merges the pages of keys that the owners returned for a scan into one page of at most `limit` keys. If some owners
-/// have more keys to send, the result stops at the earliest point where one of their pages ends.
-fn merge(pages: &[ScanReply], limit: usize) -> ScanReply {
-    let complete_up_to =
-        pages.iter().filter(|list| list.more).filter_map(|list| list.keys.last()).map(|key| index_order(key)).min();
-    let all = pages.iter().flat_map(|list| &list.keys).map(|key| (index_order(key), key));
-    let keys: BTreeMap<_, &Bytes> = all.filter(|(order, _)| complete_up_to.is_none_or(|last| *order <= last)).collect();
-    ScanReply {
-        more: complete_up_to.is_some() || keys.len() > limit,
-        keys: keys.into_values().take(limit).cloned().collect(),
+/// Converts a row of the local digest index for a reply.
+fn describe(cx: &ShardContext<'_>, row: ListedItem) -> ScannedItem {
+    let is_malformed = row.is_absent();
+    // A power loss can undo a write that awaits its fsync, and the client would then read an older record.
+    let hash = (!is_malformed && !cx.is_unsynced(&row.key)).then_some(row.hash);
+    ScannedItem { key: row.key, hash, bytes: row.bytes, live: row.live || is_malformed }
+}
+
+/// Merges the pages that the owners returned for a scan into one page of at most `limit` items. If some owners have
+/// more items to send, the result stops at the earliest point where one of their pages ends.
+fn merge(env: &ShardEnv, pages: Vec<ScanReply>, limit: usize) -> ScanReply {
+    let mut page = pages.into_iter().reduce(|a, b| merge_pair(env, a, b)).expect("a quorum has at least one owner");
+    page.more |= page.items.len() > limit;
+    page.items.truncate(limit);
+    page
+}
+
+fn merge_pair(env: &ShardEnv, first: ScanReply, second: ScanReply) -> ScanReply {
+    let mut items = Vec::with_capacity(first.items.len().max(second.items.len()));
+    let (mut left, mut right) = (first.items.into_iter(), second.items.into_iter());
+    loop {
+        let unmatched = match (left.as_slice().first(), right.as_slice().first()) {
+            (Some(a), Some(b)) if a.key == b.key => {
+                let agree = a.hash == b.hash || env.has_bug(InjectedBug::ScanKeepsFirstHash);
+                let (hash, bytes, live) = (a.hash.filter(|_| agree), a.bytes.max(b.bytes), a.live || b.live);
+                items.extend(left.next().map(|item| ScannedItem { hash, bytes, live, ..item }));
+                right.next();
+                continue;
+            }
+            (Some(a), Some(b)) if index_order(&a.key) < index_order(&b.key) => left.next(),
+            (Some(_), Some(_)) => right.next(),
+            (Some(_), None) if !second.more => left.next(),
+            (None, Some(_)) if !first.more => right.next(),
+            _ => return ScanReply { more: first.more || second.more, items },
+        };
+        items.extend(unmatched.map(|item| ScannedItem { hash: None, ..item }));
     }
 }
 

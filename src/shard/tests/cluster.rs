@@ -359,7 +359,9 @@ impl TestCluster {
             while let Some((id, page)) = node.disk.scrub_pages.pop_if(|_| !node.disk.hold_scrub_pages) {
                 shard.handle_scrub(now, id, Ok(page), &mut node.disk);
             }
-            node.disk.scans.drain(..).for_each(|(id, page)| shard.handle_scan(id, Ok(page)));
+            while let Some((id, page)) = node.disk.scans.pop_if(|_| !node.disk.hold_scans) {
+                shard.handle_scan(now, id, Ok(page), &mut node.disk);
+            }
             let more = shard.has_turn();
             for output in outputs {
                 self.handle_output(at, output);

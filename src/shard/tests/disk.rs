@@ -35,6 +35,8 @@ pub(super) struct TestDisk {
     /// Pending range reads.
     pub(super) range_reads: Vec<(ReadId, KeyRange)>,
     pub(super) scans: Vec<(ReadId, ScanPage)>,
+    /// Whether the pages in `scans` are withheld from the shard.
+    pub(super) hold_scans: bool,
     pub(super) digest_pages: Vec<(ReadId, ItemPage)>,
     pub(super) scrub_pages: Vec<(ReadId, ScrubPage)>,
     /// Whether scrub pages stay pending instead of completing at the end of the turn.

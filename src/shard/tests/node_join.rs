@@ -435,7 +435,7 @@ fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
         assert_eq!(owners(&cluster, 3, partition), [0, 1, 2, 3]);
         let scan = ScanRequest { partition, limit: 9, table: Bytes::new(), after: Bytes::new(), use_quorum: false };
         let scan = cluster.send_request(3, Kind::Scan, scan.to_body().into());
-        assert_eq!(matches!(cluster.wait_response(scan), Response::Scan(page) if page.keys.is_empty()), bug.is_some());
+        assert_eq!(matches!(cluster.wait_response(scan), Response::Scan(page) if page.items.is_empty()), bug.is_some());
         assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["v"]);
         assert_eq!(shard(&cluster, 3).counters().gets, u64::from(bug.is_some()));
     }

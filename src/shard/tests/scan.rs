@@ -3,20 +3,26 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{Listing, ListingStep};
+use quorate_protocol::merkle::ListedItem;
+use quorate_protocol::replica::{DigestKey, Listing, ListingStep, ScanEntry, ScanOrder};
 use quorate_protocol::types::{Address, Durability};
-use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, ScanRequest};
+use quorate_protocol::version::checksum;
+use quorate_protocol::wire::{Body, Failure, FailureCode, Kind, PutRequest, ScanRequest, WriteMode};
 
-use super::cluster::{Response, TestCluster, address, put_request};
+use super::cluster::{Response, TestCluster, address, put_request, table_address};
 use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
 
-/// Lists all items through `node` like a client, in pages of two.
 fn list(cluster: &mut TestCluster, node: usize) -> Result<Vec<Address>, Failure> {
+    Ok(entries(cluster, node)?.into_iter().map(|entry| entry.address).collect())
+}
+
+/// Lists all items through `node` like a client, in pages of two.
+fn entries(cluster: &mut TestCluster, node: usize) -> Result<Vec<ScanEntry>, Failure> {
     let (mut listing, mut found) = (Listing::new(&cluster.views[0].layout, None), Vec::new());
     loop {
         match listing.take_next() {
             ListingStep::End => return Ok(found),
-            ListingStep::Item(address) => found.push(address),
+            ListingStep::Item(entry) => found.push(entry),
             ListingStep::Fetch(request) => {
                 let id = cluster.send_request(node, Kind::Scan, ScanRequest { limit: 2, ..request }.to_body().into());
                 cluster.deliver_all();
@@ -80,5 +86,89 @@ fn scan_fails_without_quorum_of_verified_owners() {
         assert_eq!(failure.code, FailureCode::QuorumNotMet);
         assert!(["needs 2 of the owners", "n2", "n3"].iter().all(|word| failure.message.contains(word)), "{failure}");
         assert_eq!(cluster.nodes[node].shard.as_ref().unwrap().in_flight(), 0, "no request may remain in flight");
+    }
+}
+
+fn isolate(cluster: &mut TestCluster, node: usize) {
+    cluster.drop_filter = Box::new(move |packet| packet.to == node || packet.from == node);
+}
+
+/// Every item is written, and two thirds are then deleted. Each of these requests misses one owner.
+#[test]
+fn i20_entries_combine_the_records_of_the_owners_across_pages() {
+    let mut cluster = TestCluster::new(3, 3, Durability::Os);
+    let mut items: Vec<_> = (0..108).map(|at| table_address(["t", "tt"][at % 2], &format!("k{at}"))).collect();
+    for (at, item) in items.iter().enumerate() {
+        isolate(&mut cluster, at % 3);
+        let put = cluster.put((at + 1) % 3, &put_request(item, at as u128 + 1, "v", &Bytes::new())).unwrap_put();
+        if at / 9 % 3 > 0 {
+            isolate(&mut cluster, at / 3 % 3);
+            let empty = put_request(item, at as u128 + 1_000, "", &put.token);
+            let checksum = checksum(item, empty.write_id, true, &[]);
+            cluster.put((at / 3 + 1) % 3, &PutRequest { mode: WriteMode::Delete, checksum, ..empty }).unwrap_put();
+        }
+    }
+    let order = ScanOrder::of(&cluster.views[0].layout);
+    items.sort_by_key(|item| (order.partition(item), order.position(item)));
+    let entry = |address: Address| {
+        let row = (order.partition(&address), cluster.item_key(&address));
+        let [a, b] = [0, 1].map(|at| match cluster.nodes[at].disk.items.get(&row) {
+            Some(record) => ListedItem::of(row.1.clone(), record),
+            None => ListedItem::absent(row.1.clone()),
+        });
+        ScanEntry { address, hash: (a == b).then_some(a.hash), bytes: a.bytes.max(b.bytes), live: a.live || b.live }
+    };
+    let expected: Vec<_> = items.into_iter().map(entry).collect();
+    for case in [(false, false), (false, true), (true, false), (true, true)] {
+        assert!(expected.iter().any(|entry| (entry.hash.is_some(), entry.live) == case), "no item has {case:?}");
+    }
+    isolate(&mut cluster, 2);
+    for node in [0, 1] {
+        assert_eq!(entries(&mut cluster, node).unwrap(), expected);
+    }
+}
+
+#[test]
+fn i20_record_has_no_hash_until_it_is_fsynced() {
+    let mut cluster = TestCluster::new(3, 3, Durability::Sync);
+    cluster.nodes[1].hold_fsync = true;
+    cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
+    isolate(&mut cluster, 2);
+    assert_eq!(entries(&mut cluster, 0).unwrap()[0].hash, None);
+    cluster.fsync(1);
+    assert!(entries(&mut cluster, 0).unwrap()[0].hash.is_some());
+}
+
+#[test]
+fn i20_corruption_does_not_make_an_item_look_deleted() {
+    let (mut cluster, item) = (TestCluster::new(3, 3, Durability::Os), address("k"));
+    cluster.put(0, &put_request(&item, 1, "v", &Bytes::new())).unwrap_put();
+    let record = cluster.stored_item(0, &item).to_record();
+    for bit in 0..record.len() * 8 {
+        let mut corrupt = record.to_vec();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(ListedItem::of(cluster.item_key(&item), &corrupt).live, "bit {bit}");
+    }
+    let rows = cluster.nodes.iter_mut().flat_map(|node| &mut node.disk.items);
+    rows.filter(|((_, key), _)| DigestKey::parse(key).is_some()).for_each(|(_, row)| row.truncate(1));
+    assert_eq!(entries(&mut cluster, 0).unwrap(), [ScanEntry { address: item, hash: None, bytes: 0, live: true }]);
+}
+
+#[test]
+fn i20_owner_that_becomes_unverified_during_its_read_does_not_count() {
+    for node in [0, 1] {
+        let mut cluster = TestCluster::new(3, 3, Durability::Os);
+        isolate(&mut cluster, 2);
+        cluster.nodes[node].disk.hold_scans = true;
+        let ListingStep::Fetch(request) = Listing::new(&cluster.views[0].layout, None).take_next() else {
+            panic!("a listing starts with a request");
+        };
+        let id = cluster.send_request(0, Kind::Scan, request.to_body().into());
+        cluster.deliver_all();
+        cluster.nodes[node].shard.as_mut().unwrap().set_unverified(true);
+        cluster.nodes[node].disk.hold_scans = false;
+        cluster.run_turn(node);
+        cluster.deliver_all();
+        assert_eq!(cluster.wait_response(id).unwrap_failure().code, FailureCode::QuorumNotMet);
     }
 }

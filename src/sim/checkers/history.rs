@@ -85,6 +85,8 @@ pub(crate) struct ItemHistory {
     pub(crate) required: VersionVector,
     /// The writes that were acknowledged, including sloppy ones.
     pub(crate) acked: VersionVector,
+    /// For each record hash that a scan has reported, the number of versions that existed when it first did.
+    pub(crate) scanned_hashes: BTreeMap<u64, usize>,
     /// The nodes that have lost this item's record without any error, and so could not take themselves out of quorums.
     pub(crate) vanished_on: Vec<u16>,
     /// Whether all durable copies of the item were on nodes that were destroyed and removed with `--accept-loss`.

@@ -159,6 +159,7 @@ impl Oracle {
             index_by_dot: BTreeMap::new(),
             required: VersionVector::new(),
             acked: VersionVector::new(),
+            scanned_hashes: BTreeMap::new(),
             vanished_on: Vec::new(),
             destroyed: false,
             oldest_stamp: Hlc::MAX,

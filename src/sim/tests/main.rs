@@ -430,6 +430,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
+    (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 1, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),

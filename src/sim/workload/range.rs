@@ -2,10 +2,10 @@
 //!
 //! Each item that a page returns with its versions is checked like a single read. Omitting an item is a violation if
 //! one of its values was visible before the request and no write, acknowledged or not, has replaced it since. The value
-//! then existed for the entire duration of the request.
+//! then existed for the entire duration of the request. The same applies to an item that a scan reports as not live.
 
 use quorate_protocol::merkle::index_order;
-use quorate_protocol::version::{ConflictPolicy, VersionVector};
+use quorate_protocol::version::{ConflictPolicy, Dot, VersionVector};
 use quorate_protocol::wire::{RangeReply, ScanReply};
 
 use super::objects::{ItemResponse, ObjectWorkload};
@@ -64,27 +64,47 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
 pub(crate) fn handle_scan_reply(sim: &mut SimCluster, id: u64, reply: &ScanReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Scan { partition, after, expected } = operation.kind else { return };
-    let is_sorted = reply.keys.is_sorted_by(|a, b| index_order(a) < index_order(b));
-    let follows = reply.keys.first().is_none_or(|first| index_order(first) > index_order(&after));
+    let is_sorted = reply.items.is_sorted_by(|a, b| index_order(&a.key) < index_order(&b.key));
+    let follows = reply.items.first().is_none_or(|first| index_order(&first.key) > index_order(&after));
     if !is_sorted || !follows {
         let message = format!("scan {id} returned the keys of partition {partition} out of order");
         sim.report_violation(Checker::Siblings, message);
     }
     let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
+    let reader = format!("scan {id} (at n{})", operation.node + 1);
     for expected_item in &expected {
         let key = sim.oracle.items[expected_item.item].key.as_bytes();
-        let is_covered = !reply.more || reply.keys.last().is_some_and(|last| index_order(key) <= index_order(last));
-        if is_covered && !reply.keys.contains(key) {
-            check_omitted(sim, expected_item, clock_range, &format!("scan {id} (at n{})", operation.node + 1));
+        let is_covered =
+            !reply.more || reply.items.last().is_some_and(|last| index_order(key) <= index_order(&last.key));
+        let listed = reply.items.iter().find(|item| item.key == key);
+        if is_covered && listed.is_none_or(|item| !item.live) {
+            check_omitted(sim, expected_item, clock_range, &reader);
+        }
+        if let Some(hash) = listed.and_then(|item| item.hash) {
+            check_hash(sim, expected_item, hash, &reader);
         }
     }
     sim.stats.scans += 1;
-    match reply.keys.last().filter(|_| reply.more) {
+    match reply.items.last().filter(|_| reply.more) {
         Some(last) => {
-            let op_kind = requests::new_scan(sim, partition, last.clone());
+            let op_kind = requests::new_scan(sim, partition, last.key.clone());
             requests::start_operation(sim, operation.session, op_kind, operation.node);
         }
         None => requests::schedule_next_step(sim, operation.session),
+    }
+}
+
+/// Checks I20 (scans hide no writes): if an earlier scan reported the same hash, no write was made after that scan and
+/// visible before this one, unless it may have been purged.
+fn check_hash(sim: &mut SimCluster, expected_item: &ExpectedItem, hash: u64, reader: &str) {
+    let item = &mut sim.oracle.items[expected_item.item];
+    let known = *item.scanned_hashes.entry(hash).or_insert(item.versions.len());
+    let is_hidden = |dot: &Dot| item.index_by_dot.get(dot).is_some_and(|at| *at >= known) && !item.is_forgotten(*dot);
+    if !sim.oracle.unsafe_partitions.contains(&item.partition)
+        && let Some(dot) = expected_item.required.iter().find(is_hidden)
+    {
+        let message = format!("{reader} reported the hash that {:?} had before the visible write {dot}", item.address);
+        sim.report_violation(Checker::AckedWrites, message);
     }
 }
 

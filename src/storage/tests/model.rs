@@ -146,10 +146,10 @@ fn scan_all(
             unreachable!("expected a scan completion");
         };
         let page = result.unwrap();
-        found.extend(page.keys.iter().cloned());
+        found.extend(page.items.iter().map(|item| item.key.clone()));
         if !page.more {
             return found;
         }
-        after = Some(ItemKey::from_bytes(page.keys.last().unwrap().clone()).unwrap());
+        after = Some(ItemKey::from_bytes(found.last().unwrap().clone()).unwrap());
     }
 }

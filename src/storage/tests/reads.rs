@@ -29,6 +29,10 @@ fn read(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, key: &ItemKey)
     }
 }
 
+fn keys_of(page: &ScanPage) -> Vec<Bytes> {
+    page.items.iter().map(|item| item.key.clone()).collect()
+}
+
 fn scan(storage: &mut ShardStorage<'_>, events: &Receiver<Event>, range: ScanRange) -> ScanPage {
     storage.scan(ReadId::new(5), ZERO, range);
     match next_event(events) {
@@ -114,7 +118,7 @@ fn corrupt_table_file_is_an_error_and_never_absent() {
         assert!((1..=16).contains(&unreadable), "{unreadable} unreadable; expected one or two blocks");
     }
     let all = ScanRange { table: Bytes::new(), after: None, limit: 1000 };
-    assert_eq!(scan(&mut storage, &events, all).keys.len(), 200, "a scan must not read records");
+    assert_eq!(scan(&mut storage, &events, all).items.len(), 200, "a scan must not read records");
     // A scrub must fail instead of reporting the remaining records as lost.
     storage.scrub(ReadId::new(5), ScrubRange { partition: ZERO, after: Bytes::new(), bytes: u64::MAX });
     let Event::Completed(ReadCompletion::Scrub { result, .. }) = next_event(&events) else {
@@ -190,10 +194,10 @@ fn scan_of_a_small_table_does_not_sort_the_memtable() {
         loop {
             let table = Bytes::from_static(b"rare");
             let page = scan(&mut storage, &events, ScanRange { table, after: after.clone(), limit });
-            assert!(page.keys.len() <= limit.max(1));
-            assert!(!page.more || !page.keys.is_empty(), "an empty page with `more` would loop forever");
-            found.extend(page.keys.iter().cloned());
-            after = page.keys.last().map(|key| ItemKey::from_bytes(key.clone()).unwrap());
+            assert!(page.items.len() <= limit.max(1));
+            assert!(!page.more || !page.items.is_empty(), "an empty page with `more` would loop forever");
+            found.extend(keys_of(&page));
+            after = found.last().map(|key| ItemKey::from_bytes(key.clone()).unwrap());
             if !page.more {
                 break;
             }
@@ -204,9 +208,9 @@ fn scan_of_a_small_table_does_not_sort_the_memtable() {
     let unflushed = store.database.int_property(CfName::Partition(ZERO), NUM_ENTRIES_ACTIVE_MEM_TABLE);
     assert!(unflushed > SCAN_MEMTABLE_ENTRIES_MAX, "a scan that sorts this memtable also flushes it");
     let large = scan(&mut storage, &events, ScanRange { table: "t".into(), after: None, limit: usize::MAX });
-    assert_eq!(large.keys.len() as u64, SCAN_MEMTABLE_ENTRIES_MAX + 1);
+    assert_eq!(large.items.len() as u64, SCAN_MEMTABLE_ENTRIES_MAX + 1);
     let none = scan(&mut storage, &events, ScanRange { table: Bytes::from_static(b"rar"), after: None, limit: 9 });
-    assert_eq!(none, ScanPage { keys: Vec::new(), more: false }, "a prefix of a table's name is another table");
+    assert_eq!(none, ScanPage { items: Vec::new(), more: false }, "a prefix of a table's name is another table");
 }
 
 /// All items of a key share one memtable bucket, which turns from a list into a skip list as it grows.
@@ -234,9 +238,9 @@ fn key_with_many_sort_keys_is_read_and_scanned_in_order() {
             }
         }
         let all = scan(&mut storage, &events, ScanRange { table: Bytes::new(), after: None, limit: usize::MAX });
-        assert!(all.keys == expected, "wrong keys or order in {location}: found {}", all.keys.len());
+        assert!(keys_of(&all) == expected, "wrong keys or order in {location}: found {}", all.items.len());
         let rest = ScanRange { table: Bytes::new(), after: ItemKey::from_bytes(expected[700].clone()), limit: 500 };
-        assert_eq!(scan(&mut storage, &events, rest).keys, expected[701..1201], "in {location}");
+        assert_eq!(keys_of(&scan(&mut storage, &events, rest)), expected[701..1201], "in {location}");
         flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
     }
 }
@@ -254,14 +258,14 @@ fn scan_flushes_a_memtable_by_entry_count_not_by_size() {
     storage
         .commit(&indexed_batch((0..2).map(|n| put(0, &item_key("t", n, b""), &random_bytes(n, 1 << 20))).collect()))
         .unwrap();
-    assert_eq!(scan(&mut storage, &events, all()).keys.len(), 2);
+    assert_eq!(scan(&mut storage, &events, all()).items.len(), 2);
     let few = unflushed();
     assert!(few >= 2, "only {few} entries are unflushed");
     storage.commit(&oversized_memtable_batch(2)).unwrap();
-    let keys = scan(&mut storage, &events, all()).keys.len();
+    let keys = scan(&mut storage, &events, all()).items.len();
     assert_eq!(u64::try_from(keys).unwrap(), 3 + SCAN_MEMTABLE_ENTRIES_MAX, "the flush must not hide keys");
     assert_eq!(unflushed(), 0);
-    assert_eq!(scan(&mut storage, &events, all()).keys.len(), keys);
+    assert_eq!(scan(&mut storage, &events, all()).items.len(), keys);
 }
 
 /// Regression test: a newly transferred partition was sorted again for each Merkle leaf of its first exchanges.

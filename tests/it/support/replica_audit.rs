@@ -146,9 +146,9 @@ impl AuditSession {
             let response =
                 self.request_all(owner, frames, Kind::ScanReply).await?.pop().ok_or("no reply to the scan")?;
             let page = ScanReply::decode(response).map_err(|error| error.to_string())?;
-            keys.extend(page.keys.iter().cloned());
-            match page.keys.last() {
-                Some(last) if page.more => after = last.clone(),
+            keys.extend(page.items.iter().map(|item| item.key.clone()));
+            match page.items.last() {
+                Some(last) if page.more => after = last.key.clone(),
                 _ => return Ok(keys),
             }
         }

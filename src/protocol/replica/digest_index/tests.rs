@@ -98,5 +98,5 @@ fn scan_of_all_tables_skips_only_the_audit_table() {
     let mut rows = BTreeMap::new();
     write_rows(&mut rows, &keys.clone().map(|key| ListedItem::of(key, &[0])));
     let page = ScanRange { table: Bytes::new(), after: None, limit: 3 }.read(&mut MapCursor::new(&rows));
-    assert_eq!(page.keys, [0, 2, 3].map(|at| keys[at].clone()));
+    assert_eq!(page.items, [0, 2, 3].map(|at| ListedItem::of(keys[at].clone(), &[0])));
 }

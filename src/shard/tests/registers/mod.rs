@@ -2,6 +2,7 @@
 
 mod recovery;
 mod retries;
+mod revision_floor;
 mod rounds;
 
 use std::fmt::Debug;

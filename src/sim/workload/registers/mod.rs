@@ -37,6 +37,10 @@ const SHIFT_NS: u64 = 1_500 * MS;
 const REQUESTS_MAX: u32 = 8;
 /// An upper bound on the drift of a wall clock during a run.
 const DRIFT_MS_MAX: u64 = 100;
+/// One in this many puts and deletes has a revision floor.
+const FLOOR_INTERVAL: u64 = 50;
+/// The time by which a revision floor is ahead. It is short, so that the tombstones are still purged during the run.
+const FLOOR_AHEAD_MS: u64 = 1_000;
 
 /// An operation in progress. It takes several requests if it is renumbered or resolved.
 #[derive(Debug)]
@@ -231,7 +235,14 @@ impl RegisterWorkload {
         let caller = if self.rng.chance(100_000) { self.rng.next_u64() } else { last_write.caller() };
         *last_write = WriteId::of_caller(caller, last_write.sequence().tick(now));
         let address = sim.oracle.items[item].address.clone();
-        RegisterRequest::Update(UpdateRequest::new(address, *last_write, condition, change), Attempt::First)
+        // A floor delays purging, which the scenarios of several injected bugs need.
+        let has_floor = sim.options.bug.is_none()
+            && self.started.is_multiple_of(FLOOR_INTERVAL)
+            && !matches!(change, Change::Add { .. });
+        let ahead = Hlc::at(WallTime::from_millis(sim.wall_clock() + FLOOR_AHEAD_MS));
+        let revision_floor = has_floor.then_some(Revision::new(ahead.to_bits()));
+        let update = UpdateRequest { revision_floor, ..UpdateRequest::new(address, *last_write, condition, change) };
+        RegisterRequest::Update(update, Attempt::First)
     }
 
     /// Records the result of a client's request, and schedules the client's next step.
@@ -242,7 +253,8 @@ impl RegisterWorkload {
             ItemResponse::Range(page) => self.record_range(sim, client, &operation, &page),
             // A scan may list a deleted item, but must not omit a present one.
             ItemResponse::Scan(page) => {
-                if !page.more && !page.keys.contains(sim.oracle.items[operation.item].key.as_bytes()) {
+                let key = sim.oracle.items[operation.item].key.as_bytes();
+                if !page.more && page.items.iter().all(|item| item.key != key) {
                     self.record_read(sim, client, &operation, None);
                 }
             }
@@ -280,6 +292,7 @@ impl RegisterWorkload {
                 true if self.rng.chance(500_000) => *attempt = Attempt::Repeat,
                 true => {
                     (*attempt, update.condition, update.change) = (Attempt::Repeat, Condition::None, Change::Resolve);
+                    update.revision_floor = None;
                 }
                 false => update.write_id = state.last_write,
             }
@@ -327,6 +340,12 @@ impl RegisterWorkload {
     }
 
     fn record_decision(&mut self, sim: &mut SimCluster, client: usize, operation: &Operation, decision: &Decision) {
+        if let RegisterRequest::Update(update, _) = &operation.request
+            && decision.outcome.is_applied()
+            && Some(decision.revision) <= update.revision_floor
+        {
+            sim.report_violation(Checker::Linearizability, format!("{update:?} got revision {}", decision.revision));
+        }
         sim.stats.register_replays += u64::from(decision.replayed);
         sim.stats.register_cancellations += u64::from(decision.outcome == Outcome::Canceled);
         self.clients[client].revisions.insert(operation.item, decision.revision);
