@@ -1,10 +1,12 @@
 //! `quorate status`: shows each node's report on itself and its peers.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions};
-use quorate_http::{NodeCondition, PurgeCondition};
+use quorate_http::{LastBackup, NodeCondition, PurgeCondition};
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{HostPort, plural};
@@ -28,6 +30,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Tombstones are removed up to a cutoff time, and the warning appears when the age of the cutoff exceeds this
 /// threshold. A single restart raises that age to about 2.3 times `purge_after`.
 const HORIZON_LATE_FACTOR: u64 = 3;
+/// The age from which a backup is highlighted. It equals the threshold of the alert `QuorateBackupTooOld`.
+const BACKUP_LATE_AGE: Duration = Duration::from_hours(26);
 
 /// Show the health of every node.
 ///
@@ -36,7 +40,7 @@ const HORIZON_LATE_FACTOR: u64 = 3;
 /// number of partitions that it has not confirmed yet.
 ///
 /// STORED is the size of a node's items on disk, and OBSOLETE estimates how much of it compaction would free. LIVE is
-/// the size of the current data before compression.
+/// the size of the current data before compression. The age of the last verified backup counts from its start.
 ///
 /// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds.
 #[derive(Debug, Args)]
@@ -169,7 +173,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
         let text = format!("hidden columns: {}; widen the terminal or use --json", omitted.join(", ").to_lowercase());
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
-    for (style, text) in horizon_line(members).into_iter().chain(problems(view, members)) {
+    for (style, text) in horizon_line(members).into_iter().chain(backup_lines(members)).chain(problems(view, members)) {
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }
     lines.join("\n") + "\n"
@@ -251,6 +255,29 @@ fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     };
     let style = if is_late { TextStyle::Warn } else { TextStyle::Dim };
     Some((style, format!("purge horizon: {horizon} (purge_after {}){cause}", age(purge.purge_after_ms))))
+}
+
+/// Returns the newest backup of each repository that any node reports, or `None` if no node has read them.
+fn last_backups(members: &[MemberStatus]) -> Option<Vec<LastBackup>> {
+    let mut reports = members.iter().filter_map(|member| member.status.as_ref().ok()?.backups.as_ref()).peekable();
+    reports.peek()?;
+    let (mut backups, mut seen) = (reports.flatten().collect::<Vec<_>>(), BTreeSet::new());
+    backups.sort_by_key(|backup| Reverse(backup.started));
+    Some(backups.into_iter().filter(|backup| seen.insert(&backup.repository)).cloned().map(LastBackup::from).collect())
+}
+
+fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
+    let line = |style, text: &str| (style, format!("last verified backup: {text}"));
+    let describe = |LastBackup { repository, id, age_ms }: &LastBackup| {
+        let age = Duration::from_millis(*age_ms);
+        let style = if age > BACKUP_LATE_AGE { TextStyle::Warn } else { TextStyle::Dim };
+        line(style, &format!("{} old ({id} in {repository})", units::age(age)))
+    };
+    match last_backups(members).as_deref() {
+        None => vec![line(TextStyle::Dim, "unknown")],
+        Some([]) => vec![line(TextStyle::Dim, "none; see `quorate backup --help`")],
+        Some(backups) => backups.iter().map(describe).collect(),
+    }
 }
 
 /// Returns the warnings below the status table, such as broken connections and full disks.
@@ -373,6 +400,7 @@ fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
         "replicas": view.map(|view| view.parameters.replicas),
         "read_quorum": view.map(|view| view.read_quorum),
         "write_quorum": view.map(|view| view.write_quorum),
+        "backups": last_backups(rows),
         "nodes": nodes.collect::<Vec<_>>(),
     })
 }
@@ -399,8 +427,8 @@ fn status_json(status: &NodeStatus) -> Json {
 mod tests {
     use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
     use quorate_protocol::ring::{Layout, Member, RingParameters};
-    use quorate_protocol::types::{ClusterId, NodeId};
-    use quorate_protocol::wire::PurgeSummary;
+    use quorate_protocol::types::{ClusterId, NodeId, WallTime};
+    use quorate_protocol::wire::{BackupStatus, PurgeSummary};
 
     use super::super::member_status::tests::{member, peer, status};
     use super::*;
@@ -511,6 +539,25 @@ mod tests {
         assert!(line(5, 7, Vec::new()).contains("; delayed for 7 more epochs"));
         let stalled = line(5, 1, vec![(NodeId::new(3), PurgeBlocker::Unreachable)]);
         assert!(stalled.starts_with("purge horizon: 5h old") && stalled.ends_with("n3 is unreachable"), "{stalled}");
+    }
+
+    #[test]
+    fn backup_lines_show_the_newest_report_of_each_repository() {
+        let backup = |repository: &str, hours: u64| BackupStatus {
+            repository: repository.to_owned(),
+            id: "b".to_owned(),
+            started: WallTime::from_millis((100 - hours) * 3_600_000),
+            age_ms: hours * 3_600_000,
+        };
+        let reports = [None, Some(vec![]), Some(vec![backup("/x", 25), backup("/y", 72)]), Some(vec![backup("/x", 2)])];
+        let members = reports.map(|backups| member(1, Ok(NodeStatus { backups, ..status() })));
+        assert!(backup_lines(&members[..1])[0].1.ends_with("unknown"));
+        assert!(backup_lines(&members[..2])[0].1.contains("none"));
+        let expected = [(TextStyle::Dim, "2h old (b in /x)"), (TextStyle::Warn, "3d old (b in /y)")];
+        assert_eq!(
+            backup_lines(&members),
+            expected.map(|(style, end)| (style, format!("last verified backup: {end}")))
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use quorate_client::{Client, ClientOptions, ClusterUsage, TableAdmin, TableChangeResult, TableSize, Usage};
 use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{AUDIT_TABLE, ConflictPolicy, TableName, plural};
+use quorate_protocol::types::{ConflictPolicy, TableName, TableOwner, plural};
 use serde_json::json;
 
 use super::address::parse_table_name;
@@ -387,7 +387,7 @@ fn listed_tables<'a>(all: &'a Tables, usage: &'a ClusterUsage) -> BTreeMap<&'a s
             listed.insert(name.as_str(), *usage);
         }
     }
-    listed.remove(AUDIT_TABLE);
+    listed.retain(|name, _| TableOwner::of(name.as_bytes()) != TableOwner::Node);
     listed
 }
 

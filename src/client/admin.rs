@@ -13,8 +13,8 @@ use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState, NodeStatsReply, NodeStatus,
-    ReachRequest, ReachTarget, RekeyRequest, TableAdminCheck, TableChange, ViewReply, WireError, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, ViewReply, WireError,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -241,6 +241,10 @@ impl AdminClient {
         self.call_decoded(Kind::Reach, body, Kind::ReachReply, "unreachable nodes").await
     }
 
+    pub(crate) async fn record_backup(&self, request: &RecordBackupRequest) -> Result<(), ClientError> {
+        self.call(Kind::RecordBackup, encode_control(request), Kind::Pong).await.map(drop)
+    }
+
     /// Closes the UDP socket and briefly waits for the node to be notified.
     ///
     /// Do not call this on an `AdminClient` from [`Client::admin`](crate::Client::admin), because it shares the socket
@@ -305,6 +309,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Tables => "the table settings request",
         Kind::ChangeTable => "the table settings change",
         Kind::Reach => "the reachability check",
+        Kind::RecordBackup => "the request to record the backup",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
         Kind::ChangeAccess => "the access policy change",

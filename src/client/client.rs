@@ -1,7 +1,7 @@
 //! [`Client`], the entry point for all requests.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -10,7 +10,9 @@ use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::{Listing, ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, AddressError, HostPort, NodeId, PartitionId, TableName, WriteId};
-use quorate_protocol::wire::{Decision, NodeStatus, UpdateRequest, ViewReply, WriteMode};
+use quorate_protocol::wire::{
+    Decision, FailureCode, NodeStatus, RecordBackupRequest, UpdateRequest, ViewReply, WriteMode,
+};
 
 use crate::admin::AdminClient;
 use crate::batch::Batch;
@@ -210,6 +212,30 @@ impl Client {
         let members = view.roster.members().iter();
         let requests = members.map(|member| tokio::time::timeout(HINT_COUNT_TIMEOUT, self.status(&member.name)));
         join_all(requests).await.into_iter().flatten().flatten().map(|status| status.hints).sum()
+    }
+
+    /// Records `id` as the last verified backup in `repository`, for `quorate status` and the metrics. `age` is the
+    /// time since the backup began. Requires `read` access to all tables and buckets.
+    ///
+    /// Every principal can see `repository`, so it must not contain a secret. A long name is shortened.
+    ///
+    /// # Errors
+    /// Fails if a name contains a control character, or if no member can store the record. A retry is safe.
+    pub async fn record_backup(&self, repository: &str, id: &str, age: Duration) -> Result<(), ClientError> {
+        let called = Instant::now();
+        let mut members = self.0.map().nodes().to_vec();
+        members.sort_by_cached_key(|member| !member.is_up());
+        let mut result = Err(ClientError::NoNodes);
+        for member in members {
+            let request = || RecordBackupRequest::new(repository, id, age.saturating_add(called.elapsed()));
+            match async { self.admin(member.id).await?.record_backup(&request()).await }.await {
+                // A node's reason is more useful than a later failure to connect.
+                Err(error) if error.code().is_none() && matches!(result, Err(ClientError::Rejected { .. })) => {}
+                Err(error) if error.code().is_none_or(FailureCode::is_retryable) => result = Err(error),
+                outcome => return outcome,
+            }
+        }
+        result
     }
 
     /// Opens a connection for administrative requests to a member, sharing this client's UDP socket.

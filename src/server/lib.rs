@@ -18,6 +18,7 @@
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
 //! | `api` | The backend of the HTTP and S3 APIs, their thread, and object garbage collection |
 //! | [`audit`] | The audit log of administrative actions |
+//! | `backups` | The last verified backup of each repository |
 //! | `s3` | The S3 API |
 //! | [`metrics`] | Prometheus metrics |
 //! | `systemd` | `sd_notify` messages, health checks and the watchdog |
@@ -28,6 +29,7 @@
 mod access;
 mod api;
 pub mod audit;
+mod backups;
 mod clock;
 mod cluster;
 mod entropy;

@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 
 use crate::access::AccessControl;
 use crate::audit::AuditLog;
+use crate::backups::BackupCache;
 use crate::clock::Clock;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
@@ -83,6 +84,8 @@ pub(crate) struct NodeShared {
     pub(crate) compaction: Arc<CompactionControl>,
     /// The log of administrative actions.
     pub(crate) audit: AuditLog,
+    /// The last verified backup of each repository.
+    pub(crate) backups: BackupCache,
     /// The sampler of the process's resource usage.
     pub(crate) process: ProcessSampler,
     /// Request counters of the HTTP API.
@@ -139,6 +142,7 @@ impl NodeShared {
             storage_stats: Arc::default(),
             compaction: Arc::default(),
             audit: AuditLog::default(),
+            backups: BackupCache::default(),
             process: ProcessSampler::default(),
             http: HttpCounters::default(),
             objects: ObjectCounters::default(),
@@ -448,6 +452,7 @@ impl NodeShared {
             generation: self.generation,
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
             resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            backups: self.backups.status(self.peer_clocks.corrected_wall_time(self.clock.now())),
             purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }

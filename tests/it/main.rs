@@ -48,6 +48,7 @@
 //! | `http_fairness` | Isolation from idle connections and stalled uploads over HTTP |
 //! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
 //! | `audit` | The audit log and `quorate audit` |
+//! | `backup_status` | The age of the last verified backup in status reports and metrics |
 //! | `cert_rotation` | Expired, renewed, revoked and invalid certificates |
 //! | `file_permissions` | Ownership and modes of files, and escaping of terminal output |
 //! | `config` | `quorate config`, environment variables, man pages and shell completions |
@@ -68,6 +69,7 @@ mod access;
 mod access_web;
 mod addresses;
 mod audit;
+mod backup_status;
 mod bad_peers;
 mod bad_requests;
 mod batch;

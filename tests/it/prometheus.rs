@@ -161,6 +161,7 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
 #[test]
 fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
+    crate::backup_status::record(&cluster, "ops", "/backups", "first", 1).unwrap();
     let http_clients = cluster.http_clients();
     let directory = cluster.path("prometheus");
     fs::create_dir(&directory).expect("create the directory");

@@ -8,7 +8,7 @@ use quorate_protocol::purge::PurgeBlocker;
 use quorate_protocol::ring::Member;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use quorate_protocol::wire::{BackupStatus, NodeStatus, PeerStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -72,12 +72,15 @@ pub struct NodeCondition {
     resolve_errors: Vec<String>,
     /// The state of tombstone purging. Null until the node is a member.
     purge: Option<PurgeCondition>,
+    /// The last verified backup of each repository, newest first. The node reads them once a minute. Null until it has.
+    backups: Option<Vec<LastBackup>>,
 }
 
 impl From<NodeStatus> for NodeCondition {
     fn from(status: NodeStatus) -> Self {
         Self {
             purge: PurgeCondition::of(&status),
+            backups: status.backups.map(|backups| backups.into_iter().map(LastBackup::from).collect()),
             version: status.version,
             role: status.role,
             partitions: status.partitions,
@@ -100,6 +103,23 @@ impl From<NodeStatus> for NodeCondition {
             generation: status.generation.as_u64(),
             resolve_errors: status.resolve_errors,
         }
+    }
+}
+
+/// The last verified backup in one repository.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct LastBackup {
+    /// The name of the repository.
+    pub repository: String,
+    /// The backup's ID.
+    pub id: String,
+    /// The milliseconds since the backup began.
+    pub age_ms: u64,
+}
+
+impl From<BackupStatus> for LastBackup {
+    fn from(BackupStatus { repository, id, age_ms, .. }: BackupStatus) -> Self {
+        Self { repository, id, age_ms }
     }
 }
 

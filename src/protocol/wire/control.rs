@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::WireError;
+use super::{BackupStatus, WireError};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, HostPort, NodeId, PartitionId};
@@ -368,6 +368,8 @@ pub struct NodeStatus {
     pub resolve_errors: Vec<String>,
     /// The state of tombstone purging, or `None` if the node is not a member yet.
     pub purge: Option<PurgeSummary>,
+    /// The last verified backup of each repository, newest first, or `None` until the node has read them.
+    pub backups: Option<Vec<BackupStatus>>,
 }
 
 /// A member's tombstone garbage collection progress, as shown in its status report.

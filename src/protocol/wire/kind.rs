@@ -22,6 +22,8 @@ pub enum AccessRule {
     Filtered,
     /// A client needs a grant on the table that the body names.
     Table(TableOperation),
+    /// A client needs `read` access to all tables and buckets.
+    ReadEverything,
     /// The sender's certificate must have one of these roles.
     Roles(&'static [SenderRole]),
 }
@@ -201,6 +203,8 @@ kinds! {
     Reach = 82,
     /// The ID of each node that could not be reached, with the reason.
     ReachReply = 83,
+    /// Records a verified backup: a [`super::RecordBackupRequest`]. The reply is a [`Kind::Pong`].
+    RecordBackup = 87,
     /// Announces that the sender is sending a replica many missed writes. The reply is a [`Kind::Pong`].
     BulkRepair = 88,
     /// Requests the state that a member with an empty data directory needs to rejoin the cluster.
@@ -222,10 +226,12 @@ impl Kind {
         match self.access_rule() {
             AccessRule::Roles(roles) => roles.contains(&sender),
             // Nodes relay the other requests of clients, but never these.
-            _ if matches!(self, Self::Inspect | Self::ChangeTable | Self::CheckTableAdmin) => {
+            _ if matches!(self, Self::Inspect | Self::ChangeTable | Self::CheckTableAdmin | Self::RecordBackup) => {
                 sender != SenderRole::Node
             }
-            AccessRule::Authenticated | AccessRule::Filtered | AccessRule::Table(_) => true,
+            AccessRule::Authenticated | AccessRule::Filtered | AccessRule::Table(_) | AccessRule::ReadEverything => {
+                true
+            }
         }
     }
 
@@ -245,6 +251,7 @@ impl Kind {
             Self::Update => AccessRule::Table(TableOperation::Update),
             Self::Scan => AccessRule::Table(TableOperation::Scan),
             Self::ChangeTable | Self::CheckTableAdmin => AccessRule::Table(TableOperation::Administer),
+            Self::RecordBackup => AccessRule::ReadEverything,
             Self::Create
             | Self::State
             | Self::Rekey

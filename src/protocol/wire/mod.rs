@@ -11,6 +11,7 @@
 //! hand; control messages use serde and postcard. Every decoder checks lengths against the remaining input before
 //! allocating, rejects trailing bytes and never panics. `tests/fuzz.rs` fuzzes each message family.
 
+mod backup;
 mod body;
 mod codec;
 mod control;
@@ -29,6 +30,7 @@ mod update;
 mod usage;
 mod vote;
 
+pub use backup::{BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
@@ -108,6 +110,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<ClusterSpec>(body, "create").is_ok(),
         decode_control::<NodeState>(body, "state").is_ok(),
         decode_control::<RekeyRequest>(body, "rekey").is_ok(),
+        decode_control::<RecordBackupRequest>(body, "backup").is_ok(),
         decode_control::<ViewReply>(body, "view").is_ok(),
         decode_control::<crate::access::AccessPolicy>(body, "access policy").is_ok(),
         decode_control::<NodeStatus>(body, "status").is_ok(),

@@ -31,6 +31,7 @@ impl AccessControl {
                 let (resource, level) = operation.required_access(&frame.body).ok_or_else(truncated)?;
                 self.authorize(role, resource, level)
             }
+            Some(AccessRule::ReadEverything) => self.authorize(role, Resource::Everything, AccessLevel::Read),
             // The transport has already rejected unknown kinds, and kinds that the sender's role does not permit.
             Some(AccessRule::Authenticated | AccessRule::Filtered | AccessRule::Roles(_)) | None => Ok(()),
         }

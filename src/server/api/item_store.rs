@@ -29,6 +29,9 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Requests above this size, mainly object chunks, queue for admission instead of being rejected under load.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
+/// The longest wait for connections to the other members after startup. Earlier writes would become hints.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An [`ItemStore`] that sends requests to this node's shards on behalf of one client.
 #[derive(Debug, Clone)]
@@ -47,6 +50,18 @@ impl NodeItemStore {
     pub(crate) fn for_node(shared: Arc<NodeShared>) -> Self {
         let client = ClientIdentity::Principal(Role::Node(shared.node));
         Self::for_client(shared, client)
+    }
+
+    /// Like [`Self::for_node`], but first waits until the node is a member and has had time to reach the others.
+    pub(crate) async fn for_node_when_connected(shared: Arc<NodeShared>) -> Self {
+        while shared.view().is_none() || !shared.is_admitted() {
+            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+        }
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        while shared.status().peers.iter().any(|peer| !peer.connected) && Instant::now() < deadline {
+            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+        }
+        Self::for_node(shared)
     }
 
     /// Sends a request and decodes the reply, retrying transient failures until [`TIMEOUT`]. Retries of a write keep

@@ -7,7 +7,8 @@ use quorate_protocol::access::{AccessPolicy, CredentialKind};
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
-    ClusterSpec, CompactRequest, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout,
+    ClusterSpec, CompactRequest, RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, decode_control,
+    decode_with_layout,
 };
 
 use super::frames::Verdict;
@@ -55,6 +56,11 @@ pub(super) fn compact(body: &[u8]) -> Option<Vec<Action>> {
         CompactRequest::Start => vec![Action::new("node.compact", "-")],
         CompactRequest::Progress => Vec::new(),
     })
+}
+
+pub(super) fn record_backup(body: &[u8]) -> Option<Vec<Action>> {
+    let RecordBackupRequest { repository, id, .. } = decode_control(body, "backup").ok()?;
+    Some(vec![Action::new("backup.record", format!("{id} {repository}"))])
 }
 
 pub(super) fn change_table(body: &[u8]) -> Option<Vec<Action>> {

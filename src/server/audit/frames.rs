@@ -60,6 +60,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::Change => ("cluster.change", describe::change(body, shared.metadata().as_deref())),
         Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),
         Kind::Compact => ("node.compact", describe::compact(body)),
+        Kind::RecordBackup => ("backup.record", describe::record_backup(body)),
         Kind::ChangeTable => ("table.change", describe::change_table(body)),
         Kind::ChangeAccess => ("access.change", describe::change_access(body)),
         Kind::Update if writes_to(frame, BUCKETS_TABLE) => ("bucket.change", bucket_actions(frame)),

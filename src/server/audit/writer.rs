@@ -20,19 +20,13 @@ const RETENTION: Duration = Duration::from_hours(400 * 24);
 const QUORUM: QuorumOptions = QuorumOptions { r: 0, w: 1, strictness: Strictness::Sloppy };
 /// The delay after a write that failed despite the retries of [`NodeItemStore`].
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The longest wait for connections to the other members after startup. Earlier writes would become hints.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time by which queued entries delay a shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Writes queued entries in order until the node stops.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
-    while shared.view().is_none() || !shared.is_admitted() {
-        sleep(POLL_INTERVAL).await;
-    }
-    wait_until(CONNECT_TIMEOUT, || shared.status().peers.iter().all(|peer| peer.connected)).await;
-    let (store, log) = (NodeItemStore::for_node(shared.clone()), &shared.audit);
+    let (store, log) = (NodeItemStore::for_node_when_connected(shared.clone()).await, &shared.audit);
     let mut sequence = 0;
     loop {
         let oldest = log.lock().queue.front().cloned();
@@ -67,15 +61,11 @@ async fn write(store: &NodeItemStore, address: Address, entry: &AuditEntry) -> R
 
 /// Gives the writer a moment to empty the queue before the shards stop.
 pub(crate) async fn flush(shared: &NodeShared) {
-    wait_until(FLUSH_TIMEOUT, || shared.audit.stats().queued == 0 || !shared.is_admitted()).await;
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    while shared.audit.stats().queued > 0 && shared.is_admitted() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
     if let entries @ 1.. = shared.audit.stats().queued {
         tracing::warn!(entries, "stopping before all audit entries were stored; they remain only in this log");
-    }
-}
-
-async fn wait_until(timeout: Duration, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + timeout;
-    while !condition() && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
     }
 }

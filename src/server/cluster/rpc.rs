@@ -259,6 +259,7 @@ impl ControlHandler {
             }
             Some(Kind::Compact) => self.handle_compact(frame).map(|reply| Some((Kind::CompactReply, reply))),
             Some(Kind::Reach) => self.handle_reach(frame, responder).map(|()| None),
+            Some(Kind::RecordBackup) => self.handle_record_backup(frame, responder).map(|()| None),
             Some(Kind::Rejoin) => self.handle_rejoin(peer, responder).map(|()| None),
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => self.handle_epoch_check(peer, frame, responder).map(|()| None),
@@ -299,6 +300,16 @@ impl ControlHandler {
         tokio::spawn(async move {
             let unreachable = super::reach::check(&cx, &request).await;
             responder.send(&cx.shared, Ok((Kind::ReachReply, encode_control(&unreachable))));
+        });
+        Ok(())
+    }
+
+    fn handle_record_backup(&self, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+        let request = decode_control(&frame.body, "backup").map_err(bad_input)?;
+        let (shared, responder) = (self.0.shared.clone(), responder.defer());
+        tokio::spawn(async move {
+            let result = crate::backups::record(&shared, request).await;
+            responder.send(&shared, result.map(|()| (Kind::Pong, Bytes::new())));
         });
         Ok(())
     }

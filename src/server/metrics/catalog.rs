@@ -658,6 +658,20 @@ const METRICS: &[Metric] = &[
     gauge("quorate_certificate_reload_failing", "1 if the certificate files on disk cannot be loaded.", |n| {
         f64::from(u8::from(n.certificate_reload_failing))
     }),
+    optional_gauge("quorate_backup_repositories", "Number of repositories with a verified backup.", |n| {
+        n.status.backups.as_ref().map(|backups| backups.len() as f64)
+    }),
+    family(
+        "quorate_backup_last_success_timestamp_seconds",
+        Gauge,
+        &["repository"],
+        "Time at which the last verified backup began, as a Unix timestamp.",
+        |n, out| {
+            for backup in n.status.backups.iter().flatten() {
+                out.push(&[&backup.repository], (backup.started.as_millis() / 1_000) as f64);
+            }
+        },
+    ),
     gauge("quorate_audit_entries_queued", "Audit entries waiting to be written to the audit table.", |n| {
         n.audit.queued as f64
     }),

@@ -31,6 +31,7 @@ const LABELS: &[(&str, &str)] = &[
     ("route", "twelve"),
     ("status", "1xx to 5xx"),
     ("certificate", "node, ca"),
+    ("repository", "16"),
     ("version", "one"),
     ("commit", "one"),
     ("member", "the members"),
@@ -74,6 +75,7 @@ fn status() -> NodeStatus {
         clock_skew_ms: 0,
         uptime_s: 5,
         resolve_errors: Vec::new(),
+        backups: None,
         purge: None,
         generation: BootGeneration::new(3),
         peers: vec![peer],
@@ -230,6 +232,7 @@ fn unknown_values_are_omitted_instead_of_zero() {
     let text = render(&unknown);
     assert!(!text.contains("\nquorate_repair_age_seconds "), "{text}");
     assert!(text.contains("\nquorate_partitions_unrepaired 1\n"), "{text}");
+    assert!(!text.contains("quorate_backup_"), "{text}");
     assert!(!text.contains("quorate_disk_free_bytes"), "{text}");
 }
 

@@ -43,7 +43,7 @@ use crate::shard::driver::{STOP_TIMEOUT, ShardExit};
 use crate::shard::inbox::ShardInput;
 use crate::shard::thread::{ShardStartup, ShardThread, ShardThreadOptions, reload_server_config};
 use crate::state::NodeShared;
-use crate::{entropy, s3};
+use crate::{backups, entropy, s3};
 
 /// Options for starting a node.
 #[derive(Debug)]
@@ -204,6 +204,7 @@ impl ControlPlane {
     /// Starts the HTTP and control listeners and, if the node is already a member, activates its shards.
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
         tokio::spawn(audit::writer::run(self.shared.clone()));
+        tokio::spawn(backups::run(self.shared.clone()));
         if self.accept_loss {
             audit::record_local(
                 &self.shared,
