@@ -1,1 +1,41 @@
-//! Incremental, encrypted backups of a cluster.
+//! Logical, incremental and encrypted backups of a cluster, in a directory or on an S3 server.
+//!
+//! A backup is made by a client. It lists each partition from a quorum, compares the record hashes with those of the
+//! previous backup, and reads only the items that differ. A restore consists of ordinary writes, so it works for any
+//! cluster layout. `src/docs/backups.md` describes the design, and `deploy/backup.md` is the operator's guide.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `repository` | File names, encryption and the storage backends |
+//! | `manifest` | The description of one backup, whose upload commits it |
+//! | `segment` | The formats in which the items of a partition are stored |
+//! | `access` | Grants and credentials |
+//! | `cluster` | Retries, the rate limit and the memory budget of requests to the cluster |
+//! | `create`, `verify`, `prune`, `restore` | The operations |
+//!
+//! Each operation is one future that is not `Send`. Compression and encryption run on tokio's blocking threads.
+
+mod access;
+mod cluster;
+mod create;
+mod error;
+mod manifest;
+mod progress;
+mod prune;
+mod repository;
+mod restore;
+mod segment;
+mod verify;
+
+pub use cluster::Cluster;
+pub use create::create;
+pub use error::{BackupError, Defect, Defects, FileDefect};
+pub use manifest::{BackupManifest, ItemCounts};
+pub use progress::Progress;
+pub use prune::{PrunePlan, Retention, SweepStats};
+pub use repository::{BackupId, BackupKey, Location, Repository};
+pub use restore::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection};
+pub use verify::{VerifyDepth, verify};
+
+/// The number of partitions that an operation works on at a time. Their owners differ, which spreads the load.
+const PARTITION_CONCURRENCY: usize = 8;

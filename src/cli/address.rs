@@ -44,7 +44,7 @@ impl AddressArgs {
     }
 }
 
-fn invalid_base64(argument: &str, text: &str) -> UsageError {
+pub(super) fn invalid_base64(argument: &str, text: &str) -> UsageError {
     UsageError(format!("{argument}: {text:?} is not valid base64; encode it or omit --base64"))
 }
 

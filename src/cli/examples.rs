@@ -479,6 +479,41 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate export --table carts | gzip > carts.jsonl.gz", "Export and compress one table"),
         ],
     ),
+    (
+        "backup init",
+        &[
+            ("quorate backup init s3://acme/quorate --key-file backup.key", "Create a repository and its key"),
+            ("quorate backup init /mnt/backup --no-encryption", "Create an unencrypted repository in a directory"),
+        ],
+    ),
+    (
+        "backup create",
+        &[
+            ("quorate backup create --repository s3://acme/quorate --key-file backup.key", "Back up the cluster"),
+            ("quorate backup create --rate 20MiB", "Use the QUORATE_BACKUP_* variables, and limit the load"),
+        ],
+    ),
+    ("backup list", &[("quorate backup list", "List the backups with their ages and sizes")]),
+    (
+        "backup verify",
+        &[
+            ("quorate backup verify", "Check that the files of all backups exist"),
+            ("quorate backup verify latest --read-data", "Read every byte of the newest backup"),
+        ],
+    ),
+    ("backup prune", &[("quorate backup prune --keep-daily 7 --keep-weekly 4", "Keep about a month of history")]),
+    (
+        "backup restore",
+        &[
+            ("quorate backup restore latest", "Restore everything into an empty cluster"),
+            ("quorate backup restore latest --table carts --as carts-monday", "Restore a copy of a table"),
+            ("quorate backup restore latest --bucket photos --key cat.jpg", "Bring back a deleted object"),
+            (
+                "quorate backup restore latest --table carts --existing replace --delete-others",
+                "Roll a table back to the backup",
+            ),
+        ],
+    ),
     ("cert ca", &[("quorate cert ca", "Create the public certs/ca.crt and the secret certs/ca.key")]),
     (
         "cert init",

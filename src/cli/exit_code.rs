@@ -3,6 +3,7 @@
 use std::io;
 use std::process::ExitCode;
 
+use quorate_backup::BackupError;
 use quorate_client::ClientError;
 use quorate_model::objects::ObjectError;
 use quorate_protocol::types::TableKindError;
@@ -83,6 +84,13 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_))) {
         return EXIT_QUORUM_NOT_MET;
     }
+    if let Some(error) = error.downcast_ref::<BackupError>() {
+        return match error.without_item() {
+            BackupError::Unavailable { .. } => EXIT_QUORUM_NOT_MET,
+            BackupError::Client(error) if error.is_access_denied() => EXIT_ACCESS_DENIED,
+            _ => 1,
+        };
+    }
     let client = |e: &(dyn std::error::Error + 'static)| {
         let object_error = e.downcast_ref::<ObjectError<ClientError>>().and_then(|error| match error {
             ObjectError::Store(error) => Some(&**error),
@@ -101,6 +109,6 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
 
 /// Returns whether the error was caused by a closed pipe, as in `quorate keys | head`.
 pub(super) fn is_broken_pipe(error: &anyhow::Error) -> bool {
-    let broken = |e: &io::Error| e.kind() == io::ErrorKind::BrokenPipe;
-    error.chain().any(|e| e.downcast_ref::<io::Error>().is_some_and(broken))
+    // Only the command's own writes count. The source of a library error may be a connection that a server has closed.
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }

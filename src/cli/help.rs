@@ -17,7 +17,10 @@ const GROUPS: [(&str, &[&str]); 3] = [
     ),
     (
         "Cluster commands",
-        &["dev", "server", "status", "top", "key", "cluster", "table", "compact", "access", "audit", "cert", "config"],
+        &[
+            "dev", "server", "status", "top", "key", "cluster", "table", "compact", "backup", "access", "audit",
+            "cert", "config",
+        ],
     ),
     ("Tools", &["probe", "bench", "sim", "completions", "man", "openapi"]),
 ];

@@ -27,6 +27,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 mod access;
 mod audit;
+mod backup;
 mod bench;
 mod cert;
 mod cluster;
@@ -122,6 +123,7 @@ enum Command {
     Table(tables::TableArgs),
     Compact(compact::CompactArgs),
     Audit(audit::AuditArgs),
+    Backup(backup::BackupArgs),
     Import(import::ImportArgs),
     Export(export::ExportArgs),
     Cert(cert::CertArgs),
@@ -183,6 +185,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Table(args) => tables::run(args, &connector),
         Command::Compact(args) => compact::run(args, &connector),
         Command::Audit(args) => audit::run(args, &connector),
+        Command::Backup(args) => backup::run(&args, &connector),
         Command::Import(args) => import::run(&args, &connector),
         Command::Export(args) => export::run(args, &connector),
         Command::Dev(args) => dev::run(args).map(|()| CommandOutcome::Success),

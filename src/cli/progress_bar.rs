@@ -5,13 +5,15 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::output;
+use super::{output, units};
 
 /// The interval between progress lines when standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The unit label for progress that is measured in seconds.
 const SECONDS: &str = "s";
+/// The unit label for progress that is measured in bytes.
+const BYTES: &str = "B";
 
 /// Displays the progress of a long-running command toward a known total.
 pub(super) struct ProgressReporter {
@@ -36,6 +38,19 @@ impl ProgressReporter {
     pub(super) fn for_seconds(verb: &'static str, total: u64) -> Self {
         let template = format!("{verb} {{wide_bar}} {{pos}}/{{len}} {SECONDS}  {{msg}}");
         Self::with_template(&template, verb, SECONDS, total, 0)
+    }
+
+    /// Creates a reporter for a transfer, whose size is given later by [`Self::set_total`].
+    pub(super) fn for_bytes(verb: &'static str) -> Self {
+        let template = format!("{verb} {{wide_bar}} {{bytes}}/{{total_bytes}}  {{bytes_per_sec}}  ETA {{eta}}");
+        Self::with_template(&template, verb, BYTES, 1, 0)
+    }
+
+    pub(super) fn set_total(&mut self, total: u64) {
+        self.total = total;
+        if let Some(bar) = &self.bar {
+            bar.set_length(total);
+        }
     }
 
     fn with_template(template: &str, verb: &'static str, unit: &'static str, total: u64, initial: u64) -> Self {
@@ -93,6 +108,10 @@ impl ProgressReporter {
             }
             _ => String::new(),
         };
+        if *unit == BYTES {
+            let [done, total, rate] = [done, *total, done / elapsed.as_secs().max(1)].map(units::bytes);
+            return format!("{verb}: {done} of {total} ({percent}%), {rate}/s{remaining}{suffix}");
+        }
         format!("{verb}: {done} of {total} {unit} ({percent}%), {rate:.0}/s{remaining}{suffix}")
     }
 }

@@ -98,11 +98,30 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
         }
         e => PemError::Corrupt { path: path.to_owned(), reason: e.to_string() },
     })?;
+    require_private(path, &metadata).map(|()| key)
+}
+
+/// Reads a key in another format than PEM.
+///
+/// # Errors
+/// Fails if the file is unreadable or is accessible to other users.
+pub fn read_secret(path: &Path) -> Result<Vec<u8>, PemError> {
+    let (text, metadata) = read(path)?;
+    require_private(path, &metadata).map(|()| text)
+}
+
+/// Durably creates a file that only its owner can access.
+///
+/// # Errors
+/// Returns [`PemError::Exists`] if the file exists, and [`PemError::Unwritable`] for I/O errors.
+pub fn write_secret(path: &Path, text: &str) -> Result<(), PemError> {
+    write_new(path, text, KEY_MODE)?;
+    sync_parent_dirs(&[path])
+}
+
+fn require_private(path: &Path, metadata: &Metadata) -> Result<(), PemError> {
     let mode = metadata.mode() & 0o7777;
-    if !is_private(metadata.uid(), mode) {
-        return Err(PemError::KeyMode { path: path.to_owned(), mode });
-    }
-    Ok(key)
+    if is_private(metadata.uid(), mode) { Ok(()) } else { Err(PemError::KeyMode { path: path.to_owned(), mode }) }
 }
 
 /// Returns whether a file is protected well enough for a key. As in `PostgreSQL`, root may let a group read the file.

@@ -1,0 +1,185 @@
+//! The earlier copy of a partition on which a backup builds.
+//!
+//! The base is only a cache: an item without a usable entry is read from the cluster. That one rule also covers
+//! compaction, the repair of missing files and the resumption of an interrupted backup.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use quorate_client::{ScanOrder, ScanPosition};
+
+use crate::error::{Defects, Result};
+use crate::repository::{BackupId, Inventory};
+use crate::segment::{Entries, IndexEntry, Segment};
+
+/// The number of sorted runs at which the smaller half is rewritten. It bounds the memory of the merge.
+const RUNS_MAX: usize = 30;
+
+/// A merge of the sorted runs of a partition manifest, which yields their current entries in scan order.
+pub(super) struct BaseCursor<'a> {
+    inventory: &'a Inventory<'a>,
+    order: ScanOrder,
+    /// The backup under which defects are reported.
+    backup: BackupId,
+    segments: Vec<Segment>,
+    runs: Vec<RunCursor<'a>>,
+    /// The next entry of each run, by position and run.
+    heads: BTreeMap<(ScanPosition, usize), BaseEntry>,
+    pub(super) defects: Defects,
+    /// Whether any entry has become obsolete.
+    pub(super) is_changed: bool,
+}
+
+struct RunCursor<'a> {
+    unread: Range<usize>,
+    /// Whether all entries move to the new run.
+    is_compacted: bool,
+    open: Option<SegmentCursor<'a>>,
+}
+
+struct SegmentCursor<'a> {
+    segment: usize,
+    entries: Entries<'a, IndexEntry>,
+    is_reusable: bool,
+}
+
+/// An entry of the base.
+pub(super) struct BaseEntry {
+    /// The entry, without its blobs if one of them is unusable.
+    pub(super) entry: IndexEntry,
+    /// Whether the new backup may keep the entry if the item is unchanged.
+    pub(super) is_reusable: bool,
+    segment: usize,
+    ordinal: usize,
+    inline_bytes: u64,
+}
+
+impl<'a> BaseCursor<'a> {
+    pub(super) async fn open(
+        inventory: &'a Inventory<'a>,
+        order: ScanOrder,
+        backup: BackupId,
+        segments: Vec<Segment>,
+    ) -> Result<Self> {
+        let mut runs = Vec::<RunCursor<'_>>::new();
+        for run in segments.chunk_by(|a, b| a.index.backup == b.index.backup) {
+            let start = runs.last().map_or(0, |previous| previous.unread.end);
+            runs.push(RunCursor { unread: start..start + run.len(), is_compacted: false, open: None });
+        }
+        if runs.len() >= RUNS_MAX {
+            let bytes = |run: &[Segment]| run.iter().map(|segment| u128::from(segment.current_bytes)).sum::<u128>();
+            runs.sort_by_cached_key(|run| bytes(&segments[run.unread.clone()]));
+            runs.iter_mut().rev().skip(RUNS_MAX / 2).for_each(|run| run.is_compacted = true);
+        }
+        let (heads, defects) = (BTreeMap::new(), Defects::default());
+        let mut this = Self { inventory, order, backup, segments, runs, heads, defects, is_changed: false };
+        for run in 0..this.runs.len() {
+            this.advance(run).await?;
+        }
+        Ok(this)
+    }
+
+    /// Returns the next entry, unless it comes after `limit`.
+    pub(super) async fn next(&mut self, limit: Option<&ScanPosition>) -> Result<Option<BaseEntry>> {
+        let first = self.heads.first_entry().filter(|first| limit.is_none_or(|limit| first.key().0 <= *limit));
+        let Some(first) = first else { return Ok(None) };
+        let ((_, run), entry) = first.remove_entry();
+        self.advance(run).await?;
+        Ok(Some(entry))
+    }
+
+    /// Removes an entry from the new backup.
+    pub(super) fn discard(&mut self, entry: &BaseEntry) {
+        self.segments[entry.segment].mark_obsolete(entry.ordinal, entry.inline_bytes);
+        self.is_changed = true;
+    }
+
+    /// Iterates over the segments that still have current entries.
+    pub(super) fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.segments.iter().filter(|segment| segment.current_bytes > 0)
+    }
+
+    /// Adds the next entry of a run to `heads`, if it has one.
+    async fn advance(&mut self, run: usize) -> Result<()> {
+        loop {
+            if let Some(open) = &mut self.runs[run].open
+                && let Some((ordinal, mut entry)) = open.entries.next().transpose()?
+            {
+                let (segment, inline_bytes, mut has_all_blobs) = (open.segment, entry.inline_bytes(), true);
+                for file in entry.blob_files() {
+                    has_all_blobs &= self.defects.absorb(self.backup, self.inventory.require(file))?.is_some();
+                }
+                entry.blobs.take_if(|_| !has_all_blobs);
+                let (position, is_reusable) = (self.order.position(&entry.address), open.is_reusable && has_all_blobs);
+                self.heads.insert((position, run), BaseEntry { entry, is_reusable, segment, ordinal, inline_bytes });
+                return Ok(());
+            }
+            let Some(segment) = self.runs[run].unread.next() else { return Ok(()) };
+            self.runs[run].open = Box::pin(self.open_segment(run, segment)).await?;
+        }
+    }
+
+    async fn open_segment(&mut self, run: usize, number: usize) -> Result<Option<SegmentCursor<'a>>> {
+        let segment = &mut self.segments[number];
+        let Some(entries) = self.defects.absorb(self.backup, segment.read_index(self.inventory.directory).await)?
+        else {
+            (segment.current_bytes, self.is_changed) = (0, true);
+            return Ok(None);
+        };
+        let has_data = self.defects.absorb(self.backup, self.inventory.require(&segment.data))?.is_some();
+        // Rewriting a segment that is mostly obsolete costs less than the changes that made it so.
+        let is_reusable = has_data && !self.runs[run].is_compacted && segment.current_bytes >= segment.bytes / 2;
+        Ok(Some(SegmentCursor { segment: number, entries, is_reusable }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::{Address, WallTime};
+
+    use super::*;
+    use crate::create::writer::{RunWriter, Uploader};
+    use crate::repository::{Location, Repository};
+    use crate::segment::EntryData;
+
+    /// Each backup adds three items that never change, and replaces one item of the first backup.
+    #[tokio::test]
+    async fn long_history_keeps_every_item_once_in_a_bounded_number_of_runs() {
+        let root = tempfile::tempdir().unwrap();
+        let repository = Repository::init(Location::Directory(root.path().into()), || Ok(None)).await.unwrap();
+        let (directory, order) = (repository.partition(0, 0), ScanOrder { hash_seed: 7, partitions: 1 });
+        let (mut segments, mut expected, mut written) = (Vec::new(), BTreeMap::new(), 0);
+        for round in 0..70_u64 {
+            let id = BackupId::generate(WallTime::from_millis(round * 1000), None);
+            let keys = if round == 0 { (0..100).collect() } else { vec![round, 100 + round, 200 + round, 300 + round] };
+            let entry = |key: u64| {
+                let address = Address::new("t".into(), format!("{key:03}").into(), "".into()).unwrap();
+                let entry = IndexEntry { address, hash: Some(round.to_be_bytes()), values: 1, size: 9, blobs: None };
+                (order.position(&entry.address), entry)
+            };
+            let mut new: BTreeMap<_, _> = keys.into_iter().map(entry).collect();
+            let inventory = directory.list().await.unwrap();
+            let mut base = BaseCursor::open(&inventory, order, id, segments).await.unwrap();
+            assert!(base.runs.len() <= RUNS_MAX);
+            for (position, entry) in &expected {
+                let found = base.next(Some(position)).await.unwrap().unwrap();
+                assert_eq!(found.entry, *entry);
+                if new.contains_key(position) || !found.is_reusable {
+                    base.discard(&found);
+                    new.entry(position.clone()).or_insert(found.entry);
+                }
+            }
+            assert!(base.next(None).await.unwrap().is_none());
+            let (uploader, mut run) = (Uploader::new(&directory, id), RunWriter::default());
+            for entry in new.values() {
+                run.push(&uploader, entry, EntryData::Siblings(Vec::new())).await.unwrap();
+            }
+            run.flush(&uploader).await.unwrap();
+            written += new.len();
+            expected.extend(new);
+            segments = base.segments().cloned().chain(run.segments).collect();
+        }
+        assert!(segments.iter().all(|segment| segment.current_bytes >= segment.bytes / 2));
+        assert!(written < 2 * (100 + 69 * 4), "compaction wrote more than the changes did: {written}");
+    }
+}

@@ -1,0 +1,191 @@
+//! Reads new and changed items and objects from the cluster.
+
+use std::collections::BTreeMap;
+use std::hash::Hash as _;
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::{Address, ClientItemStore, Value, Versions};
+use quorate_model::objects::{BucketName, Object, ObjectError, ObjectName, object_at};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::base::BaseEntry;
+use super::writer::Uploader;
+use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
+use crate::error::{BackupError, Result};
+use crate::repository::{FileKind, FileRef};
+use crate::segment::{BLOB_BYTES, Blobs, EntryData, INLINE_OBJECT_BYTES_MAX, IndexEntry, StoredValue};
+
+/// The maximum number of items per range read.
+const RANGE_ITEMS_MAX: usize = 250;
+/// The number of versions of an object that a backup tries to copy. An attempt fails only if the object is replaced
+/// and the copy stalls for so long that its chunks are collected.
+const OBJECT_ATTEMPTS_MAX: usize = 10;
+/// The approximate memory that an entry needs in addition to its keys and values.
+const ENTRY_OVERHEAD_BYTES: u64 = 512;
+
+/// A listed item or object that has to be read.
+pub(super) struct PendingEntry {
+    pub(super) address: Address,
+    pub(super) hash: Option<[u8; 8]>,
+    pub(super) record_bytes: u64,
+    /// The entry that the base had for this address.
+    pub(super) previous: Option<BaseEntry>,
+    /// Whether no unchanged item lies between the previous pending entry and this one.
+    pub(super) is_adjacent: bool,
+}
+
+/// The new entry of an item or object, or `None` if it was deleted after the scan.
+type FetchedEntry = Option<(IndexEntry, EntryData)>;
+
+impl PendingEntry {
+    fn is_object(&self) -> bool {
+        self.address.table().is_model_table()
+    }
+
+    /// Estimates the memory that the entry needs once it has been read.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let keys = (self.address.key().len() + self.address.sort().len()) as u64;
+        ENTRY_OVERHEAD_BYTES + keys + if self.is_object() { INLINE_OBJECT_BYTES_MAX } else { self.record_bytes }
+    }
+
+    fn shares_range_with(&self, next: &Self) -> bool {
+        let (ours, theirs) = (&self.address, &next.address);
+        next.is_adjacent && ours.key() == theirs.key() && ours.table() == theirs.table() && !self.is_object()
+    }
+
+    fn with_versions(&self, mut versions: Versions) -> FetchedEntry {
+        let (revision, count) = (versions.revision(), versions.values.len() as u64);
+        let size = versions.values.iter().map(|value| value.bytes.len() as u64).sum();
+        versions.values.sort_by_key(|value| (value.hlc, value.dot));
+        // A sibling that was added after the scan can be deleted and purged, which brings back the listed hash.
+        let hash = if count > 1 { Some(hash_of_siblings(&versions.values)) } else { self.hash };
+        let store = |Value { bytes, hlc, expires_at, .. }| StoredValue { bytes, write_time: hlc, expires_at };
+        let mut values = versions.values.into_iter().map(store);
+        let data = match revision {
+            Some(revision) => EntryData::Register { revision: revision.as_u64(), value: values.next() },
+            None if count == 0 => return None,
+            None => EntryData::Siblings(values.collect()),
+        };
+        Some((IndexEntry { address: self.address.clone(), hash, values: count, size, blobs: None }, data))
+    }
+}
+
+/// Returns a hash that no scan reports, so that each backup reads the item, but uploads it only if it has changed.
+fn hash_of_siblings(values: &[Value]) -> [u8; 8] {
+    let mut hasher = Xxh3Default::new();
+    for value in values {
+        (&value.bytes, value.hlc, value.expires_at).hash(&mut hasher);
+    }
+    hasher.digest().to_be_bytes()
+}
+
+/// The reader of one partition's pending entries. It uploads the blobs of large objects as it goes.
+pub(super) struct Fetcher<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) uploader: &'a Uploader<'a>,
+}
+
+impl Fetcher<'_> {
+    /// Returns one result for each of `pending`, in the same order.
+    pub(super) async fn fetch(&self, pending: &[PendingEntry]) -> Result<Vec<FetchedEntry>> {
+        let groups = pending.chunk_by(PendingEntry::shares_range_with).flat_map(|it| it.chunks(RANGE_ITEMS_MAX));
+        stream::iter(groups).map(|group| self.fetch_group(group)).buffered(REQUEST_CONCURRENCY).try_concat().await
+    }
+
+    async fn fetch_group(&self, group: &[PendingEntry]) -> Result<Vec<FetchedEntry>> {
+        let bytes = group.iter().map(|pending| pending.record_bytes).sum();
+        self.cluster.throttle(bytes).await;
+        // The rare paths are boxed, so that the future of a single item stays small.
+        let mut page = match group {
+            [first, _, ..] => Box::pin(self.read_range(&first.address, group.len())).await?,
+            _ => BTreeMap::new(),
+        };
+        let mut fetched = Vec::with_capacity(group.len());
+        for pending in group {
+            let address = &pending.address;
+            let entry = if let Some((bucket, name)) = object_at(address) {
+                Box::pin(self.fetch_object(pending, &bucket, &name)).await
+            } else if let Some(versions) = page.remove(address.sort()) {
+                Ok(pending.with_versions(versions))
+            } else {
+                self.cluster.read(address).await.map(|versions| pending.with_versions(versions))
+            };
+            fetched.push(entry.map_err(|error| error.for_item(address))?);
+        }
+        self.cluster.progress.advance(bytes);
+        Ok(fetched)
+    }
+
+    /// Reads one page of up to `count` items of a key, which costs about as much as two gets.
+    async fn read_range(&self, first: &Address, count: usize) -> Result<BTreeMap<Bytes, Versions>> {
+        let page = self.cluster.retry(async || {
+            let range = self.cluster.client.range(first.clone()).limit(count.try_into().unwrap_or(u16::MAX)).strict();
+            Ok(if first.table().is_linearizable() { range } else { range.r(self.cluster.read_quorum) }.send().await?)
+        });
+        Ok(page.await?.items.into_iter().map(|item| (item.sort, item.versions)).collect())
+    }
+
+    async fn fetch_object(
+        &self,
+        pending: &PendingEntry,
+        bucket: &BucketName,
+        name: &ObjectName,
+    ) -> Result<FetchedEntry> {
+        let objects = self.cluster.client.objects();
+        for _ in 0..OBJECT_ATTEMPTS_MAX {
+            let object = match self.cluster.retry(async || Ok(objects.open(bucket, name).await?)).await {
+                Err(BackupError::Object(ObjectError::NoSuchObject(..) | ObjectError::NoSuchBucket(_))) => {
+                    return Ok(None);
+                }
+                object => object?,
+            };
+            match self.copy_object(pending, object).await {
+                Err(BackupError::Object(ObjectError::Replaced)) => {}
+                copied => return copied,
+            }
+        }
+        Err(ObjectError::Replaced.into())
+    }
+
+    async fn copy_object(&self, pending: &PendingEntry, object: Object<ClientItemStore>) -> Result<FetchedEntry> {
+        let (size, properties) = (object.info().size, object.snapshot().into());
+        let previous = pending.previous.as_ref().and_then(|old| old.entry.blobs.as_ref());
+        let (inline, blobs) = match object.content_id().filter(|_| size > INLINE_OBJECT_BYTES_MAX) {
+            Some(id) if previous.is_some_and(|blobs| blobs.content_id == id) => {
+                self.cluster.progress.advance(size);
+                (Bytes::new(), previous.cloned())
+            }
+            Some(content_id) => (Bytes::new(), Some(Blobs { content_id, files: self.copy_blobs(object).await? })),
+            None => (self.read_blob(&object, 0).await?.into(), None),
+        };
+        let entry = IndexEntry { address: pending.address.clone(), hash: pending.hash, values: 1, size, blobs };
+        Ok(Some((entry, EntryData::Object { properties, inline })))
+    }
+
+    async fn copy_blobs(&self, object: Object<ClientItemStore>) -> Result<Vec<FileRef>> {
+        let _slot = self.cluster.reserve_object().await;
+        let mut files = Vec::new();
+        for start in (0..object.info().size).step_by(BLOB_BYTES) {
+            files.push(self.uploader.upload(FileKind::Blob, self.read_blob(&object, start).await?).await?);
+        }
+        Ok(files)
+    }
+
+    /// Reads up to [`BLOB_BYTES`] of an object.
+    async fn read_blob(&self, object: &Object<ClientItemStore>, start: u64) -> Result<Vec<u8>> {
+        let end = object.info().size.min(start + BLOB_BYTES as u64);
+        let mut blob = Vec::with_capacity(usize::try_from(end - start).unwrap_or(BLOB_BYTES));
+        let read_rest = async || {
+            let mut chunks = pin!(object.clone().read(start + blob.len() as u64..end));
+            while let Some(chunk) = chunks.try_next().await? {
+                blob.extend_from_slice(&chunk);
+                self.cluster.progress.advance(chunk.len() as u64);
+                self.cluster.throttle(chunk.len() as u64).await;
+            }
+            Ok(())
+        };
+        self.cluster.retry(read_rest).await.map(|()| blob)
+    }
+}

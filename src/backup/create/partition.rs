@@ -1,0 +1,188 @@
+//! Backs up one partition by merging its scan with the index of the base.
+//!
+//! ```text
+//!   scan   a:1   b:7         d:4        key:hash
+//!   base   a:1   b:2   c:3
+//!          keep  read  drop  read
+//! ```
+//!
+//! An item is read after its hash was listed, so the stored value is at least as new as the stored hash. If a quorum
+//! reports the same hash in a later backup, no write has reached a quorum in between.
+
+use std::time::Duration;
+
+use quorate_client::{ScanEntry, ScanOrder};
+use quorate_model::objects::object_at;
+use quorate_protocol::types::{Address, ConflictPolicy, PartitionId, TableOwner};
+use tokio::time::Instant;
+
+use super::BackupJob;
+use super::base::{BaseCursor, BaseEntry};
+use super::fetch::{Fetcher, PendingEntry};
+use super::writer::{RunWriter, Uploader};
+use crate::error::{Defects, Result};
+use crate::repository::{FileKind, FileRef, Inventory};
+use crate::segment::{PartitionManifest, append};
+
+/// The size from which the pending entries of a partition are read.
+const BATCH_BYTES: u64 = 2 << 20;
+/// The interval at which a partition's progress is saved, which bounds the work that an interruption loses.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+
+struct PartitionBackup<'a> {
+    job: &'a BackupJob<'a>,
+    order: ScanOrder,
+    base: BaseCursor<'a>,
+    uploader: Uploader<'a>,
+    run: RunWriter,
+    pending: Vec<PendingEntry>,
+    pending_bytes: u64,
+    /// Whether the previous live item of the scan is the last one in `pending`.
+    is_previous_pending: bool,
+    last_checkpoint: Instant,
+}
+
+/// Backs up a partition and adds it to the manifest of `job`.
+pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Result<()> {
+    let directory = job.repository.partition(job.manifest.borrow().source, partition.as_index());
+    let (inventory, order) = (directory.list().await?, job.cluster.client.scan_order());
+    let (base_file, base) = find_base(job, &inventory).await?.unzip();
+    let backup = base_file.map(|file| file.backup).max(job.marker.parent).unwrap_or(job.id);
+    let mut this = PartitionBackup {
+        job,
+        order,
+        base: BaseCursor::open(&inventory, order, backup, base.unwrap_or_default().segments).await?,
+        uploader: Uploader::new(&directory, job.id),
+        run: RunWriter::default(),
+        pending: Vec::new(),
+        pending_bytes: 0,
+        is_previous_pending: false,
+        last_checkpoint: Instant::now(),
+    };
+    let mut scan = job.cluster.client.scan_partition(partition, None);
+    while let Some(listed) = job.cluster.next_entry(&mut scan).await? {
+        if is_backed_up(&listed) {
+            this.compare(listed).await?;
+        }
+        if this.pending_bytes >= BATCH_BYTES {
+            this.fetch_pending().await?;
+        }
+    }
+    this.seek(None).await?;
+    this.fetch_pending().await?;
+    this.run.flush(&this.uploader).await?;
+    let file = if this.base.is_changed || !this.run.segments.is_empty() { this.checkpoint().await? } else { base_file };
+    job.defects.borrow_mut().merge(&this.base.defects);
+    let mut manifest = job.manifest.borrow_mut();
+    manifest.uploaded_bytes += this.uploader.uploaded_bytes();
+    manifest.partitions[partition.as_index()] = file;
+    Ok(())
+}
+
+/// Returns the newest checkpoint of an unfinished backup with the same parent, or else the parent's manifest.
+async fn find_base(job: &BackupJob<'_>, inventory: &Inventory<'_>) -> Result<Option<(FileRef, PartitionManifest)>> {
+    let (directory, parent) = (inventory.directory, job.marker.parent);
+    let is_checkpoint = |it: &FileRef| it.kind == FileKind::Partition && parent < Some(it.backup) && it.backup < job.id;
+    // No finished backup needs a checkpoint, so an unusable one is not reported.
+    if let Some(file) = inventory.files().map(|(file, _)| file).rfind(is_checkpoint)
+        && let Some(manifest) = Defects::default().absorb(file.backup, directory.read_manifest(&file).await)?
+        && manifest.parent == parent
+    {
+        return Ok(Some((file, manifest)));
+    }
+    let Some(parent) = &job.parent else { return Ok(None) };
+    let Some(file) = parent.partition(directory.source, directory.partition) else { return Ok(None) };
+    let manifest = directory.read_manifest(&file).await;
+    Ok(job.defects.borrow_mut().absorb(parent.id, manifest)?.map(|manifest| (file, manifest)))
+}
+
+/// Returns whether a listed item may need an entry. A linearizable one must be read to know whether it is deleted.
+fn is_backed_up(ScanEntry { address, live, .. }: &ScanEntry) -> bool {
+    match TableOwner::of(address.table().as_bytes()) {
+        TableOwner::Application => *live || address.table().is_linearizable(),
+        // Chunks and parts are read through the object that they belong to.
+        TableOwner::ObjectStore => object_at(address).is_some(),
+        TableOwner::Node => false,
+    }
+}
+
+impl PartitionBackup<'_> {
+    /// Keeps the base's entry of a listed item, or queues the item to be read.
+    async fn compare(&mut self, ScanEntry { address, hash, bytes, .. }: ScanEntry) -> Result<()> {
+        // A change of the conflict policy changes what a read returns, although the records stay the same.
+        let is_lww = self.job.settings.settings(address.table().as_str()).conflicts == ConflictPolicy::LastWriterWins;
+        let hash = hash.map(|hash| (hash ^ u64::from(is_lww)).to_be_bytes());
+        match self.seek(Some(&address)).await? {
+            Some(BaseEntry { entry, is_reusable: true, .. }) if hash.is_some() && entry.hash == hash => {
+                self.job.count(&entry);
+                self.job.cluster.progress.advance(entry.size.max(bytes.into()));
+                self.is_previous_pending = false;
+            }
+            previous => {
+                let is_adjacent = std::mem::replace(&mut self.is_previous_pending, true);
+                let pending = PendingEntry { address, hash, record_bytes: bytes.into(), previous, is_adjacent };
+                self.pending_bytes += pending.memory_bytes();
+                self.pending.push(pending);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the base's entry for `address`, and discards those before it, whose items were deleted.
+    async fn seek(&mut self, address: Option<&Address>) -> Result<Option<BaseEntry>> {
+        let position = address.map(|address| self.order.position(address));
+        while let Some(old) = self.base.next(position.as_ref()).await? {
+            if Some(&old.entry.address) == address {
+                return Ok(Some(old));
+            }
+            self.base.discard(&old);
+            self.job.manifest.borrow_mut().deleted += old.entry.counts().items;
+        }
+        Ok(None)
+    }
+
+    /// Reads the pending entries from the cluster and appends them to the new run.
+    async fn fetch_pending(&mut self) -> Result<()> {
+        let (job, pending) = (self.job, std::mem::take(&mut self.pending));
+        let _memory = job.cluster.reserve_memory(std::mem::take(&mut self.pending_bytes)).await;
+        let fetched = Fetcher { cluster: job.cluster, uploader: &self.uploader }.fetch(&pending).await?;
+        for (PendingEntry { previous, .. }, fetched) in pending.into_iter().zip(fetched) {
+            let (old, new) = (previous.as_ref().map(|it| &it.entry), fetched.as_ref().map(|(entry, _)| entry));
+            let is_unchanged = old.zip(new).is_some_and(|(old, new)| old.hash.is_some() && old.hash == new.hash);
+            if new.is_none_or(|entry| entry.values == 0) {
+                job.manifest.borrow_mut().deleted += old.map_or(0, |entry| entry.counts().items);
+            } else if !is_unchanged {
+                job.manifest.borrow_mut().changed += 1;
+            }
+            match previous {
+                Some(old) if is_unchanged && old.is_reusable => {
+                    job.count(&old.entry);
+                    continue;
+                }
+                Some(old) => self.base.discard(&old),
+                None => {}
+            }
+            if let Some((entry, data)) = fetched {
+                job.count(&entry);
+                self.run.push(&self.uploader, &entry, data).await?;
+            }
+        }
+        if self.last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
+            self.checkpoint().await?;
+        }
+        Ok(())
+    }
+
+    /// Uploads a manifest with the new entries and the rest of the base. Returns `None` if there are no entries.
+    async fn checkpoint(&mut self) -> Result<Option<FileRef>> {
+        self.last_checkpoint = Instant::now();
+        self.run.flush(&self.uploader).await?;
+        let segments: Vec<_> = self.base.segments().chain(&self.run.segments).cloned().collect();
+        if segments.is_empty() {
+            return Ok(None);
+        }
+        let mut file = Vec::new();
+        append(&mut file, &PartitionManifest { parent: self.job.marker.parent, segments });
+        self.uploader.upload(FileKind::Partition, file).await.map(Some)
+    }
+}

@@ -1,0 +1,105 @@
+//! The storage backends: a directory, or a prefix in an S3 bucket.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+use std::{env, fmt, fs};
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::prefix::PrefixStore;
+use object_store::{Certificate, ClientOptions, ObjectStore};
+
+/// The time limit of one S3 request. It lets all concurrent uploads share a link of 2 Mbit/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The place where a repository is stored. It is parsed from a path or from `s3://BUCKET/PREFIX`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Location {
+    /// A directory, by its absolute path.
+    Directory(PathBuf),
+    /// A prefix in a bucket. The `AWS_*` environment variables supply the endpoint and the credentials.
+    S3 {
+        /// The name of the bucket.
+        bucket: String,
+        /// The prefix of all files, which may be empty.
+        prefix: object_store::path::Path,
+    },
+}
+
+impl Location {
+    pub(super) fn connect(&self) -> Result<Box<dyn ObjectStore>, Box<dyn Error + Send + Sync>> {
+        let (bucket, prefix) = match self {
+            Self::Directory(path) => return Ok(Box::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))),
+            Self::S3 { bucket, prefix } => (bucket, prefix),
+        };
+        // reqwest uses the default provider of the process. An error means that it is already installed.
+        drop(rustls::crypto::ring::default_provider().install_default());
+        let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
+        if let Some(path) = env::var_os("AWS_CA_BUNDLE") {
+            let invalid = |reason: &dyn fmt::Display| format!("invalid AWS_CA_BUNDLE {}: {reason}", path.display());
+            let roots = Certificate::from_pem_bundle(&fs::read(&path).map_err(|error| invalid(&error))?)?;
+            if roots.is_empty() {
+                return Err(invalid(&"it has no certificate in PEM format").into());
+            }
+            options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+        }
+        // `AmazonS3Builder::from_env` cannot be combined with client options, which would replace `AWS_ALLOW_HTTP`.
+        let mut builder = AmazonS3Builder::new().with_client_options(options);
+        for (name, value) in env::vars_os() {
+            let name = name.to_str().filter(|name| name.starts_with("AWS_")).map(str::to_ascii_lowercase);
+            if let Some((key, value)) = name.and_then(|name| name.parse::<AmazonS3ConfigKey>().ok()).zip(value.to_str())
+            {
+                builder = builder.with_config(key, value);
+            }
+        }
+        Ok(Box::new(PrefixStore::new(builder.with_bucket_name(bucket).build()?, prefix.clone())))
+    }
+}
+
+impl FromStr for Location {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let invalid = |reason: &dyn fmt::Display| format!("{reason}; use a directory or s3://BUCKET/PREFIX");
+        if let Some(rest) = text.strip_prefix("s3://") {
+            let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+            if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
+                return Err(invalid(&"invalid bucket name"));
+            }
+            let prefix = object_store::path::Path::parse(prefix).map_err(|error| invalid(&error))?;
+            return Ok(Self::S3 { bucket: bucket.to_owned(), prefix });
+        }
+        // A mistyped URL must not become a directory on the machine that the backup is meant to outlive.
+        if text.split('/').next().is_some_and(|first| first.contains(':')) {
+            return Err(invalid(&"this kind of URL is not supported"));
+        }
+        Ok(Self::Directory(std::path::absolute(text).map_err(|error| invalid(&error))?.components().collect()))
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(f),
+            Self::S3 { bucket, prefix } if prefix.is_root() => write!(f, "s3://{bucket}"),
+            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locations_are_normalized_and_other_urls_are_refused() {
+        for (text, shown) in [("s3://b/", "s3://b"), ("s3://b/x/y/", "s3://b/x/y"), ("/a/./b:c/", "/a/b:c")] {
+            assert_eq!(text.parse::<Location>().unwrap().to_string(), shown);
+        }
+        for text in ["", "s3://", "s3:/b", "s3:b/x", "gs://b", "host:/x", "s3://key:secret@b/x", "s3://b/../x"] {
+            assert!(text.parse::<Location>().is_err(), "{text}");
+        }
+    }
+}

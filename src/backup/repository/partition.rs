@@ -1,0 +1,211 @@
+//! The directory that holds the files of one partition, for all backups of one cluster.
+//!
+//! No file refers to one in another directory. Every operation therefore lists and checks one partition at a time, and
+//! never needs a list of the whole repository in memory.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::{fs, io};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{BackupId, DATA, Location, Repository, corrupt, storage_error};
+use crate::error::{BackupError, Defect, FileDefect, Result};
+use crate::segment::PartitionManifest;
+
+/// The type of a file's content, which is also its extension.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum FileKind {
+    Partition,
+    Index,
+    Data,
+    Blob,
+}
+
+impl FileKind {
+    const ALL: [Self; 4] = [Self::Partition, Self::Index, Self::Data, Self::Blob];
+
+    const fn extension(self) -> &'static str {
+        match self {
+            Self::Partition => "partition",
+            Self::Index => "index",
+            Self::Data => "data",
+            Self::Blob => "blob",
+        }
+    }
+}
+
+/// The name and the size of a file in a partition's directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FileRef {
+    /// The backup that wrote the file. Later backups may share it.
+    pub(crate) backup: BackupId,
+    /// The position among the files that this backup wrote to the directory.
+    pub(crate) number: u32,
+    pub(crate) kind: FileKind,
+    /// The size in the repository, in bytes.
+    pub(crate) size: u32,
+}
+
+impl FileRef {
+    fn name(&self) -> String {
+        format!("{}-{}.{}", self.backup, self.number, self.kind.extension())
+    }
+
+    /// Parses a file name. Returns `None` for a file of another program, which is neither read nor deleted.
+    fn parse(name: &str, size: u64) -> Option<Self> {
+        let (stem, extension) = name.split_once('.')?;
+        let (backup, number) = stem.rsplit_once('-')?;
+        let kind = FileKind::ALL.into_iter().find(|kind| kind.extension() == extension)?;
+        let size = size.try_into().unwrap_or(u32::MAX);
+        Some(Self { backup: backup.parse().ok()?, number: number.parse().ok()?, kind, size })
+            .filter(|it| it.name() == name)
+    }
+}
+
+/// The knowledge that the current operation has gained about a listed file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileState {
+    /// No backup that was examined needs the file.
+    Unreferenced,
+    /// A backup needs the file, which has not been read.
+    Referenced,
+    Intact,
+    Corrupt,
+}
+
+/// An entry of an [`Inventory`]. It takes 12 bytes, because a partition with a large bucket has millions of files.
+#[derive(Debug)]
+struct ListedFile {
+    number: u32,
+    kind: FileKind,
+    size: u32,
+    state: Cell<FileState>,
+}
+
+/// A listing of a partition's directory.
+#[derive(Debug)]
+pub(crate) struct Inventory<'a> {
+    pub(crate) directory: &'a PartitionDirectory<'a>,
+    /// The files of each backup, sorted by number and kind.
+    files: BTreeMap<BackupId, Vec<ListedFile>>,
+}
+
+impl Inventory<'_> {
+    /// Marks a file as needed and returns its state. Fails if the file is missing or has another size.
+    pub(crate) fn require(&self, file: &FileRef) -> Result<&Cell<FileState>> {
+        let unusable = |defect| Err(FileDefect { path: self.directory.path(file), defect }.into());
+        let files = self.files.get(&file.backup).map_or(&[][..], Vec::as_slice);
+        let found = files.binary_search_by_key(&(file.number, file.kind), |listed| (listed.number, listed.kind));
+        let Some(listed) = found.ok().and_then(|at| files.get(at)) else { return unusable(Defect::Missing) };
+        if listed.state.get() == FileState::Unreferenced {
+            listed.state.set(FileState::Referenced);
+        }
+        match listed.size == file.size {
+            true => Ok(&listed.state),
+            false => unusable(Defect::WrongSize { found: listed.size, expected: file.size }),
+        }
+    }
+
+    /// Iterates over the files in the order of their backups and numbers.
+    pub(crate) fn files(&self) -> impl DoubleEndedIterator<Item = (FileRef, FileState)> {
+        self.files.iter().flat_map(|(&backup, files)| {
+            files
+                .iter()
+                .map(move |it| (FileRef { backup, number: it.number, kind: it.kind, size: it.size }, it.state.get()))
+        })
+    }
+}
+
+/// The directory of one partition of one source cluster.
+#[derive(Debug)]
+pub(crate) struct PartitionDirectory<'a> {
+    pub(crate) repository: &'a Repository,
+    /// See `BackupManifest::source`.
+    pub(crate) source: u64,
+    pub(crate) partition: usize,
+}
+
+impl Repository {
+    pub(crate) const fn partition(&self, source: u64, partition: usize) -> PartitionDirectory<'_> {
+        PartitionDirectory { repository: self, source, partition }
+    }
+
+    /// Lists the directories of all partitions, including those that no backup uses any more.
+    pub(crate) async fn partitions(&self) -> Result<Vec<PartitionDirectory<'_>>> {
+        let mut all = Vec::new();
+        for name in self.subdirectories(DATA).await? {
+            let Ok(source) = u64::from_str_radix(&name, 16) else { continue };
+            let partitions = self.subdirectories(&format!("{DATA}/{name}")).await?;
+            all.extend(partitions.iter().filter_map(|name| Some(self.partition(source, name.parse().ok()?))));
+        }
+        Ok(all)
+    }
+}
+
+impl PartitionDirectory<'_> {
+    fn prefix(&self) -> String {
+        format!("{DATA}/{:016x}/{}", self.source, self.partition)
+    }
+
+    pub(crate) fn path(&self, file: &FileRef) -> String {
+        format!("{}/{}", self.prefix(), file.name())
+    }
+
+    /// Returns the error for a file whose content is invalid.
+    pub(crate) fn corrupt(&self, file: &FileRef) -> BackupError {
+        corrupt(self.path(file))
+    }
+
+    pub(crate) async fn list(&self) -> Result<Inventory<'_>> {
+        let mut files = BTreeMap::<_, Vec<_>>::new();
+        let add = |name: &str, listed: &object_store::ObjectMeta| {
+            if let Some(FileRef { backup, number, kind, size }) = FileRef::parse(name, listed.size) {
+                let state = Cell::new(FileState::Unreferenced);
+                files.entry(backup).or_default().push(ListedFile { number, kind, size, state });
+            }
+        };
+        self.repository.list(&self.prefix(), add).await?;
+        for files in files.values_mut() {
+            files.sort_unstable_by_key(|file| (file.number, file.kind));
+        }
+        Ok(Inventory { directory: self, files })
+    }
+
+    pub(crate) async fn read(&self, file: &FileRef) -> Result<Bytes> {
+        self.repository.read(self.path(file)).await
+    }
+
+    pub(crate) async fn read_manifest(&self, file: &FileRef) -> Result<PartitionManifest> {
+        postcard::from_bytes(&self.read(file).await?).map_err(|_| self.corrupt(file))
+    }
+
+    pub(crate) async fn write(
+        &self,
+        backup: BackupId,
+        number: u32,
+        kind: FileKind,
+        content: Vec<u8>,
+    ) -> Result<FileRef> {
+        let file = FileRef { backup, number, kind, size: 0 };
+        Ok(FileRef { size: self.repository.write(self.path(&file), content).await?, ..file })
+    }
+
+    /// Deletes the temporary files that killed backups have left in a local directory. `object_store` names them
+    /// `NAME#N` and hides them from listings.
+    pub(crate) fn delete_partial_uploads(&self, is_over: impl Fn(BackupId) -> bool) -> Result<()> {
+        let Location::Directory(root) = &self.repository.location else { return Ok(()) };
+        let delete = || -> io::Result<()> {
+            for entry in fs::read_dir(root.join(self.prefix()))? {
+                let entry = entry?;
+                let file = entry.file_name().to_str().and_then(|name| FileRef::parse(name.split_once('#')?.0, 0));
+                if file.is_some_and(|file| is_over(file.backup)) {
+                    fs::remove_file(entry.path())?;
+                }
+            }
+            Ok(())
+        };
+        delete().map_err(|error| storage_error(&self.repository.location, "clean", &self.prefix(), error))
+    }
+}

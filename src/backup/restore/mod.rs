@@ -1,0 +1,256 @@
+//! Restores a backup with ordinary writes.
+//!
+//! [`RestorePlan::new`] examines the backup and the cluster without changing anything. [`RestorePlan::execute`] then
+//! writes the settings, the items and objects, and last the grants, so that applications get access to complete data.
+//!
+//! A restore keeps no state. To resume, it compares each entry with what the cluster has. A saved position would be
+//! faster, but it would be wrong if the cluster had lost data in the meantime.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::{ScanEntry, wall_clock_now};
+use quorate_protocol::ring::TableSettings;
+use quorate_protocol::types::{Address, TableName, WallTime};
+use serde::Serialize;
+
+use crate::PARTITION_CONCURRENCY;
+use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
+use crate::error::{BackupError, Defects, Result};
+use crate::manifest::{BackupManifest, ItemCounts};
+use crate::repository::{PartitionDirectory, Repository};
+use crate::segment::{IndexEntry, Segment};
+
+mod delete;
+mod plan;
+mod selection;
+mod write;
+
+pub use selection::{Collection, Selection};
+use write::EntryWriter;
+
+/// The treatment of items and objects that the cluster already has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExistingPolicy {
+    /// Restore only into tables and buckets that are empty.
+    Refuse,
+    /// Keep what the cluster has, and complete the items that an interrupted restore has begun.
+    Skip,
+    /// Replace what the cluster has.
+    Replace,
+    /// Like `Replace`, but assume that an object is intact if all of its properties match the backup.
+    ReplaceDifferent,
+}
+
+impl ExistingPolicy {
+    /// Returns whether existing data is overwritten.
+    #[must_use]
+    pub const fn replaces(self) -> bool {
+        matches!(self, Self::Replace | Self::ReplaceDifferent)
+    }
+}
+
+/// The scope of a restore.
+#[derive(Debug, Clone)]
+pub struct RestoreOptions {
+    /// One table or bucket, or `None` for everything, including grants and credentials.
+    pub selection: Option<Selection>,
+    /// The treatment of existing data.
+    pub existing: ExistingPolicy,
+    /// Whether to delete the items and objects of the restored tables and buckets that the backup does not have.
+    pub delete_others: bool,
+    /// Whether to restore the intact part of a backup that is known to be incomplete.
+    pub partial: bool,
+}
+
+/// The plan for one table or bucket of the cluster.
+#[derive(Debug, Default)]
+pub struct RestoreTarget {
+    /// The selected content of the backup.
+    pub counts: ItemCounts,
+    /// The number of selected items or objects that the cluster has.
+    pub existing: u64,
+    /// The settings that the table gets, unless it keeps its own.
+    pub new_settings: Option<TableSettings>,
+    /// The creation time of a bucket.
+    created: WallTime,
+    /// Whether the cluster has any record, including tombstones. If not, writes need no causal context.
+    has_records: bool,
+}
+
+/// The number of items and objects by the outcome of their restore.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct RestoreStats {
+    /// Those that were written.
+    pub restored: u64,
+    /// Those that the cluster already had in the same state.
+    pub unchanged: u64,
+    /// Those that the cluster had in another state, which was kept.
+    pub skipped: u64,
+    /// Those whose values had all expired.
+    pub expired: u64,
+    /// Those that were deleted because the backup does not have them.
+    pub deleted: u64,
+    /// The number of write times that were in the future, and were replaced by the current time.
+    pub adjusted_times: u64,
+}
+
+/// A restore that has been checked against the backup and the cluster.
+pub struct RestorePlan<'a> {
+    cluster: &'a Cluster<'a>,
+    repository: &'a Repository,
+    manifest: BackupManifest,
+    options: RestoreOptions,
+    targets: BTreeMap<Collection, RestoreTarget>,
+    access_additions: usize,
+    defects: RefCell<Defects>,
+    stats: RefCell<RestoreStats>,
+}
+
+impl RestorePlan<'_> {
+    /// Returns the tables and buckets that the restore writes to. It touches no others.
+    pub const fn targets(&self) -> &BTreeMap<Collection, RestoreTarget> {
+        &self.targets
+    }
+
+    /// Returns the number of grants and credentials that the restore adds.
+    pub const fn access_additions(&self) -> usize {
+        self.access_additions
+    }
+
+    /// Restores everything that is intact. The restore is complete only if the returned report is empty.
+    ///
+    /// # Errors
+    /// After an error, part of the data may have been written. Plan again with another [`ExistingPolicy`] than `Refuse`.
+    pub async fn execute(self) -> Result<(RestoreStats, Defects)> {
+        let expected: ItemCounts = self.targets.values().map(|target| target.counts).sum();
+        self.cluster.progress.set_total(expected.bytes);
+        for (collection, target) in &self.targets {
+            self.cluster.retry(async || self.prepare(collection, target).await).await?;
+        }
+        self.for_each_segment(async |directory, segment| self.restore_segment(directory, segment).await).await?;
+        let RestoreStats { restored, unchanged, skipped, expired, .. } = *self.stats.borrow();
+        let handled = restored + unchanged + skipped + expired;
+        assert!(handled == expected.items || !self.is_intact(), "handled {handled} of {} entries", expected.items);
+        if self.options.delete_others {
+            self.delete_others(expected.items).await?;
+        }
+        self.restore_access().await?;
+        Ok((self.stats.into_inner(), self.defects.into_inner()))
+    }
+
+    /// Creates a bucket, or applies the settings of a table.
+    async fn prepare(&self, collection: &Collection, target: &RestoreTarget) -> Result<()> {
+        let client = self.cluster.client;
+        match collection {
+            Collection::Bucket(bucket) => client.objects().restore_bucket(bucket, target.created).await?,
+            Collection::Table(table) if target.new_settings.is_some() => {
+                let current = client.tables().all().await?;
+                let changed = client.tables().change(table, current.entry(table.as_str()), target.new_settings).await?;
+                if !changed.lagging.is_empty() {
+                    let members = changed.lagging.join(", ");
+                    self.cluster.progress.warn(format!("the settings of {collection} have not yet reached {members}"));
+                }
+            }
+            Collection::Table(_) => {}
+        }
+        Ok(())
+    }
+
+    async fn restore_segment(&self, directory: &PartitionDirectory<'_>, segment: &Segment) -> Result<()> {
+        let _memory = self.cluster.reserve_memory(segment.bytes).await;
+        let index = segment.read_index(directory).await?;
+        if index.clone().flatten().all(|(_, entry)| self.destination(&entry).is_none()) {
+            return Ok(());
+        }
+        let entries = index.zip(segment.read_data(directory).await?).map(|(entry, data)| Ok((entry?.1, data?.1)));
+        let restore = async |(entry, data): (IndexEntry, _)| {
+            let Some((address, target)) = self.destination(&entry) else { return Ok(()) };
+            let writer = EntryWriter { plan: self, directory, target, address: &address, entry: &entry };
+            self.absorb(writer.write(data).await.map_err(|error| error.for_item(&address))).map(drop)
+        };
+        stream::iter(entries).try_for_each_concurrent(REQUEST_CONCURRENCY, restore).await
+    }
+
+    async fn restore_access(&self) -> Result<()> {
+        let Some(access) = self.manifest.access.as_ref().filter(|_| self.access_additions > 0) else { return Ok(()) };
+        let apply = async || {
+            let mut session = self.cluster.client.policy_session().await?;
+            let change = access.additions(session.policy(), wall_clock_now());
+            if !change.is_empty() {
+                session.apply(&change).await?;
+            }
+            Ok(())
+        };
+        self.cluster.retry(apply).await
+    }
+
+    /// Returns the address to which an entry is restored, or `None` if it is not selected.
+    fn destination(&self, IndexEntry { address, .. }: &IndexEntry) -> Option<(Address, &RestoreTarget)> {
+        let source = Collection::of(address);
+        match &self.options.selection {
+            None => Some((address.clone(), self.targets.get(&source)?)),
+            Some(only) if only.source == source && only.matches_key(address) => {
+                Some((only.target.relocate(address), self.targets.get(&only.target)?))
+            }
+            Some(_) => None,
+        }
+    }
+
+    fn is_intact(&self) -> bool {
+        self.defects.borrow().is_empty()
+    }
+
+    fn absorb<T>(&self, result: Result<T>) -> Result<Option<T>> {
+        self.defects.borrow_mut().absorb(self.manifest.id, result)
+    }
+
+    /// Visits the partitions of the backup concurrently, each with the segments that may have selected entries.
+    async fn for_each_partition(
+        &self,
+        visit: impl AsyncFn(&PartitionDirectory<'_>, &[Segment]) -> Result<()>,
+    ) -> Result<()> {
+        let files = self.manifest.partitions.iter().enumerate().filter_map(|(at, file)| Some(Ok((at, (*file)?))));
+        let visit = async |(partition, file)| {
+            let directory = self.repository.partition(self.manifest.source, partition);
+            let mut segments = self.absorb(directory.read_manifest(&file).await)?.unwrap_or_default().segments;
+            segments.retain(|segment| self.options.selection.as_ref().is_none_or(|only| only.may_be_in(segment)));
+            if segments.is_empty() { Ok(()) } else { visit(&directory, &segments).await }
+        };
+        stream::iter(files).try_for_each_concurrent(PARTITION_CONCURRENCY, visit).await
+    }
+
+    /// Visits the segments that may have selected entries. An unusable file is recorded and ends only its segment.
+    async fn for_each_segment(
+        &self,
+        visit: impl AsyncFn(&PartitionDirectory<'_>, &Segment) -> Result<()>,
+    ) -> Result<()> {
+        self.for_each_partition(async |directory, segments| {
+            for segment in segments {
+                self.absorb(visit(directory, segment).await)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Scans the cluster, and visits the selected records of the targets concurrently.
+    async fn for_each_existing(&self, visit: impl AsyncFn(ScanEntry) -> Result<()>) -> Result<()> {
+        let (client, selection) = (self.cluster.client, self.options.selection.as_ref());
+        let table: Option<TableName> = selection.map(|only| only.target.table());
+        let only = selection.and_then(Selection::target_key).map(|key| client.scan_order().partition(&key));
+        let is_selected = |address: &Address| {
+            self.targets.contains_key(&Collection::of(address)) && selection.is_none_or(|it| it.matches_key(address))
+        };
+        let scan = |partition| {
+            let entries = stream::try_unfold(client.scan_partition(partition, table.as_ref()), async |mut scan| {
+                Ok::<_, BackupError>(self.cluster.next_entry(&mut scan).await?.map(|entry| (entry, scan)))
+            });
+            let entries = entries.try_filter(|entry| std::future::ready(is_selected(&entry.address)));
+            entries.try_for_each_concurrent(REQUEST_CONCURRENCY, |entry| visit(entry))
+        };
+        let partitions = self.cluster.partitions().filter(|partition| only.is_none_or(|only| only == *partition));
+        stream::iter(partitions).map(Ok).try_for_each_concurrent(PARTITION_CONCURRENCY, scan).await
+    }
+}

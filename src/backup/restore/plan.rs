@@ -1,0 +1,209 @@
+//! The checks that precede a restore. They read the backup's indexes and scan the cluster, but change nothing.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use quorate_client::wall_clock_now;
+use quorate_model::objects::BucketName;
+use quorate_protocol::types::{ConflictPolicy, TableName, plural};
+
+use super::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreTarget};
+use crate::cluster::Cluster;
+use crate::error::{BackupError, Result};
+use crate::manifest::{BackupManifest, ItemCounts};
+use crate::repository::{Inventory, Repository};
+use crate::segment::Segment;
+use crate::verify::invalid_manifest;
+
+/// The maximum number of tables and buckets that an error message lists.
+const LISTED_MAX: usize = 20;
+
+impl<'a> RestorePlan<'a> {
+    /// Plans the restore of a backup.
+    ///
+    /// # Errors
+    /// Fails if the selection is not in the backup, a file is missing, the client lacks access, or the restore would
+    /// overwrite or lose data in a way that `options` do not allow.
+    pub async fn new(
+        cluster: &'a Cluster<'a>,
+        repository: &'a Repository,
+        manifest: BackupManifest,
+        options: RestoreOptions,
+    ) -> Result<Self> {
+        let targets = select_targets(&manifest, &options)?;
+        let (defects, stats) = (RefCell::default(), RefCell::default());
+        let mut plan = Self { cluster, repository, manifest, options, targets, access_additions: 0, defects, stats };
+        plan.check_access().await?;
+        plan.check_backup().await?;
+        plan.check_existing().await?;
+        plan.check_settings().await?;
+        if let hints @ 1.. = plan.manifest.pending_hints {
+            let hints = plural(hints, "hint");
+            cluster.progress.warn(format!("fallback nodes held {hints} during the backup; it may lack those writes"));
+        }
+        Ok(plan)
+    }
+
+    async fn check_access(&mut self) -> Result<()> {
+        let Cluster { client, progress, .. } = self.cluster;
+        if let (None, Some(access)) = (&self.options.selection, &self.manifest.access) {
+            let session = self.cluster.retry(async || Ok(client.policy_session().await?)).await?;
+            let change = access.additions(session.policy(), wall_clock_now());
+            self.access_additions = change.grants().count() + change.credentials().count();
+            for entry in access.absent_from(&change.join(session.policy().clone())) {
+                progress.warn(format!("{entry} is not restored, because the cluster has changed or revoked it"));
+            }
+            if let omitted @ 1.. = access.omitted_credentials {
+                progress.warn(format!("the backup is not encrypted, so it lacks {}", plural(omitted, "credential")));
+            }
+            return Ok(());
+        }
+        if self.options.selection.is_none() {
+            progress.warn("the backup was not made by an administrator, so it has no grants or credentials".to_owned());
+        }
+        for collection in self.targets.keys() {
+            if let Collection::Table(table) = collection {
+                self.cluster.retry(async || Ok(client.tables().check_admin(table).await?)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the selected entries, and checks that their files exist.
+    async fn check_backup(&mut self) -> Result<()> {
+        let counts = RefCell::new(ItemCounts::default());
+        self.for_each_partition(async |directory, segments| {
+            let inventory = directory.list().await?;
+            for segment in segments {
+                let found = self.absorb(self.check_segment(&inventory, segment).await)?;
+                *counts.borrow_mut() += found.unwrap_or_default();
+            }
+            Ok(())
+        })
+        .await?;
+        let (id, counts) = (self.manifest.id, counts.into_inner());
+        if let Some(only) = &self.options.selection
+            && let Some(key) = &only.key
+        {
+            if counts.items == 0 && self.is_intact() {
+                let (key, source) = (key.escape_ascii(), &only.source);
+                return Err(BackupError::Refused(format!("backup {id} has no key \"{key}\" in {source}")));
+            }
+            self.targets.values_mut().for_each(|target| target.counts = counts);
+        }
+        if self.is_intact() && counts != self.targets.values().map(|target| target.counts).sum() {
+            self.defects.get_mut().insert(id, invalid_manifest(id));
+        }
+        if self.is_intact() || self.options.partial {
+            return Ok(());
+        }
+        Err(BackupError::Refused(format!(
+            "the backup is incomplete, so nothing was restored:\n{}run `quorate backup verify` to find an intact \
+             backup, or pass --partial to restore the rest of this one",
+            self.defects.get_mut()
+        )))
+    }
+
+    async fn check_segment(&self, inventory: &Inventory<'_>, segment: &Segment) -> Result<ItemCounts> {
+        let mut counts = ItemCounts::default();
+        inventory.require(&segment.index)?;
+        for entry in segment.read_index(inventory.directory).await? {
+            let (_, entry) = entry?;
+            if self.destination(&entry).is_some() {
+                counts += entry.counts();
+                entry.blob_files().iter().try_for_each(|file| self.absorb(inventory.require(file)).map(drop))?;
+            }
+        }
+        if counts != ItemCounts::default() {
+            inventory.require(&segment.data)?;
+        }
+        Ok(counts)
+    }
+
+    /// Counts what the targets already contain.
+    async fn check_existing(&mut self) -> Result<()> {
+        let existing = RefCell::new(BTreeMap::<_, u64>::new());
+        self.for_each_existing(async |entry| {
+            // If the owners differ, one of them may have missed a delete.
+            let is_live = entry.live && (entry.hash.is_some() || !self.cluster.read(&entry.address).await?.is_absent());
+            *existing.borrow_mut().entry(Collection::of(&entry.address)).or_default() += u64::from(is_live);
+            Ok(())
+        })
+        .await?;
+        for (collection, count) in existing.into_inner() {
+            self.targets.entry(collection).and_modify(|it| (it.existing, it.has_records) = (count, true));
+        }
+        let occupied = list(self.targets.iter().filter(|(_, it)| it.existing > 0).map(|(collection, _)| collection));
+        if occupied.is_empty() || self.options.existing != ExistingPolicy::Refuse {
+            return Ok(());
+        }
+        Err(BackupError::Refused(format!(
+            "the cluster already has data in {occupied}; nothing was changed; pass --existing skip or --existing \
+             replace, restore under another name with --as, or continue an interrupted restore with --resume"
+        )))
+    }
+
+    /// Decides which tables get the backup's settings: those that are restored as a whole, and are empty or replaced.
+    async fn check_settings(&mut self) -> Result<()> {
+        let tables = self.cluster.retry(async || Ok(self.cluster.client.tables().all().await?)).await?;
+        let is_whole = self.options.selection.as_ref().is_none_or(|only| only.key.is_none());
+        for (collection, target) in &mut self.targets {
+            let Collection::Table(table) = collection else { continue };
+            let (saved, current) =
+                (target.new_settings.take(), tables.entry(table.as_str()).and_then(|it| it.settings));
+            let (wanted, effective) = (saved.unwrap_or_default(), current.unwrap_or_default());
+            if is_whole && (target.existing == 0 || self.options.existing.replaces()) {
+                target.new_settings = (wanted != effective || saved.is_some() && current.is_none()).then_some(wanted);
+            } else if (wanted.conflicts, effective.conflicts)
+                == (ConflictPolicy::Siblings, ConflictPolicy::LastWriterWins)
+                && target.counts.values > target.counts.items
+            {
+                return Err(BackupError::Refused(format!(
+                    "{collection} is last-writer-wins and would lose the siblings in the backup; nothing was changed; \
+                     restore under another name with --as, or run `quorate table set --conflicts siblings`"
+                )));
+            } else if wanted != effective {
+                self.cluster.progress.warn(format!("{collection} keeps its settings, which differ from the backup's"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the selected tables and buckets of a backup, under the names that they get in the cluster.
+fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result<BTreeMap<Collection, RestoreTarget>> {
+    let tables = manifest.tables.iter().map(|(name, table)| {
+        let name = TableName::new(name.clone().into()).ok().filter(|name| !name.is_model_table())?;
+        Some((
+            Collection::Table(name),
+            RestoreTarget { counts: table.counts, new_settings: table.settings, ..RestoreTarget::default() },
+        ))
+    });
+    let buckets = manifest.buckets.iter().map(|(name, bucket)| {
+        let target = RestoreTarget { counts: bucket.counts, created: bucket.created, ..RestoreTarget::default() };
+        Some((Collection::Bucket(BucketName::new(name).ok()?), target))
+    });
+    let mut all: BTreeMap<_, _> =
+        tables.chain(buckets).collect::<Option<_>>().ok_or_else(|| invalid_manifest(manifest.id))?;
+    let Some(only) = &options.selection else { return Ok(all) };
+    let (id, source, target) = (manifest.id, &only.source, &only.target);
+    let Some(selected) = all.remove(source) else {
+        let others = if all.is_empty() { "no tables or buckets".to_owned() } else { list(all.keys()) };
+        return Err(BackupError::Refused(format!("backup {id} has no {source}; it has {others}")));
+    };
+    if !only.has_matching_kinds() {
+        return Err(BackupError::Refused(format!(
+            "cannot restore {source} as {target}; either both names or neither must end in .cas, and names that start \
+             with quorate. are reserved"
+        )));
+    }
+    Ok([(target.clone(), selected)].into())
+}
+
+fn list<'a>(mut collections: impl Iterator<Item = &'a Collection>) -> String {
+    let names: Vec<_> = collections.by_ref().take(LISTED_MAX).map(Collection::to_string).collect();
+    match collections.count() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
+}

@@ -1,0 +1,145 @@
+//! Checks that the files of backups exist and are intact. No cluster is needed.
+
+use std::collections::BTreeSet;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::PARTITION_CONCURRENCY;
+use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
+use crate::manifest::{BackupManifest, ItemCounts};
+use crate::progress::Progress;
+use crate::repository::{BackupId, FileRef, FileState, Inventory, MANIFESTS, Repository};
+use crate::segment::{BLOB_BYTES, IndexEntry, Segment};
+
+/// The amount of a backup that a verification reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VerifyDepth {
+    /// Check that every file exists with the right size. Only the files that refer to others are read.
+    Files,
+    /// Also authenticate and decode every file, and compare the number of items and the size of each object.
+    Data,
+}
+
+/// Verifies backups, and returns the unusable files. Data that several of them share is read once.
+///
+/// # Errors
+/// Fails if the repository cannot be accessed.
+pub async fn verify(
+    repository: &Repository,
+    backups: &[BackupId],
+    depth: VerifyDepth,
+    progress: &Progress,
+) -> Result<Defects> {
+    let (mut defects, mut manifests) = (Defects::default(), Vec::new());
+    for id in backups {
+        manifests.extend(repository.manifest(*id, &mut defects).await?);
+    }
+    defects.merge(&verify_manifests(repository, &manifests, depth, progress).await?);
+    Ok(defects)
+}
+
+pub(crate) async fn verify_manifests(
+    repository: &Repository,
+    manifests: &[BackupManifest],
+    depth: VerifyDepth,
+    progress: &Progress,
+) -> Result<Defects> {
+    progress.set_total(manifests.iter().map(BackupManifest::total).sum::<ItemCounts>().bytes);
+    let mut partitions = BTreeSet::new();
+    for manifest in manifests {
+        partitions
+            .extend(manifest.partitions.iter().enumerate().filter_map(|(at, it)| it.and(Some((manifest.source, at)))));
+    }
+    let checks = stream::iter(partitions).map(async |(source, partition)| {
+        let directory = repository.partition(source, partition);
+        PartitionCheck { inventory: &directory.list().await?, depth, progress }.backups(manifests).await
+    });
+    let mut checks = checks.buffer_unordered(PARTITION_CONCURRENCY);
+    let (mut defects, mut totals) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
+    while let Some((found, counts)) = checks.try_next().await? {
+        defects.merge(&found);
+        totals.iter_mut().zip(counts).for_each(|(total, counts)| *total += counts);
+    }
+    let incomplete = defects.backups();
+    for (manifest, total) in manifests.iter().zip(totals) {
+        if depth == VerifyDepth::Data && total != manifest.total() && !incomplete.contains(&manifest.id) {
+            defects.insert(manifest.id, invalid_manifest(manifest.id));
+        }
+    }
+    Ok(defects)
+}
+
+/// Returns the defect of a manifest that has invalid names, or whose counts differ from its intact files.
+pub(crate) fn invalid_manifest(id: BackupId) -> FileDefect {
+    FileDefect { path: format!("{MANIFESTS}/{id}"), defect: Defect::Corrupt }
+}
+
+/// A traversal of the files that backups need from one partition. It marks them in the inventory.
+pub(crate) struct PartitionCheck<'a> {
+    pub(crate) inventory: &'a Inventory<'a>,
+    pub(crate) depth: VerifyDepth,
+    pub(crate) progress: &'a Progress,
+}
+
+impl PartitionCheck<'_> {
+    /// Returns the unusable files and, for each backup, the counts of the entries that were read.
+    pub(crate) async fn backups(&self, manifests: &[BackupManifest]) -> Result<(Defects, Vec<ItemCounts>)> {
+        let directory = self.inventory.directory;
+        let (mut defects, mut counts) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
+        for (manifest, counts) in manifests.iter().zip(&mut counts) {
+            let Some(file) = manifest.partition(directory.source, directory.partition) else { continue };
+            let read = async { self.inventory.require(&file).map(|_| directory.read_manifest(&file))?.await };
+            for segment in defects.absorb(manifest.id, read.await)?.unwrap_or_default().segments {
+                let decode = async || segment.read_data(directory).await?.try_for_each(|entry| entry.map(drop));
+                defects.absorb(manifest.id, self.file(&segment.data, decode).await)?;
+                let found = self.index(manifest.id, &segment, &mut defects).await;
+                *counts += defects.absorb(manifest.id, found)?.unwrap_or_default();
+                self.progress.advance(segment.current_bytes);
+            }
+        }
+        Ok((defects, counts))
+    }
+
+    async fn index(&self, backup: BackupId, segment: &Segment, defects: &mut Defects) -> Result<ItemCounts> {
+        let mut counts = ItemCounts::default();
+        self.inventory.require(&segment.index)?;
+        if segment.has_blobs || self.depth == VerifyDepth::Data {
+            for entry in segment.read_index(self.inventory.directory).await? {
+                let (_, entry) = entry?;
+                if entry.blobs.is_some() && entry.blob_files().len() as u64 != entry.size.div_ceil(BLOB_BYTES as u64) {
+                    return Err(self.inventory.directory.corrupt(&segment.index));
+                }
+                counts += entry.counts();
+                self.blobs(backup, &entry, defects).await?;
+            }
+        }
+        Ok(counts)
+    }
+
+    async fn blobs(&self, backup: BackupId, entry: &IndexEntry, defects: &mut Defects) -> Result<()> {
+        let (directory, mut remaining) = (self.inventory.directory, entry.size);
+        for file in entry.blob_files() {
+            let expected = remaining.min(BLOB_BYTES as u64);
+            let decode = async || match directory.read(file).await?.len() as u64 == expected {
+                true => Ok(()),
+                false => Err(directory.corrupt(file)),
+            };
+            defects.absorb(backup, self.file(file, decode).await)?;
+            remaining -= expected;
+            self.progress.advance(expected);
+        }
+        Ok(())
+    }
+
+    /// Checks a file that refers to no other. `decode` runs at most once per file.
+    async fn file(&self, file: &FileRef, decode: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
+        let state = self.inventory.require(file)?;
+        if self.depth == VerifyDepth::Data && state.get() == FileState::Referenced {
+            state.set(match decode().await {
+                Err(BackupError::File(_)) => FileState::Corrupt,
+                other => other.map(|()| FileState::Intact)?,
+            });
+        }
+        if state.get() == FileState::Corrupt { Err(self.inventory.directory.corrupt(file)) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,394 @@
+//! `quorate backup`: the arguments and the output of the operations in `quorate_backup`.
+
+use std::num::{NonZeroU64, NonZeroUsize};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand};
+use quorate_backup::{
+    BackupId, BackupKey, BackupManifest, Cluster, Defects, ItemCounts, Location, Progress, PrunePlan, Repository,
+    Retention, VerifyDepth,
+};
+use quorate_client::Client;
+use quorate_config::ByteSize;
+use quorate_protocol::types::plural;
+use serde_json::{Value as Json, json};
+
+use super::connection::{Connector, block_on};
+use super::exit_code::{CommandOutcome, UsageError};
+use super::output::{self, Colors};
+use super::progress_bar::ProgressReporter;
+use super::text_table::{TableCell, TableColumn, TextTable};
+use super::units;
+
+mod restore;
+
+/// The time limit of one attempt of a request. Requests queue behind each other, so it exceeds the default.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Back up and restore a running cluster.
+///
+/// Backups are incremental, compressed and encrypted. They are stored in a repository: a directory, or a prefix on any
+/// S3-compatible server. For S3, set `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_REGION`, and if necessary
+/// `AWS_ENDPOINT_URL`, `AWS_CA_BUNDLE` or `AWS_ALLOW_HTTP=true`. See deploy/backup.md.
+#[derive(Debug, Args)]
+pub(crate) struct BackupArgs {
+    /// Directory, or `s3://BUCKET/PREFIX`.
+    #[arg(long, global = true, value_name = "LOCATION", env = "QUORATE_BACKUP_REPOSITORY")]
+    repository: Option<Location>,
+    /// File with the key that encrypts the repository.
+    #[arg(long, global = true, value_name = "FILE", env = "QUORATE_BACKUP_KEY_FILE")]
+    key_file: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long, global = true)]
+    json: bool,
+    #[command(subcommand)]
+    command: BackupCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum BackupCommand {
+    /// Create a repository, and its key file unless that exists.
+    ///
+    /// Keep a copy of the key apart from both the cluster and the repository. No backup can be read without it.
+    Init {
+        /// Empty directory, or `s3://BUCKET/PREFIX` in an existing bucket. Default: --repository.
+        location: Option<Location>,
+        /// Store the data unencrypted. Backups then leave out tokens and access keys.
+        #[arg(long)]
+        no_encryption: bool,
+    },
+    /// Back up all tables, buckets, settings, grants and credentials.
+    ///
+    /// The backup holds every write that a write quorum of owners had when it began, or a later state of that item. It
+    /// is not a snapshot across items. Only changes are transferred, and an interrupted backup continues where it
+    /// stopped. The files are verified before the backup is committed and shown in `quorate status`.
+    ///
+    /// Use an administrator's profile. Read access to all tables and buckets is enough for a backup without grants and
+    /// credentials.
+    Create {
+        #[command(flatten)]
+        limits: LimitArgs,
+        #[command(flatten)]
+        depth: DepthArgs,
+    },
+    /// List the backups, oldest first.
+    List,
+    /// Check that all files of backups exist and have the right size. No cluster is needed.
+    Verify {
+        /// Backup ID, or `latest`. Default: all backups.
+        backup: Option<BackupName>,
+        #[command(flatten)]
+        depth: DepthArgs,
+    },
+    Prune(PruneArgs),
+    Restore(restore::RestoreArgs),
+}
+
+/// Remove old backups, and delete the files that no backup needs.
+///
+/// A backup stays if any --keep option selects it, or if none is given. Only days, weeks and months (in UTC) that have a
+/// backup count, and the backups of each cluster are counted separately. No cluster is needed, and a backup may be
+/// running.
+#[derive(Debug, Args)]
+struct PruneArgs {
+    /// Keep the N newest backups.
+    #[arg(long, value_name = "N")]
+    keep_last: Option<NonZeroUsize>,
+    /// Keep the last backup of each of N days.
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<NonZeroUsize>,
+    /// Keep the last backup of each of N weeks.
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<NonZeroUsize>,
+    /// Keep the last backup of each of N months.
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<NonZeroUsize>,
+    /// Remove this backup, which must not be the newest. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    remove: Vec<BackupId>,
+    /// Show what would be removed, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+struct LimitArgs {
+    /// Limit the traffic with the cluster to this many bytes per second, such as 20MiB. A request counts as at least
+    /// 1KiB.
+    #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
+    rate: Option<NonZeroU64>,
+    /// Time for which a request is retried while too few nodes are available. The command then exits with 5.
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = humantime::parse_duration)]
+    retry_for: Duration,
+}
+
+#[derive(Debug, Args)]
+struct DepthArgs {
+    /// Also download and authenticate every byte, and count the items.
+    #[arg(long)]
+    read_data: bool,
+}
+
+/// A backup as it is named on the command line.
+#[derive(Debug, Clone, Copy)]
+enum BackupName {
+    Latest,
+    Id(BackupId),
+}
+
+impl std::str::FromStr for BackupName {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "latest" { Ok(Self::Latest) } else { text.parse().map(Self::Id) }
+    }
+}
+
+fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
+    let size: ByteSize = text.strip_suffix("/s").unwrap_or(text).parse().map_err(|error| format!("{error}"))?;
+    let rate = NonZeroU64::new(size.as_bytes()).filter(|rate| rate.get() >= 1024);
+    rate.ok_or_else(|| "the rate is in bytes per second and must be at least 1KiB".to_owned())
+}
+
+impl LimitArgs {
+    fn apply<'a>(&self, client: &'a Client, progress: &'a Progress) -> Cluster<'a> {
+        Cluster::new(client, progress, self.rate, self.retry_for)
+    }
+}
+
+impl DepthArgs {
+    const fn get(&self) -> VerifyDepth {
+        if self.read_data { VerifyDepth::Data } else { VerifyDepth::Files }
+    }
+}
+
+/// Runs `quorate backup`.
+pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let dev_admin = connector.dev_admin();
+    let (connector, timeout) = (dev_admin.as_ref().unwrap_or(connector), Some(REQUEST_TIMEOUT));
+    match &args.command {
+        BackupCommand::Init { no_encryption, .. } if *no_encryption == args.key_file.is_some() => {
+            Err(UsageError("pass either --key-file FILE or --no-encryption".to_owned()).into())
+        }
+        BackupCommand::Init { location, .. } => {
+            block_on(args.init(location.clone().map_or_else(|| args.location(), Ok)?))
+        }
+        BackupCommand::Create { limits, depth } => {
+            args.location()?;
+            connector.with_client(timeout, async |client| Box::pin(args.create(client, limits, depth.get())).await)
+        }
+        BackupCommand::List => block_on(args.list()),
+        BackupCommand::Verify { backup, depth } => block_on(args.verify(*backup, depth.get())),
+        BackupCommand::Prune(prune) => block_on(args.prune(prune)),
+        BackupCommand::Restore(restore) => {
+            args.location()?;
+            let options = restore.validate()?;
+            connector.with_client(timeout, async |client| Box::pin(restore.run(args, options, client)).await)
+        }
+    }
+    .map(|()| CommandOutcome::Success)
+}
+
+impl BackupArgs {
+    fn location(&self) -> Result<Location, UsageError> {
+        let missing = || UsageError("no repository; pass --repository or set QUORATE_BACKUP_REPOSITORY".to_owned());
+        self.repository.clone().ok_or_else(missing)
+    }
+
+    async fn open(&self) -> anyhow::Result<Repository> {
+        Ok(Repository::open(self.location()?, self.key_file.as_deref().map(BackupKey::load).transpose()?).await?)
+    }
+
+    fn print(&self, json: &Json, text: &str) -> anyhow::Result<()> {
+        if self.json { output::print_json(json) } else { output::print(format!("{text}\n").as_bytes()) }
+    }
+
+    async fn init(&self, location: Location) -> anyhow::Result<()> {
+        let key_file = self.key_file.as_deref();
+        if let (Some(key), Location::Directory(directory)) = (key_file, &location)
+            && std::path::absolute(key)?.starts_with(directory)
+        {
+            bail!(UsageError::for_argument("--key-file", &"the key must not be stored in the repository"));
+        }
+        let key =
+            || key_file.map(|it| if it.exists() { BackupKey::load(it) } else { BackupKey::create(it) }).transpose();
+        let name = Repository::init(location, key).await?.location().to_string();
+        let advice = key_file.map_or_else(
+            || "it is not encrypted, so backups leave out tokens and access keys".to_owned(),
+            |path| format!("keep a copy of {} in a safe place; no backup can be read without it", path.display()),
+        );
+        self.print(
+            &json!({ "repository": name, "encrypted": key_file.is_some() }),
+            &format!("created repository {name}\n{advice}"),
+        )
+    }
+
+    async fn create(&self, client: &Client, limits: &LimitArgs, depth: VerifyDepth) -> anyhow::Result<()> {
+        let (repository, progress, started) = (self.open().await?, Progress::default(), Instant::now());
+        let cluster = limits.apply(client, &progress);
+        let backup =
+            show_progress("backing up", &progress, quorate_backup::create(&cluster, &repository, depth)).await?;
+        let recorded = cluster.record_backup(&repository, backup.id, started).await;
+        let text = format!(
+            "backup {}: {}, {}, {}, {}; {} changed, {} deleted; {} uploaded",
+            backup.id,
+            plural(backup.tables().len(), "table"),
+            plural(backup.tables().sum::<ItemCounts>().items, "item"),
+            plural(backup.buckets().len(), "bucket"),
+            plural(backup.buckets().sum::<ItemCounts>().items, "object"),
+            backup.changed,
+            backup.deleted,
+            units::bytes(backup.uploaded_bytes),
+        );
+        let printed = self.print(&backup_json(&backup), &text);
+        recorded.context("the backup is complete, but `quorate status` and the metrics do not show it").and(printed)
+    }
+
+    async fn list(&self) -> anyhow::Result<()> {
+        let repository = self.open().await?;
+        let (mut defects, mut all, mut rows) = (Defects::default(), Vec::new(), Vec::new());
+        for id in repository.backups().await? {
+            let Some(backup) = repository.manifest(id, &mut defects).await? else { continue };
+            all.push(backup_json(&backup));
+            let age = quorate_client::wall_clock_now().as_millis().saturating_sub(backup.started.as_millis());
+            rows.push([
+                id.to_string(),
+                backup.cluster.chars().take(8).collect(),
+                units::age(Duration::from_millis(age)),
+                backup.tables().sum::<ItemCounts>().items.to_string(),
+                backup.buckets().sum::<ItemCounts>().items.to_string(),
+                units::bytes(backup.total().bytes),
+                units::bytes(backup.uploaded_bytes),
+            ]);
+        }
+        let [id, cluster] = ["BACKUP", "CLUSTER"].map(|name| TableColumn::text(name, 0));
+        let [age, items, objects, size, uploaded] =
+            ["AGE", "ITEMS", "OBJECTS", "SIZE", "UPLOADED"].map(|name| TableColumn::number(name, 0));
+        let printed = self.print(&Json::Array(all), &render(&[id, cluster, age, items, objects, size, uploaded], rows));
+        require_intact(&defects, "some backups cannot be listed", "remove them with `quorate backup prune --remove`")
+            .and(printed)
+    }
+
+    async fn verify(&self, name: Option<BackupName>, depth: VerifyDepth) -> anyhow::Result<()> {
+        let (repository, progress) = (self.open().await?, Progress::default());
+        let mut ids = match name {
+            Some(name) => vec![name.resolve(&repository).await?],
+            None => existing_backups(&repository).await?,
+        };
+        let verify = quorate_backup::verify(&repository, &ids, depth, &progress);
+        let defects = show_progress("verifying", &progress, verify).await?;
+        let incomplete = defects.backups();
+        let passed = if depth == VerifyDepth::Data { "all data is intact" } else { "all files are present" };
+        let line = |id| format!("backup {id}: {}", if incomplete.contains(id) { "INCOMPLETE" } else { passed });
+        let text = ids.iter().map(line).collect::<Vec<_>>().join("\n");
+        ids.retain(|id| !incomplete.contains(id));
+        let json =
+            json!({ "intact": ids_json(&ids), "incomplete": ids_json(&incomplete), "defects": defects_json(&defects) });
+        let printed = self.print(&json, &text);
+        let remedy = "replace these files from a copy; or delete them, and the next backup uploads their items again";
+        require_intact(&defects, "verification failed", remedy).and(printed)
+    }
+
+    async fn prune(&self, args: &PruneArgs) -> anyhow::Result<()> {
+        let (repository, progress) = (self.open().await?, Progress::default());
+        let [last, daily, weekly, monthly] =
+            [args.keep_last, args.keep_daily, args.keep_weekly, args.keep_monthly].map(|it| it.map_or(0, usize::from));
+        let plan = PrunePlan::new(&repository, Retention { last, daily, weekly, monthly }, &args.remove).await?;
+        let sweep = async { if args.dry_run { plan.dry_run(&progress).await } else { plan.execute(&progress).await } };
+        let stats = show_progress("pruning", &progress, sweep).await?;
+        let [remove, keep, delete] =
+            if args.dry_run { ["would remove", "would keep", "delete"] } else { ["removed", "kept", "deleted"] };
+        let mut lines: Vec<_> = plan.removed().iter().map(|id| format!("{remove} backup {id}")).collect();
+        let (kept, files) = (plural(plan.kept().len(), "backup"), plural(stats.files, "file"));
+        lines.push(format!("{keep} {kept} and {delete} {files} ({})", units::bytes(stats.bytes)));
+        let json = json!({
+            "dry_run": args.dry_run,
+            "kept": ids_json(&plan.kept()),
+            "removed": ids_json(plan.removed()),
+            "deleted_files": stats.files,
+            "deleted_bytes": stats.bytes,
+            "defects": defects_json(&stats.defects),
+        });
+        let printed = self.print(&json, &lines.join("\n"));
+        let remedy = "replace these files from a copy, or give up the backups with --remove";
+        require_intact(&stats.defects, "partitions with unusable files were not pruned", remedy).and(printed)
+    }
+}
+
+impl BackupName {
+    async fn resolve(self, repository: &Repository) -> anyhow::Result<BackupId> {
+        match self {
+            Self::Id(id) => Ok(id),
+            Self::Latest => Ok(existing_backups(repository).await?.pop().expect("the list is not empty")),
+        }
+    }
+}
+
+/// Lists the backups, and fails if there are none.
+async fn existing_backups(repository: &Repository) -> anyhow::Result<Vec<BackupId>> {
+    let backups = repository.backups().await?;
+    if backups.is_empty() {
+        bail!("{} has no finished backup; run `quorate backup create`", repository.location());
+    }
+    Ok(backups)
+}
+
+fn require_intact(defects: &Defects, summary: &str, remedy: &str) -> anyhow::Result<()> {
+    if defects.is_empty() { Ok(()) } else { bail!("{summary}:\n{defects}{remedy}") }
+}
+
+/// Runs `work`, and shows its progress and its warnings on standard error.
+async fn show_progress<T>(verb: &'static str, progress: &Progress, work: impl Future<Output = T>) -> T {
+    let (mut work, mut reporter) = (Box::pin(work), ProgressReporter::for_bytes(verb));
+    loop {
+        let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await;
+        for warning in progress.take_warnings() {
+            reporter.println(&format!("warning: {warning}"));
+        }
+        if let Ok(result) = result {
+            reporter.finish();
+            return result;
+        }
+        if let (done, total @ 1..) = progress.bytes() {
+            reporter.set_total(total);
+            reporter.update(done, String::new);
+        }
+    }
+}
+
+fn render<const N: usize>(columns: &[TableColumn; N], rows: Vec<[String; N]>) -> String {
+    let rows = rows.into_iter().map(|row| row.map(TableCell::new).into()).collect();
+    TextTable::new(columns, rows).render(None, Colors::for_stdout()).0.join("\n")
+}
+
+fn backup_json(backup: &BackupManifest) -> Json {
+    json!({
+        "id": backup.id.to_string(),
+        "cluster": backup.cluster,
+        "started": output::format_time(backup.started),
+        "finished": output::format_time(backup.finished),
+        "tables": backup.tables().len(),
+        "items": backup.tables().sum::<ItemCounts>().items,
+        "buckets": backup.buckets().len(),
+        "objects": backup.buckets().sum::<ItemCounts>().items,
+        "bytes": backup.total().bytes,
+        "changed": backup.changed,
+        "deleted": backup.deleted,
+        "uploaded_bytes": backup.uploaded_bytes,
+        "pending_hints": backup.pending_hints,
+    })
+}
+
+fn ids_json<'a>(ids: impl IntoIterator<Item = &'a BackupId>) -> Json {
+    ids.into_iter().map(BackupId::to_string).collect()
+}
+
+fn defects_json(defects: &Defects) -> Json {
+    let files = defects.files();
+    files
+        .map(|(path, defect, ids)| json!({ "file": path, "defect": defect.to_string(), "backups": ids_json(ids) }))
+        .collect()
+}

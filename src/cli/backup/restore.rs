@@ -1,0 +1,184 @@
+//! `quorate backup restore`.
+
+use anyhow::{Context as _, bail};
+use clap::{Args, ValueEnum};
+use quorate_backup::{
+    Collection, Defects, ExistingPolicy, Progress, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection,
+};
+use quorate_client::Client;
+use quorate_model::objects::BucketName;
+use quorate_protocol::types::{TableName, plural};
+use serde_json::{Value as Json, json};
+
+use super::{BackupArgs, BackupName, LimitArgs, defects_json, render, require_intact, show_progress};
+use crate::cli::address::{from_base64, invalid_base64, parse_table_name};
+use crate::cli::confirm::confirm;
+use crate::cli::exit_code::UsageError;
+use crate::cli::tables::describe_settings;
+use crate::cli::text_table::TableColumn;
+use crate::cli::{output, units};
+
+/// Restore a backup, or one of its tables, buckets or keys.
+///
+/// The cluster may have any size and partition count. The command shows a plan and asks before it writes. It refuses
+/// tables and buckets that have data unless --existing is given, and never touches those that the backup lacks.
+///
+/// A full restore needs an administrator's profile, and also adds the grants and credentials. For one table, admin
+/// access to it is enough.
+#[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
+pub(super) struct RestoreArgs {
+    /// Backup ID, or `latest`.
+    backup: BackupName,
+    /// Restore only this table.
+    #[arg(long, group = "only", value_parser = parse_table_name)]
+    table: Option<TableName>,
+    /// Restore only this bucket.
+    #[arg(long, group = "only", value_parser = BucketName::new)]
+    bucket: Option<BucketName>,
+    /// Restore only the items of this key in the table, or this object in the bucket.
+    #[arg(long, requires = "only", allow_hyphen_values = true)]
+    key: Option<String>,
+    /// Decode --key from base64.
+    #[arg(long, requires = "key")]
+    base64: bool,
+    /// Restore into the table or bucket with this name.
+    #[arg(long = "as", requires = "only", value_name = "NAME")]
+    new_name: Option<String>,
+    /// Action for items and objects that the cluster already has.
+    #[arg(long, value_name = "ACTION")]
+    existing: Option<ExistingAction>,
+    /// Delete everything in the restored tables and buckets (or under --key) that the backup does not have.
+    #[arg(long, requires = "existing")]
+    delete_others: bool,
+    /// Continue an interrupted restore. What it has written is compared instead of written again.
+    #[arg(long)]
+    resume: bool,
+    /// Restore the intact part of a backup that has unusable files. The command still fails.
+    #[arg(long, conflicts_with = "delete_others")]
+    partial: bool,
+    /// Show the plan, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum ExistingAction {
+    /// Keep them.
+    Skip,
+    /// Replace them, and the settings of their table, with those in the backup.
+    Replace,
+}
+
+impl RestoreArgs {
+    pub(super) fn validate(&self) -> Result<RestoreOptions, UsageError> {
+        let source = self.table.clone().map(Collection::Table).or_else(|| self.bucket.clone().map(Collection::Bucket));
+        let existing = match (self.existing, self.resume) {
+            (None, false) => ExistingPolicy::Refuse,
+            (None, true) | (Some(ExistingAction::Skip), _) => ExistingPolicy::Skip,
+            (Some(ExistingAction::Replace), false) => ExistingPolicy::Replace,
+            (Some(ExistingAction::Replace), true) => ExistingPolicy::ReplaceDifferent,
+        };
+        let selection = source.map(|source| self.select(source)).transpose()?;
+        Ok(RestoreOptions { selection, existing, delete_others: self.delete_others, partial: self.partial })
+    }
+
+    fn select(&self, source: Collection) -> Result<Selection, UsageError> {
+        let target = match (&self.new_name, &source) {
+            (None, _) => Ok(source.clone()),
+            (Some(name), Collection::Table(_)) => parse_table_name(name).map(Collection::Table),
+            (Some(name), Collection::Bucket(_)) => {
+                BucketName::new(name).map(Collection::Bucket).map_err(|it| it.to_string())
+            }
+        };
+        let key = match &self.key {
+            Some(text) if self.base64 => Some(from_base64(text).ok_or_else(|| invalid_base64("--key", text))?),
+            text => text.clone().map(Into::into),
+        };
+        Ok(Selection { source, target: target.map_err(|reason| UsageError::for_argument("--as", &reason))?, key })
+    }
+
+    pub(super) async fn run(&self, args: &BackupArgs, options: RestoreOptions, client: &Client) -> anyhow::Result<()> {
+        let (repository, progress, mut defects) = (args.open().await?, Progress::default(), Defects::default());
+        let id = self.backup.resolve(&repository).await?;
+        let Some(backup) = repository.manifest(id, &mut defects).await? else {
+            bail!("nothing was restored:\n{defects}choose a backup that `quorate backup list` shows");
+        };
+        let (from, into) = (backup.cluster.clone(), client.view().cluster.to_string());
+        let (cluster, effect) = (self.limits.apply(client, &progress), describe_effect(&options));
+        let plan =
+            show_progress("planning", &progress, RestorePlan::new(&cluster, &repository, backup, options)).await?;
+        let text = format!("restoring backup {id} of cluster {from:.8} into cluster {into:.8}\n{}", plan_text(&plan));
+        if self.dry_run {
+            return args.print(&plan_json(&plan), &format!("{text}\n{effect}"));
+        }
+        output::print_stderr(&text);
+        // The connections must be served while the prompt waits.
+        let yes = self.yes;
+        if !tokio::task::spawn_blocking(move || confirm(&effect, yes)).await?? {
+            bail!("canceled; nothing was changed");
+        }
+        let result = show_progress("restoring", &progress, plan.execute()).await;
+        let (stats, defects) = result.context("the restore is incomplete; repeat the command with --resume")?;
+        let RestoreStats { restored, unchanged, skipped, expired, deleted, adjusted_times } = stats;
+        if adjusted_times > 0 {
+            let times = plural(adjusted_times, "write time");
+            output::print_stderr(&format!("warning: replaced {times} in the future with the current time"));
+        }
+        let mut json = json!(stats);
+        (json["id"], json["defects"]) = (id.to_string().into(), defects_json(&defects));
+        let text = format!(
+            "{restored} restored, {unchanged} unchanged, {skipped} skipped, {expired} expired, {deleted} deleted"
+        );
+        let printed = args.print(&json, &text);
+        let remedy = "everything else was restored; `quorate backup verify --read-data` shows which backups are intact";
+        require_intact(&defects, "the restore is incomplete", remedy).and(printed)
+    }
+}
+
+fn describe_effect(options: &RestoreOptions) -> String {
+    let existing = if options.existing.replaces() { "OVERWRITES existing data" } else { "adds the missing data" };
+    let others = if options.delete_others { ", and DELETES what the backup does not have" } else { "" };
+    format!("the restore {existing}{others}")
+}
+
+fn new_settings(collection: &Collection, target: &RestoreTarget) -> Option<String> {
+    let Collection::Table(table) = collection else { return None };
+    Some(describe_settings(table, &target.new_settings?))
+}
+
+fn plan_text(plan: &RestorePlan<'_>) -> String {
+    let [name, settings] = ["TARGET", "NEW SETTINGS"].map(|name| TableColumn::text(name, 0));
+    let [items, size, existing] = ["IN BACKUP", "SIZE", "IN CLUSTER"].map(|name| TableColumn::number(name, 0));
+    let rows = plan.targets().iter().map(|(name, target)| {
+        let (counts, settings) = (target.counts, new_settings(name, target).unwrap_or_else(|| "-".to_owned()));
+        [name.to_string(), counts.items.to_string(), units::bytes(counts.bytes), target.existing.to_string(), settings]
+    });
+    let table = render(&[name, items, size, existing, settings], rows.collect());
+    match plan.access_additions() {
+        0 => table,
+        count => format!("{table}\ngrants and credentials to add: {count}"),
+    }
+}
+
+fn plan_json(plan: &RestorePlan<'_>) -> Json {
+    let targets = plan.targets().iter().map(|(collection, target)| {
+        let (kind, name) = match collection {
+            Collection::Table(table) => ("table", table.as_str()),
+            Collection::Bucket(bucket) => ("bucket", bucket.as_str()),
+        };
+        json!({
+            kind: name,
+            "items": target.counts.items,
+            "bytes": target.counts.bytes,
+            "existing": target.existing,
+            "new_settings": new_settings(collection, target),
+        })
+    });
+    json!({ "dry_run": true, "targets": targets.collect::<Json>(), "access_additions": plan.access_additions() })
+}
