@@ -118,7 +118,7 @@ impl<'a> PrunePlan<'a> {
         }
         if !defects.is_empty() {
             return Err(BackupError::Refused(format!(
-                "cannot tell which files are needed, so nothing was deleted:\n{defects}give up these backups with --remove"
+                "cannot tell which files are needed, so nothing was deleted:\n{defects}remove the backups with --remove"
             )));
         }
         // The backups of a new, empty cluster must not displace those of the cluster that it replaces.

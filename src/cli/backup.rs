@@ -89,8 +89,8 @@ enum BackupCommand {
 
 /// Remove old backups, and delete the files that no backup needs.
 ///
-/// A backup stays if any --keep option selects it, or if none is given. Only days, weeks and months (in UTC) that have a
-/// backup count, and the backups of each cluster are counted separately. No cluster is needed, and a backup may be
+/// A backup stays if any --keep option selects it, or if none is given. Only days, weeks and months (in UTC) that have
+/// a backup count, and the backups of each cluster are counted separately. No cluster is needed, and a backup may be
 /// running.
 #[derive(Debug, Args)]
 struct PruneArgs {

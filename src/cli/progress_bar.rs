@@ -58,8 +58,11 @@ impl ProgressReporter {
         let bar = io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
             bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()));
-            bar.set_position(initial);
-            bar.reset_eta();
+            // The bar is first drawn by an update, when the total is known.
+            if initial > 0 {
+                bar.set_position(initial);
+                bar.reset_eta();
+            }
             bar
         });
         Self { verb, unit, total, initial, started: now, last_logged: now, bar }

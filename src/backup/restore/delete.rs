@@ -1,7 +1,7 @@
 //! Deletes the items and objects of the restored tables and buckets that the backup does not have.
 //!
 //! The cluster may order its keys differently than the backup does, so the two lists cannot be merged. Instead, the
-//! backup's addresses are held in memory as hashes. A large backup takes several passes, each for a share of the hashes.
+//! backup's addresses are held in memory as hashes. A large backup takes several passes, each for a share of them.
 
 use std::cell::RefCell;
 use std::hash::Hash as _;

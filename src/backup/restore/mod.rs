@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{ScanEntry, wall_clock_now};
+use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{Address, TableName, WallTime};
 use serde::Serialize;
@@ -103,7 +104,7 @@ pub struct RestorePlan<'a> {
     manifest: BackupManifest,
     options: RestoreOptions,
     targets: BTreeMap<Collection, RestoreTarget>,
-    access_additions: usize,
+    access_additions: AccessPolicy,
     defects: RefCell<Defects>,
     stats: RefCell<RestoreStats>,
 }
@@ -114,15 +115,15 @@ impl RestorePlan<'_> {
         &self.targets
     }
 
-    /// Returns the number of grants and credentials that the restore adds.
-    pub const fn access_additions(&self) -> usize {
-        self.access_additions
+    /// Returns the grants and credentials that the restore adds.
+    pub const fn access_additions(&self) -> &AccessPolicy {
+        &self.access_additions
     }
 
     /// Restores everything that is intact. The restore is complete only if the returned report is empty.
     ///
     /// # Errors
-    /// After an error, part of the data may have been written. Plan again with another [`ExistingPolicy`] than `Refuse`.
+    /// After an error, part of the data may have been written. Any [`ExistingPolicy`] but `Refuse` resumes it.
     pub async fn execute(self) -> Result<(RestoreStats, Defects)> {
         let expected: ItemCounts = self.targets.values().map(|target| target.counts).sum();
         self.cluster.progress.set_total(expected.bytes);
@@ -174,7 +175,9 @@ impl RestorePlan<'_> {
     }
 
     async fn restore_access(&self) -> Result<()> {
-        let Some(access) = self.manifest.access.as_ref().filter(|_| self.access_additions > 0) else { return Ok(()) };
+        let Some(access) = self.manifest.access.as_ref().filter(|_| !self.access_additions.is_empty()) else {
+            return Ok(());
+        };
         let apply = async || {
             let mut session = self.cluster.client.policy_session().await?;
             let change = access.additions(session.policy(), wall_clock_now());

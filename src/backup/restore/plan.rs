@@ -31,8 +31,8 @@ impl<'a> RestorePlan<'a> {
         options: RestoreOptions,
     ) -> Result<Self> {
         let targets = select_targets(&manifest, &options)?;
-        let (defects, stats) = (RefCell::default(), RefCell::default());
-        let mut plan = Self { cluster, repository, manifest, options, targets, access_additions: 0, defects, stats };
+        let (access_additions, defects, stats) = Default::default();
+        let mut plan = Self { cluster, repository, manifest, options, targets, access_additions, defects, stats };
         plan.check_access().await?;
         plan.check_backup().await?;
         plan.check_existing().await?;
@@ -49,7 +49,7 @@ impl<'a> RestorePlan<'a> {
         if let (None, Some(access)) = (&self.options.selection, &self.manifest.access) {
             let session = self.cluster.retry(async || Ok(client.policy_session().await?)).await?;
             let change = access.additions(session.policy(), wall_clock_now());
-            self.access_additions = change.grants().count() + change.credentials().count();
+            self.access_additions = change.clone();
             for entry in access.absent_from(&change.join(session.policy().clone())) {
                 progress.warn(format!("{entry} is not restored, because the cluster has changed or revoked it"));
             }

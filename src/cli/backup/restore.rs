@@ -160,10 +160,13 @@ fn plan_text(plan: &RestorePlan<'_>) -> String {
         [name.to_string(), counts.items.to_string(), units::bytes(counts.bytes), target.existing.to_string(), settings]
     });
     let table = render(&[name, items, size, existing, settings], rows.collect());
-    match plan.access_additions() {
-        0 => table,
-        count => format!("{table}\ngrants and credentials to add: {count}"),
-    }
+    access_additions(plan).iter().fold(table, |text, addition| text + "\nadd " + addition)
+}
+
+fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
+    let policy = plan.access_additions();
+    let grants = policy.grants().map(|(principal, pattern, level)| format!("grant {principal} {level} {pattern}"));
+    grants.chain(policy.credentials().map(|(id, it)| format!("credential {id} of {}", it.principal))).collect()
 }
 
 fn plan_json(plan: &RestorePlan<'_>) -> Json {
@@ -180,5 +183,5 @@ fn plan_json(plan: &RestorePlan<'_>) -> Json {
             "new_settings": new_settings(collection, target),
         })
     });
-    json!({ "dry_run": true, "targets": targets.collect::<Json>(), "access_additions": plan.access_additions() })
+    json!({ "dry_run": true, "targets": targets.collect::<Json>(), "access_additions": access_additions(plan) })
 }
