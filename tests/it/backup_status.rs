@@ -16,10 +16,10 @@ pub(crate) fn record(
     repository: &str,
     id: &str,
     hours: u64,
-) -> Result<(), ClientError> {
+) -> Result<(), Box<ClientError>> {
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials(identity));
     runtime().block_on(async {
-        Client::connect(options).await?.record_backup(repository, id, Duration::from_hours(hours)).await
+        Ok(Client::connect(options).await?.record_backup(repository, id, Duration::from_hours(hours)).await?)
     })
 }
 
