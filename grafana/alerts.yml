@@ -250,3 +250,22 @@ groups:
           summary: "{{ $labels.cluster }}: p99 fsync latency on {{ $labels.node }} is {{ $value | humanizeDuration }}"
           description: "With durability sync, every write waits for an fsync."
           runbook: "On {{ $labels.node }}, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing. See deploy/README.md#slow-disk."
+
+  - name: quorate-backups
+    rules:
+      - alert: QuorateBackupTooOld
+        expr: time() - max by (cluster, repository) (quorate_backup_last_success_timestamp_seconds) > 26 * 3600
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: the last verified backup in {{ $labels.repository }} is {{ $value | humanizeDuration }} old"
+          description: "The daily backup has failed, has not run, or is still running. A restore would lose all later writes."
+          runbook: "Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the CronJob. See deploy/README.md#missing-backups."
+      - alert: QuorateNeverBackedUp
+        expr: max by (cluster) (quorate_backup_repositories) == 0
+        for: 2h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: no verified backup has been recorded"
+          description: "Replication does not protect against a mistaken delete or the loss of a site."
+          runbook: "Schedule `quorate backup create`, or find out why it fails. See deploy/README.md#missing-backups."

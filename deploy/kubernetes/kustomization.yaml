@@ -7,6 +7,7 @@ resources:
   - services.yaml
   - statefulset.yaml
   - disruption-budget.yaml
+  - backup-cronjob.yaml
   # Remove this line before you change the members of the cluster.
   - create-job.yaml
 images:

@@ -961,3 +961,52 @@ tests:
         description: The item was restored from its readable copies, which may lack an acknowledged write.
         runbook: Check the disks of all nodes with `smartctl -a /dev/DISK`, and compare important data
           with a recent export. See deploy/README.md#corruption.
+- name: an old backup fires unless any node knows a newer one in its repository
+  interval: 2m
+  input_series:
+  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n1", repository="/late"}
+    values: '-92400+0x20'
+  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n1", repository="/current"}
+    values: '-92400+0x20'
+  - series: quorate_backup_last_success_timestamp_seconds{cluster="c", node="n2", repository="/current"}
+    values: -92400+0x5 0x15
+  alert_rule_test:
+  - eval_time: 18m
+    alertname: QuorateBackupTooOld
+    exp_alerts: []
+  - eval_time: 30m
+    alertname: QuorateBackupTooOld
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        repository: /late
+        severity: page
+      exp_annotations:
+        summary: 'c: the last verified backup in /late is 1d 2h 10m 0s old'
+        description: The daily backup has failed, has not run, or is still running. A restore would lose
+          all later writes.
+        runbook: Run `journalctl -u quorate-backup -n 50` on the backup host, or read the logs of the
+          CronJob. See deploy/README.md#missing-backups.
+- name: a cluster without a backup fires after two hours
+  interval: 2m
+  input_series:
+  - series: quorate_backup_repositories{cluster="c", node="n1"}
+    values: '0x70'
+  - series: quorate_backup_repositories{cluster="d", node="n1"}
+    values: '0x70'
+  - series: quorate_backup_repositories{cluster="d", node="n2"}
+    values: 0x30 1x40
+  alert_rule_test:
+  - eval_time: 110m
+    alertname: QuorateNeverBackedUp
+    exp_alerts: []
+  - eval_time: 130m
+    alertname: QuorateNeverBackedUp
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: no verified backup has been recorded'
+        description: Replication does not protect against a mistaken delete or the loss of a site.
+        runbook: Schedule `quorate backup create`, or find out why it fails. See deploy/README.md#missing-backups.

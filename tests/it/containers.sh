@@ -43,7 +43,8 @@ cleanup() {
     if ((code != 0)); then
         for machine in "${all[@]}"; do
             log "--- journal of $machine"
-            on "$machine" journalctl --no-pager --quiet --lines 60 --unit quorate 2>&1 || tail -20 "$dir/$machine.console"
+            on "$machine" journalctl --no-pager --quiet --lines 60 --unit 'quorate*' 2>&1 ||
+                tail -20 "$dir/$machine.console"
         done
     fi
     local pids=("${leader[@]}" "${supervisor[@]}")

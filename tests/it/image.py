@@ -111,7 +111,29 @@ def probe_by_pod_address(engine):
     assert request(dev, "/v1/kv/default/k", host="dev", body="value")[0] == 200
     assert dev.exec("quorate", "get", "k").stdout == "value"
     assert "AccessDenied" in request(dev, "/", port=7400)[1]
+    check_backup_cron_job(kubelet, dev)
     dev.stop()
+
+
+def check_backup_cron_job(kubelet, dev):
+    """Runs the containers of the CronJob, with the development cluster `dev` as the S3 server."""
+    roots = "/etc/ssl/certs/ca-certificates.crt"
+    assert ssl.create_default_context(cafile=kubelet.engine.root + roots).get_ca_certs()
+    # The first object creates the bucket.
+    dev.exec("quorate", "object", "put", "backups/unrelated", roots).check_returncode()
+    key = find_json(dev.exec(*"quorate access key add dev --json".split()).stdout)
+    settings = {
+        "QUORATE_BACKUP_REPOSITORY": "s3://backups/daily",
+        "AWS_ENDPOINT_URL": f"http://{dev.ip}:7400",
+        "AWS_ALLOW_HTTP": "true",
+        "AWS_ACCESS_KEY_ID": key["access_key"],
+        "AWS_SECRET_ACCESS_KEY": key["secret_key"],
+    }
+    run("env", "-i", *map("=".join, settings.items()), sys.argv[1], "backup", "init", "--key-file", "repository.key")
+    kubelet.create_secret("quorate-backup", {name: value.encode() for name, value in settings.items()})
+    kubelet.create_secret("quorate-backup-key", {"repository.key": Path("repository.key").read_bytes()})
+    kubelet.run_cron_job()
+    assert " in s3://backups/daily)" in kubelet.start_cli("status").finish()
 
 
 def pods_restart_on_new_addresses_without_a_failed_write(engine):

@@ -177,6 +177,9 @@ class Kubelet:
         for volume in self.secret_volumes:
             self.write_secret(*volume)
 
+    def create_secret(self, name, entries):
+        self.secrets[name] = {key: base64.b64encode(value) for key, value in entries.items()}
+
     def write_secret(self, path, source, group):
         """Writes the files into a new directory, and switches the symbolic link `..data` to it."""
         previous, current = (path / "..data").resolve(), path / f"..{time.time_ns()}"
@@ -228,6 +231,9 @@ class Kubelet:
             return re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], text)
 
         fields = {"metadata.name": pod, "metadata.namespace": self.namespace}
+        for source in container.get("envFrom", []):
+            secret = self.secrets[source["secretRef"]["name"]]
+            env |= {name: base64.b64decode(text).decode() for name, text in secret.items()}
         for variable in container["env"]:
             source = variable.get("valueFrom")
             env[variable["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else expand(variable["value"])
@@ -250,6 +256,11 @@ class Kubelet:
 
     def start_job(self):
         return self.start_pod("create", self.job["template"]["spec"])
+
+    def run_cron_job(self):
+        spec = self.all("CronJob")[0]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+        for container in spec["initContainers"] + spec["containers"]:
+            self.start_pod("backup", spec | {"containers": [container]}).finish()
 
     def start_cli(self, line):
         profile = "/etc/quorate/certs/admin.toml"

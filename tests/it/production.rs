@@ -1,5 +1,6 @@
 //! Runs the commands under "Three-node cluster" in `deploy/install.md` and "Cluster changes" in `deploy/README.md`
-//! verbatim. Each server is a container with its own systemd, and uses the real package and unit files.
+//! verbatim, and those under "systemd" in `deploy/backup-schedule.md`. Each server is a container with its own systemd,
+//! and uses the real package and unit files.
 //!
 //! | In the documentation | In this test |
 //! |---|---|
@@ -34,6 +35,13 @@ for machine in n1 n2 n3; do
     until_succeeds "$machine is a member" on "$machine" 'systemctl show quorate --property=StatusText | grep member'
     show "$machine" ActiveState,SubState,StatusText,NRestarts,Type,WatchdogUSec
     on "$machine" stat --format="'%a %U:%G %n'" /etc/quorate /etc/quorate/node.key /var/lib/quorate
+done
+log "--- scheduled backups"
+[[ $(on n1 systemctl is-enabled quorate-backup.timer) == disabled ]] || die "the package has enabled the timer"
+run_all "$dir/backup"
+on n1 systemctl is-active --quiet quorate-backup.timer
+for secret in /etc/quorate/backup.env /etc/quorate-backup/{backup,repository}.key; do
+    on n1 "test -s $secret && runuser -u quorate -- test ! -r $secret" || die "$secret is missing or not private"
 done
 log "--- a reload with systemctl"
 on n1 sed -i "'s/# level = \"info\"/level = \"debug\"/'" /etc/quorate/quorate.toml
@@ -77,9 +85,9 @@ fn page(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).expect("read the page")
 }
 
-/// Parses the commands of the installation guide into pairs of prompt and command.
-fn commands(install_guide: &str) -> Vec<(String, String)> {
-    let section = install_guide.split("\n## Three-node cluster\n").nth(1).expect("install.md has this section");
+/// Parses the commands under a heading into pairs of prompt and command.
+fn commands(page: &str, heading: &str) -> Vec<(String, String)> {
+    let section = page.split(&format!("\n## {heading}\n")).nth(1).expect("the page has this section");
     let block = section.split("```").nth(1).expect("the section has a code block");
     let mut commands: Vec<(String, String)> = Vec::new();
     let mut open = false;
@@ -168,10 +176,11 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
     }
     let about = tool(&["--field", &path]);
     let version = format!("Version: {}", env!("CARGO_PKG_VERSION"));
-    assert!(about.contains(&version) && about.contains("libc6 (>= "), "{about}");
+    assert!(about.contains(&version) && about.contains("libc6 (>= ") && about.contains("ca-certificates"), "{about}");
     let control = directory.path().join("control");
     tool(&["--control", &path, &path_string(&control)]);
-    assert_eq!(fs::read_to_string(control.join("conffiles")).expect("conffiles"), "/etc/quorate/quorate.toml\n");
+    let conffiles = fs::read_to_string(control.join("conffiles")).expect("conffiles");
+    assert_eq!(conffiles, "/etc/quorate/backup.env\n/etc/quorate/quorate.toml\n");
     let postinst = fs::read_to_string(control.join("postinst")).expect("read postinst");
     assert!(!postinst.contains("systemctl start") && !postinst.contains("deb-systemd"), "{postinst}");
     // The packaged binary is stripped of debug information.
@@ -183,7 +192,8 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
 #[test]
 fn documented_installation_and_cluster_changes_work_verbatim() {
     let (install_guide, runbook) = (page("deploy/install.md"), page("deploy/README.md"));
-    let commands = commands(&install_guide);
+    let backup = commands(&page("deploy/backup-schedule.md"), "systemd");
+    let commands = commands(&install_guide, "Three-node cluster");
     assert!((5..=COMMANDS_MAX).contains(&commands.len()), "{} commands: {commands:#?}", commands.len());
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let package = package(directory.path());
@@ -198,8 +208,9 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     assert_eq!((growing.len(), replacing.len()), (11, 8), "{growing:#?}{replacing:#?}");
     file("growing", &(growing.join("\n") + "\n"));
     file("replacing", &(replacing.join("\n") + "\n"));
-    let script: Vec<String> = commands.iter().map(|(prompt, command)| format!("{prompt}\t{command}\n")).collect();
-    let script = script.concat();
+    let [script, backup] = [commands, backup]
+        .map(|list| list.iter().map(|(prompt, command)| format!("{prompt}\t{command}\n")).collect::<Vec<_>>().concat());
+    file("backup", &backup);
     let (script, checks) = (file("commands", &script), file("checks", CHECKS));
     let containers = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
     let inside = format!("{} {PROGRAM} {} {script} {checks}", path_string(directory.path()), path_string(&package));
@@ -224,6 +235,7 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     {
         has(needles, 3);
     }
+    has(" in /var/backups/quorate)", 2);
     has("NRestarts=0", 4);
     has("StatusText=reloaded: log level: debug instead of info", 1);
     has("Watchdog timeout", 1);
@@ -231,7 +243,7 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     has("n4 joined the cluster", 1);
     has("Result=success", 1);
     has("n5 joined the cluster", 1);
-    has("3 of 3 nodes responding", 2);
+    has("3 of 3 nodes responding", 3);
     has("--- removed, and purged", 1);
     has("inactive", 1);
     has("cannot access '/usr/bin/quorate'", 1);

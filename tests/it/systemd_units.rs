@@ -12,7 +12,7 @@ use crate::support::process::PROGRAM;
 /// The highest acceptable score of `systemd-analyze security`, in tenths. The remaining exposure is inherent in a
 /// network service.
 const EXPOSURE_MAX: &str = "15";
-const UNITS: [&str; 2] = ["quorate.service", "quorate@.service"];
+const UNITS: [&str; 4] = ["quorate.service", "quorate@.service", "quorate-backup.service", "quorate-backup.timer"];
 
 fn unit(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd").join(name);
@@ -55,7 +55,7 @@ fn units_pass_systemd_analyze_verify() {
 #[test]
 fn units_stay_below_the_security_exposure_threshold() {
     let dir = units();
-    for name in UNITS {
+    for name in UNITS.into_iter().filter(|name| name.ends_with(".service")) {
         let path = path_string(&dir.path().join(name));
         let analyze_args = ["security", "--offline=true", "--no-pager", "--threshold", EXPOSURE_MAX, &path];
         let (succeeded, output) = tool("systemd-analyze", &analyze_args);
