@@ -136,7 +136,12 @@ build-release:
 	$(NEXTEST) $(RELEASE) --no-run
 
 process-system:
-	$(NEXTEST) $(RELEASE) $(ALL) -E 'not $(LONG_PROCESS)' $(ARGS)
+	@skipped='none()'
+	if ! command -v minio >/dev/null; then
+	  echo '*** process-system: SKIPPED the backup to MinIO: put minio or micromamba on the PATH'
+	  skipped='test(::minio_)'
+	fi
+	$(NEXTEST) $(RELEASE) $(ALL) -E 'not $(LONG_PROCESS)'" and not $$skipped" $(ARGS)
 
 # Open-ended runs.
 

@@ -11,8 +11,8 @@ const TABLE: &str = "latest";
 /// A clock skew in seconds that is far beyond the five minutes that nodes tolerate.
 const SKEW_SECS: i64 = 3_600;
 
-/// Sets a node's wall clock `ahead` seconds ahead, effective from its next start.
-pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
+/// Builds the `LD_PRELOAD` library that skews a wall clock, and returns its path.
+pub(crate) fn clock_shim(cluster: &TestCluster) -> String {
     let shim = cluster.path("wall_clock.so");
     if !shim.exists() {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/wall_clock.c");
@@ -20,7 +20,13 @@ pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
         let built = built.unwrap_or_else(|error| panic!("failed to run cc to build the clock shim: {error}"));
         assert!(built.status.success(), "{built:?}");
     }
-    cluster.nodes[node].set_env("LD_PRELOAD", path_string(&shim));
+    path_string(&shim)
+}
+
+/// Sets a node's wall clock `ahead` seconds ahead, effective from its next start.
+pub(crate) fn set_clock(cluster: &mut TestCluster, node: usize, ahead: i64) {
+    let shim = clock_shim(cluster);
+    cluster.nodes[node].set_env("LD_PRELOAD", shim);
     cluster.nodes[node].set_env("WALL_CLOCK_AHEAD", ahead.to_string());
 }
 

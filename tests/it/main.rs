@@ -21,6 +21,9 @@
 //! | `s3` | The S3 API with boto3, aws, rclone and restic |
 //! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
 //! | `import_export` | Import and export of real data |
+//! | `backup`, `backup_restore` | Creating and restoring backups |
+//! | `backup_repository` | Verifying and pruning backups, corrupt repositories, and the repository format |
+//! | `backup_real_data` | A backup of real data under faults, restored into another cluster |
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
 //! | `ttl` | Expiry of values |
 //! | `tables` | Creating, changing and dropping tables while a node is down |
@@ -69,6 +72,10 @@ mod access;
 mod access_web;
 mod addresses;
 mod audit;
+mod backup;
+mod backup_real_data;
+mod backup_repository;
+mod backup_restore;
 mod backup_status;
 mod bad_peers;
 mod bad_requests;

@@ -15,6 +15,7 @@
 
 #![allow(missing_docs, clippy::print_stdout, reason = "a program that prints a table")]
 
+mod backup;
 mod cas;
 mod cluster;
 mod etcd;
@@ -47,7 +48,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Measures a slow node, repair, disk space, large data and linearizable tables. Needs 5 GiB of disk space.
 #[derive(Debug, Parser)]
 struct Options {
-    /// Scenarios to run. Defaults to all but etcd.
+    /// Scenarios to run. Defaults to all but etcd and backup.
     scenarios: Vec<Scenario>,
     /// Factor for data sizes, request rates and the duration of rounds. The targets apply to a factor of 1.
     #[arg(long, default_value_t = 1.0)]
@@ -107,6 +108,8 @@ enum Scenario {
     Objects,
     /// Bytes read per get as filters and indexes outgrow the block cache.
     ColdReads,
+    /// Speed and memory of backup and restore, and their effect on requests. Needs 25 GiB of disk space.
+    Backup,
 }
 
 /// The number of alternating rounds from which a median is taken.
@@ -132,7 +135,9 @@ async fn main() -> Result<()> {
 async fn run(options: &Options) -> Result<()> {
     let mut scenarios = options.scenarios.clone();
     if scenarios.is_empty() {
-        scenarios.extend(Scenario::value_variants().iter().filter(|scenario| **scenario != Scenario::Etcd));
+        scenarios.extend(
+            Scenario::value_variants().iter().filter(|scenario| !matches!(scenario, Scenario::Etcd | Scenario::Backup)),
+        );
     }
     let mut idle_nodes = Vec::new();
     for scenario in scenarios {
@@ -152,6 +157,7 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::AntiEntropyWide => repair::missed_writes(options, Keys::Wide("repair"), Hints::Disabled).await,
             Scenario::Objects => storage::write_amplification(options).await,
             Scenario::ColdReads => storage::cold_reads(options).await,
+            Scenario::Backup => backup::backup_and_restore(options).await,
         };
         result.with_context(|| format!("scenario {scenario:?} failed"))?;
     }

@@ -87,7 +87,7 @@ fn pause_repeatedly(pid: Pid, stopped: &mpsc::Receiver<()>) -> Result<()> {
 }
 
 /// Runs one round of open-loop load. Latency is measured from the time at which a request was due.
-async fn p99_ms(options: &Options, request: &impl AsyncFn(u64) -> Result<()>) -> Result<f64> {
+pub(crate) async fn p99_ms(options: &Options, request: &impl AsyncFn(u64) -> Result<()>) -> Result<f64> {
     let rate = options.scaled(REQUESTS_PER_SECOND);
     let (sender, mut schedule) = tokio::sync::mpsc::unbounded_channel();
     // tokio's timers would add up to a millisecond to every request, which would flatter the ratio.

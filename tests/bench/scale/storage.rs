@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, Servers as _, model_nodes};
 use crate::load::{Keys, closed_loop, fill, for_each, get, scatter, value};
 use crate::{KIB, MIB, Options, mib, report};
 
-const OBJECT_MIB: u64 = 16;
+pub(crate) const OBJECT_MIB: u64 = 16;
 /// The time within which an idle node must free the space of deleted data.
 const RECLAIM_PERIOD: Duration = Duration::from_secs(600);
 const RECLAIM_TARGET: f64 = 0.1;
@@ -74,7 +74,7 @@ pub(crate) async fn write_amplification(options: &Options) -> Result<()> {
     Ok(())
 }
 
-async fn put_objects(bucket: &Bucket, numbers: Range<u64>) -> Result<()> {
+pub(crate) async fn put_objects(bucket: &Bucket, numbers: Range<u64>) -> Result<()> {
     for_each(numbers, 2, async |number| {
         let chunks = (0..OBJECT_MIB).map(move |chunk| Ok(value(number * OBJECT_MIB + chunk, MIB)));
         bucket.put(&number.to_string(), stream::iter(chunks)).await?;

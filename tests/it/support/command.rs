@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use super::process::PROGRAM;
+use super::process::{PROGRAM, Process, remove_user_settings};
 use crate::{DEADLINE, wait_for_within};
 
 /// A builder for one invocation of the `quorate` binary.
@@ -15,6 +15,7 @@ use crate::{DEADLINE, wait_for_within};
 pub(crate) struct CliCommand {
     arguments: Vec<OsString>,
     directory: Option<PathBuf>,
+    env: Vec<(OsString, OsString)>,
     input: Vec<u8>,
 }
 
@@ -50,6 +51,23 @@ impl CliCommand {
         self
     }
 
+    /// Sets an environment variable.
+    pub(crate) fn env(mut self, name: &str, value: impl Into<OsString>) -> Self {
+        self.env.push((name.into(), value.into()));
+        self
+    }
+
+    /// Starts the command in the background. It appends its output to `command.log` in its working directory.
+    pub(crate) fn spawn(self) -> Process {
+        let directory = self.directory.expect("a background command has a working directory");
+        let mut process = Process::new(self.arguments, &directory, &directory.join("command.log"));
+        for (name, value) in self.env {
+            process.set_env(name, value);
+        }
+        process.start();
+        process
+    }
+
     /// Sets the bytes to send to standard input.
     pub(crate) fn stdin(mut self, input: &[u8]) -> Self {
         input.clone_into(&mut self.input);
@@ -66,7 +84,8 @@ impl CliCommand {
         let command_line: Vec<_> = self.arguments.iter().map(|argument| argument.to_string_lossy()).collect();
         let command_line = format!("quorate {}", command_line.join(" "));
         let mut command = Command::new(PROGRAM);
-        command.args(&self.arguments).env_remove("RUST_LOG").env_remove("QUORATE_PROFILE").env_remove("QUORATE_LOG");
+        remove_user_settings(&mut command);
+        command.args(&self.arguments).envs(self.env);
         if let Some(directory) = &self.directory {
             command.current_dir(directory);
         }

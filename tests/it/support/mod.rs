@@ -8,6 +8,8 @@
 //! | `pty` | Execution on a pseudo terminal |
 //! | `http` | An HTTP client that uses the bearer token |
 //! | `s3` | An S3 client that uses presigned URLs |
+//! | `s3_proxy` | A command that is held at a chosen S3 request |
+//! | `backup` | Backup repositories, and clusters whose contents can be compared |
 //! | `raw_frames` | Handcrafted frames over QUIC, as a faulty or hostile peer would send them |
 //! | `fault_proxy` | A UDP proxy that drops, delays or blocks packets |
 //! | `proxied_cluster` | Five nodes whose QUIC traffic passes through the fault proxy |
@@ -15,6 +17,7 @@
 //! | `workload` | Writers that record each attempt and its result |
 //! | `strict_workload` | Strict requests to shared keys, checked by the black-box checker |
 
+pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod command;
 pub(crate) mod fault_proxy;
@@ -25,5 +28,6 @@ pub(crate) mod pty;
 pub(crate) mod raw_frames;
 pub(crate) mod replica_audit;
 pub(crate) mod s3;
+pub(crate) mod s3_proxy;
 pub(crate) mod strict_workload;
 pub(crate) mod workload;

@@ -74,7 +74,7 @@ impl Process {
             }
         };
         command.args(&self.arguments).current_dir(&self.directory);
-        command.env_remove("RUST_LOG").env_remove("QUORATE_PROFILE").env_remove("QUORATE_LOG");
+        remove_user_settings(&mut command);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
         self.child = Some(command.spawn().expect("failed to start the binary under test"));
@@ -154,6 +154,16 @@ impl Drop for Process {
         if std::thread::panicking() {
             let log = String::from_utf8_lossy(&self.full_log()).into_owned();
             eprintln!("--- {}\n{log}--- end of {}", self.log.display(), self.log.display());
+        }
+    }
+}
+
+/// Keeps the user's log filters, profile, backup repository and AWS account from reaching a command.
+pub(super) fn remove_user_settings(command: &mut Command) {
+    let prefixes = ["RUST_LOG", "QUORATE_LOG", "QUORATE_PROFILE", "QUORATE_BACKUP_", "AWS_"];
+    for (name, _) in std::env::vars_os() {
+        if prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
         }
     }
 }

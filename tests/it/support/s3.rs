@@ -12,7 +12,7 @@ use super::http::{HttpClient, HttpResponse};
 pub(crate) struct S3Client {
     pub(crate) http: HttpClient,
     pub(crate) key_id: String,
-    secret: String,
+    pub(crate) secret: String,
 }
 
 impl S3Client {

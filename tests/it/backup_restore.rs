@@ -1,0 +1,213 @@
+//! `quorate backup restore`, into empty and into live clusters.
+
+use crate::clock_skew::set_clock;
+use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::wait_for;
+
+#[test]
+fn restore_shows_the_same_records_cells_and_object_times() {
+    let (source, target, repository) = (Site::small(), Site::start(1, 4), Repository::local());
+    source.fill_with_every_kind();
+    source.create(&repository);
+    target.restore(&repository, "latest");
+    assert_same(&target.contents(), &source.contents());
+    for line in ["record get ann", "row get row --versions 3", "set list ann --table friends", "object ls photos -r"] {
+        assert_eq!(target.run(line).text(), source.run(line).text());
+    }
+    let first_part = |site: &Site| site.s3.request("GET", "/photos/multipart?partNumber=1", None, &[]).expect(206).body;
+    assert!(first_part(&target) == first_part(&source));
+    assert!(!target.s3.request("GET", "/photos?uploads=", None, &[]).expect(200).to_string().contains("unfinished"));
+
+    // The times also survive a backup of the restored cluster.
+    target.create(&repository);
+    repository.assert_restores(&source);
+}
+
+#[test]
+fn restore_five_nodes_into_one() {
+    let (source, repository) = (Site::start(5, 8), Repository::local());
+    source.fill_with_every_kind();
+    source.fill("t", 0..500, 0);
+    // Owners that accept writes independently can leave more siblings than a single owner allows.
+    let sibling = |n| format!(r#"{{"key":"many","value":"v{n}","context":"c","written_at":"2020-01-01T00:00:00Z"}}"#);
+    let siblings: Vec<_> = (0..70).map(sibling).collect();
+    source.command("import -").stdin(siblings.join("\n").as_bytes()).run().expect_code(0);
+    source.create(&repository);
+    repository.assert_restores(&source);
+}
+
+#[test]
+fn one_table_leaves_the_others_alone() {
+    let (site, repository) = (Site::small(), Repository::local());
+    for table in ["cart", "carts", "carts2"] {
+        site.run(&format!("table create {table} --versions 3"));
+        site.fill(table, 0..10, 0);
+    }
+    site.put_object("carts/a", b"old");
+    site.run("access grant shop read table:carts");
+    site.create(&repository);
+    site.fill("cart", 5..15, 1);
+    site.run("table drop carts2 --yes");
+    site.put_object("carts/a", b"new");
+    let expected = site.contents();
+
+    site.run("table drop carts --yes");
+    let summary = site.restore(&repository, "latest --table carts --existing replace --delete-others");
+    assert_counts(&summary, &[("restored", 10), ("deleted", 0)]);
+    assert_same(&site.contents(), &expected);
+
+    let target = Site::small();
+    target.restore(&repository, "latest --table carts --as monday");
+    let renamed: Vec<_> = target.contents().iter().map(|line| line.replace("monday", "carts")).collect();
+    assert!(!target.run("access list").text().contains("shop"));
+    site.run("table drop cart --yes");
+    site.run("object rm carts/a");
+    site.run("object rm carts");
+    assert_same(&renamed, &site.contents());
+    assert_eq!(target.run("keys --table monday").text().lines().count(), 10);
+}
+
+#[test]
+fn live_items_change_only_as_the_options_allow() {
+    // A linearizable item is always rewritten, which gives it a new revision.
+    for (table, replaced) in [("t", 1), ("t.cas", 3)] {
+        let (site, repository) = (Site::small(), Repository::local());
+        let run = |line: &str| site.command(&format!("{line} --table {table}")).run();
+        let write = |lines: [&str; 3]| lines.map(|line| run(line).expect_code(0));
+        let values = || ["same", "changed", "deleted", "added"].map(|key| run(&format!("get {key}")).text());
+        let restore = |options: &str| site.restore(&repository, &format!("latest --table {table} {options}"));
+        write(["put same old", "put changed old", "put deleted old"]);
+        site.create(&repository);
+        let backed_up = site.contents();
+        write(["put changed new", "delete deleted", "put added new"]);
+
+        let attempt = |options: &str| site.backup(&repository, &format!("restore latest {options}")).run();
+        attempt("--yes").expect_code(1).expect_stderr(&["--existing"]);
+        attempt("--existing replace").expect_code(1).expect_stderr(&["--yes"]);
+        attempt("--existing replace --delete-others --dry-run").expect_code(0);
+        assert_eq!(values(), ["old", "new", "", "new"]);
+
+        assert_counts(&restore("--existing skip"), &[("restored", 1), ("deleted", 0)]);
+        assert_eq!(values(), ["old", "new", "old", "new"]);
+        assert_counts(&restore("--existing replace"), &[("restored", replaced), ("deleted", 0)]);
+        assert_eq!(values(), ["old", "old", "old", "new"]);
+        assert_counts(&restore("--existing replace --delete-others"), &[("deleted", 1)]);
+        assert_same(&site.contents(), &backed_up);
+    }
+}
+
+#[test]
+fn one_key_is_restored_with_all_its_items() {
+    let (site, repository) = (Site::small(), Repository::local());
+    let run_all = |lines: [&str; 4]| lines.map(|line| site.run(line));
+    run_all(["set add ann a", "set add ann b", "set add anna a", "set add anna b"]);
+    site.create(&repository);
+    run_all(["set remove ann a", "set add ann c", "set remove anna a", "set add anna c"]);
+    site.restore(&repository, "latest --table default --key ann --existing replace --delete-others");
+    assert_eq!(["set list ann", "set list anna"].map(|line| site.run(line).text()), ["a\nb\n", "b\nc\n"]);
+
+    // A mistyped name must not pass for a successful restore.
+    for selection in ["--table typo", "--bucket typo", "--table default --key typo"] {
+        let output = site.backup(&repository, &format!("restore latest {selection} --yes")).run();
+        assert_ne!(output.expect_stderr(&["typo"]).code, Some(0));
+    }
+}
+
+#[test]
+fn one_bucket_or_object_is_restored_into_a_live_cluster() {
+    let (site, repository) = (Site::small(), Repository::local());
+    for path in ["photos/a", "photos/ab", "photos/deleted", "photos2/a"] {
+        site.put_object(path, &random_bytes(0, LARGE_OBJECT_BYTES));
+    }
+    site.create(&repository);
+    let old = site.objects("photos");
+    for path in ["photos/a", "photos/ab", "photos/new", "photos2/a", "photos2/new"] {
+        site.put_object(path, b"new");
+    }
+    site.run("object rm photos/deleted");
+    let (new, others) = (site.objects("photos"), site.objects("photos2"));
+    let restore = |options: &str| {
+        site.restore(&repository, &format!("latest --bucket photos {options}"));
+        site.objects("photos")
+    };
+
+    let refused = site.backup(&repository, "restore latest --bucket photos --yes").run();
+    refused.expect_code(1).expect_stderr(&["photos", "--existing"]);
+    assert_eq!(restore("--as monday"), new);
+    assert_eq!(site.objects("monday"), old);
+    assert_eq!(restore("--key a --existing replace --delete-others"), [&*old[0], &new[1], &new[2]]);
+    assert_eq!(restore("--existing skip"), [&*old[0], &new[1], &old[2], &new[2]]);
+    assert_eq!(restore("--existing replace --delete-others"), old);
+    assert_eq!(site.objects("photos2"), others);
+}
+
+#[test]
+fn expired_values_are_skipped_and_counted() {
+    let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
+    wait_for("a backup holds values that are about to expire", || {
+        for line in ["put mixed stays", "put k v --ttl 1s", "put mixed expires --sibling --ttl 1s"] {
+            source.run(line);
+        }
+        source.create(&repository);
+        let read = source.command("get k").run();
+        if read.code == Some(0) { Ok(()) } else { Err(read.to_string()) }
+    });
+    wait_for("the values expire", || {
+        let read = source.command("get mixed").run();
+        if read.code == Some(0) { Ok(()) } else { Err(read.to_string()) }
+    });
+    assert_counts(&target.restore(&repository, "latest"), &[("restored", 1), ("expired", 1)]);
+    assert_same(&target.contents(), &source.contents());
+}
+
+#[test]
+fn killed_restore_resumes_without_duplicates() {
+    let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
+    source.fill_with_every_kind();
+    source.fill("bulk", 0..3000, 0);
+    source.create(&repository);
+    let mut restore = target.backup(&repository, "restore latest --yes --rate 200KiB").spawn();
+    let restored = || target.run("export --table bulk").item_lines().len();
+    wait_for("some items are restored", || if restored() > 0 { Ok(()) } else { Err(restore.log()) });
+    restore.kill();
+    assert!(restored() < 3000);
+    // A restore that is killed between two siblings leaves only the first.
+    let siblings = source.run("export --table default").item_lines();
+    let first = siblings.iter().find(|line| line.contains("milk")).unwrap();
+    target.command("import - --existing replace").stdin(first.as_bytes()).run().expect_code(0);
+
+    target.backup(&repository, "restore latest --yes").run().expect_code(1).expect_stderr(&["--resume"]);
+    let summary = target.restore(&repository, "latest --resume");
+    assert!(summary["unchanged"].as_u64() > Some(0), "{summary}");
+    assert_same(&target.contents(), &source.contents());
+}
+
+/// Revisions follow the clock. A released lock has no value, but its fencing tokens must keep increasing too.
+#[test]
+fn revisions_increase_although_the_source_clock_was_ahead() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+    set_clock(&mut cluster, 0, 24 * 3600);
+    let (source, target, repository) = (Site::launch(cluster, 2), Site::small(), Repository::local());
+    let number = |text: &str| text.trim().parse::<u64>().unwrap();
+    let revision = |site: &Site| number(&site.run("get k --table t.cas").stderr.replace("revision:", ""));
+    let fence = |site: &Site| number(&site.run("lock job -- printenv QUORATE_FENCE").text());
+    source.run("put k v --table t.cas");
+    source.run("put ordinary v");
+    source.put_object("photos/cat", b"cat");
+    fence(&source);
+    source.create(&repository);
+    // Only the revisions differ from the first backup.
+    source.run("put k v --table t.cas");
+    let (old_revision, old_fence) = (revision(&source), fence(&source));
+    source.create(&repository);
+    assert!(fence(&target) < old_fence, "the clock of the source is not ahead");
+
+    assert_counts(&target.restore(&repository, "latest"), &[("restored", 3), ("adjusted_times", 3)]);
+    let restored = revision(&target);
+    assert!(restored > old_revision && fence(&target) > old_fence);
+    target.run(&format!("put k new --table t.cas --if-revision {restored}"));
+    let overwritten = revision(&target);
+    target.restore(&repository, "latest --existing replace");
+    assert!(restored < overwritten && overwritten < revision(&target));
+}
