@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{BackupError, Result};
+use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::repository::{BackupId, Repository};
 
@@ -19,8 +20,6 @@ use crate::repository::{BackupId, Repository};
 pub(crate) const REQUEST_CONCURRENCY: usize = 32;
 /// The number of large objects that are copied at a time. Each needs about 32 MiB of buffers.
 const OBJECT_CONCURRENCY: usize = 3;
-/// The size of the items that are in transit at a time. An item has up to three copies in memory.
-const ITEM_BYTES_IN_TRANSIT: u32 = 32 << 20;
 /// The number of bytes that a request counts at least toward the rate limit.
 const REQUEST_COST_MIN: u64 = 1024;
 /// The number of bytes that a listed key counts toward the rate limit.
@@ -42,7 +41,10 @@ pub struct Cluster<'a> {
     bytes_per_second: Option<NonZeroU64>,
     /// The time at which the rate limit admits the next request.
     next_request: Cell<Instant>,
-    item_bytes: Semaphore,
+    /// The budget for the items on their way into or out of a backup.
+    pub(crate) copied_items: MemoryBudget,
+    /// The budget for the items that a restore finds in the cluster. They can be far larger than those in the backup.
+    pub(crate) existing_items: MemoryBudget,
     objects: Semaphore,
 }
 
@@ -62,7 +64,8 @@ impl<'a> Cluster<'a> {
             next_warning: Cell::new(Instant::now()),
             bytes_per_second,
             next_request: Cell::new(Instant::now()),
-            item_bytes: Semaphore::new(ITEM_BYTES_IN_TRANSIT as usize),
+            copied_items: MemoryBudget::new(),
+            existing_items: MemoryBudget::new(),
             objects: Semaphore::new(OBJECT_CONCURRENCY),
         }
     }
@@ -117,12 +120,6 @@ impl<'a> Cluster<'a> {
         if start > now {
             sleep_until(start).await;
         }
-    }
-
-    /// Waits until items of this total size may be held in memory. Those that exceed the budget get all of it.
-    pub(crate) async fn reserve_memory(&self, bytes: u64) -> SemaphorePermit<'_> {
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(ITEM_BYTES_IN_TRANSIT);
-        self.item_bytes.acquire_many(permits).await.expect("the semaphore is never closed")
     }
 
     /// Waits until another large object may be copied.

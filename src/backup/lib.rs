@@ -20,6 +20,7 @@ mod cluster;
 mod create;
 mod error;
 mod manifest;
+mod memory;
 mod progress;
 mod prune;
 mod repository;

@@ -20,9 +20,10 @@ use quorate_protocol::types::WallTime;
 use crate::PARTITION_CONCURRENCY;
 use crate::error::{BackupError, Defect, Defects, Result};
 use crate::manifest::{BackupManifest, ItemCounts};
+use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::repository::{BackupId, FileState, MANIFESTS, MARKERS, Marker, PartitionDirectory, Repository};
-use crate::verify::{PartitionCheck, VerifyDepth};
+use crate::verify::{PartitionCheck, VerifyDepth, verify_manifests};
 
 const DAY_MS: u64 = 86_400_000;
 /// The time after which a backup that has not renewed its marker counts as abandoned.
@@ -99,7 +100,8 @@ impl<'a> PrunePlan<'a> {
     /// Plans to remove the backups in `remove`, and those of the others that `retention` does not select.
     ///
     /// # Errors
-    /// Fails if `remove` names an unknown backup or one that others build on, or if another manifest is unusable.
+    /// Fails if `remove` names an unknown backup or one that others build on, if another manifest is unusable, or if
+    /// `retention` would remove a backup and keep an incomplete one.
     pub async fn new(repository: &'a Repository, retention: Retention, remove: &[BackupId]) -> Result<Self> {
         let (mut plan, backups) = Self::read_markers(repository).await?;
         let parents = plan.unfinished.values().filter_map(|marker| marker.parent);
@@ -129,6 +131,16 @@ impl<'a> PrunePlan<'a> {
         keep.extend(clusters.values().flat_map(|backups| retention.select(backups)));
         plan.kept.retain(|manifest| keep.contains(&manifest.id));
         plan.removed = backups.into_iter().filter(|id| !keep.contains(id)).collect();
+        // The backups that have aged out may be the only intact ones.
+        if plan.removed.iter().any(|id| !remove.contains(id)) {
+            let defects = verify_manifests(repository, &plan.kept, VerifyDepth::Files, &Progress::default()).await?;
+            if !defects.is_empty() {
+                return Err(BackupError::Refused(format!(
+                    "backups that would be kept are incomplete, so nothing was deleted:\n{defects}replace these files \
+                     from a copy; or create a new backup, and give up the incomplete ones with --remove"
+                )));
+            }
+        }
         Ok(plan)
     }
 
@@ -212,9 +224,9 @@ impl<'a> PrunePlan<'a> {
         mode: SweepMode,
         progress: &Progress,
     ) -> Result<SweepStats> {
-        let inventory = &directory.list().await?;
+        let (inventory, memory) = (&directory.list().await?, &MemoryBudget::new());
         let (defects, _) =
-            PartitionCheck { inventory, depth: VerifyDepth::Files, progress }.backups(&self.kept).await?;
+            PartitionCheck { inventory, depth: VerifyDepth::Files, memory, progress }.backups(&self.kept).await?;
         // An unusable file hides the files that it refers to, and the operator may have another copy of it.
         if !defects.is_empty() {
             return Ok(SweepStats { defects, ..SweepStats::default() });

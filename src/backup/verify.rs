@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use crate::PARTITION_CONCURRENCY;
 use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
 use crate::manifest::{BackupManifest, ItemCounts};
+use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::repository::{BackupId, FileRef, FileState, Inventory, MANIFESTS, Repository};
 use crate::segment::{BLOB_BYTES, IndexEntry, Segment};
@@ -50,9 +51,10 @@ pub(crate) async fn verify_manifests(
         partitions
             .extend(manifest.partitions.iter().enumerate().filter_map(|(at, it)| it.and(Some((manifest.source, at)))));
     }
+    let memory = &MemoryBudget::new();
     let checks = stream::iter(partitions).map(async |(source, partition)| {
         let directory = repository.partition(source, partition);
-        PartitionCheck { inventory: &directory.list().await?, depth, progress }.backups(manifests).await
+        PartitionCheck { inventory: &directory.list().await?, depth, memory, progress }.backups(manifests).await
     });
     let mut checks = checks.buffer_unordered(PARTITION_CONCURRENCY);
     let (mut defects, mut totals) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
@@ -78,6 +80,8 @@ pub(crate) fn invalid_manifest(id: BackupId) -> FileDefect {
 pub(crate) struct PartitionCheck<'a> {
     pub(crate) inventory: &'a Inventory<'a>,
     pub(crate) depth: VerifyDepth,
+    /// The budget for the data files that are being decoded.
+    pub(crate) memory: &'a MemoryBudget,
     pub(crate) progress: &'a Progress,
 }
 
@@ -90,7 +94,10 @@ impl PartitionCheck<'_> {
             let Some(file) = manifest.partition(directory.source, directory.partition) else { continue };
             let read = async { self.inventory.require(&file).map(|_| directory.read_manifest(&file))?.await };
             for segment in defects.absorb(manifest.id, read.await)?.unwrap_or_default().segments {
-                let decode = async || segment.read_data(directory).await?.try_for_each(|entry| entry.map(drop));
+                let decode = async || {
+                    let _memory = self.memory.reserve(segment.bytes).await;
+                    segment.read_data(directory).await?.try_for_each(|entry| entry.map(drop))
+                };
                 defects.absorb(manifest.id, self.file(&segment.data, decode).await)?;
                 let found = self.index(manifest.id, &segment, &mut defects).await;
                 *counts += defects.absorb(manifest.id, found)?.unwrap_or_default();

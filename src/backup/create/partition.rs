@@ -144,7 +144,7 @@ impl PartitionBackup<'_> {
     /// Reads the pending entries from the cluster and appends them to the new run.
     async fn fetch_pending(&mut self) -> Result<()> {
         let (job, pending) = (self.job, std::mem::take(&mut self.pending));
-        let _memory = job.cluster.reserve_memory(std::mem::take(&mut self.pending_bytes)).await;
+        let _memory = job.cluster.copied_items.reserve(std::mem::take(&mut self.pending_bytes)).await;
         let fetched = Fetcher { cluster: job.cluster, uploader: &self.uploader }.fetch(&pending).await?;
         for (PendingEntry { previous, .. }, fetched) in pending.into_iter().zip(fetched) {
             let (old, new) = (previous.as_ref().map(|it| &it.entry), fetched.as_ref().map(|(entry, _)| entry));

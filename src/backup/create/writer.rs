@@ -60,9 +60,8 @@ struct OpenSegment {
 impl RunWriter {
     pub(super) async fn push(&mut self, uploader: &Uploader<'_>, entry: &IndexEntry, data: EntryData) -> Result<()> {
         let (open, table) = (&mut self.open, entry.address.table().as_bytes());
-        // The name is copied, because it is a slice of a whole page of the scan.
         if open.tables[1] != table {
-            open.tables[usize::from(open.entries > 0)..].fill(Bytes::copy_from_slice(table));
+            open.tables[usize::from(open.entries > 0)..].fill(table.clone());
         }
         append(&mut open.index, entry);
         append(&mut open.data, &data);

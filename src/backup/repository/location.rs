@@ -9,10 +9,17 @@ use std::{env, fmt, fs};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, ObjectStore};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 
 /// The time limit of one S3 request. It lets all concurrent uploads share a link of 2 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// The number of retries of the first S3 request. They take a few seconds, so a wrong endpoint is reported quickly.
+pub(super) const RETRIES_ON_OPEN: usize = 10;
+/// The number of retries once the server has answered. It is so high that [`RETRY_TIMEOUT`] ends them.
+pub(super) const RETRIES_AFTER_OPEN: usize = 1_000;
+/// The time for which an S3 request is retried. It exceeds [`REQUEST_TIMEOUT`], so a stalled request is retried too,
+/// and is below the 15 minutes for which a signature is valid.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The place where a repository is stored. It is parsed from a path or from `s3://BUCKET/PREFIX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +36,7 @@ pub enum Location {
 }
 
 impl Location {
-    pub(super) fn connect(&self) -> Result<Box<dyn ObjectStore>, Box<dyn Error + Send + Sync>> {
+    pub(super) fn connect(&self, max_retries: usize) -> Result<Box<dyn ObjectStore>, Box<dyn Error + Send + Sync>> {
         let (bucket, prefix) = match self {
             Self::Directory(path) => return Ok(Box::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))),
             Self::S3 { bucket, prefix } => (bucket, prefix),
@@ -54,7 +61,41 @@ impl Location {
                 builder = builder.with_config(key, value);
             }
         }
-        Ok(Box::new(PrefixStore::new(builder.with_bucket_name(bucket).build()?, prefix.clone())))
+        validate_endpoint(&builder)?;
+        let retry = RetryConfig { max_retries, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+        Ok(Box::new(PrefixStore::new(builder.with_retry(retry).with_bucket_name(bucket).build()?, prefix.clone())))
+    }
+
+    /// Returns advice for an error that the S3 credentials may have caused.
+    pub(super) fn remedy(&self, error: &object_store::Error) -> Option<&'static str> {
+        use object_store::Error::{PermissionDenied, Unauthenticated};
+        match (self, error) {
+            (Self::S3 { .. }, _) if env::var_os("AWS_ACCESS_KEY_ID").is_none() => {
+                Some("unless this machine has an IAM role, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+            }
+            (Self::S3 { .. }, PermissionDenied { .. } | Unauthenticated { .. }) => {
+                Some("check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and the permissions of the key")
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Rejects an endpoint for which `object_store` would report an obscure error, or print a password.
+fn validate_endpoint(builder: &AmazonS3Builder) -> Result<(), &'static str> {
+    let value = |key| builder.get_config_value(&key).map(|value| value.to_ascii_lowercase());
+    let Some(url) = value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint)) else {
+        return Ok(());
+    };
+    match url.split_once("://") {
+        _ if url.contains('@') => Err("AWS_ENDPOINT_URL must not contain credentials; set AWS_ACCESS_KEY_ID instead"),
+        Some(("http", _))
+            if value(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)).as_deref() == Some("false") =>
+        {
+            Err("AWS_ENDPOINT_URL does not use TLS; use https://, or set AWS_ALLOW_HTTP=true")
+        }
+        Some(("http" | "https", _)) => Ok(()),
+        _ => Err("invalid AWS_ENDPOINT_URL; use the form https://HOST:PORT"),
     }
 }
 
@@ -92,6 +133,19 @@ impl fmt::Display for Location {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unusable_endpoint_is_refused_with_a_remedy() {
+        let builder = |url| AmazonS3Builder::new().with_endpoint(url);
+        for (url, remedy) in
+            [("host:9000", "https://HOST"), ("http://host", "ALLOW_HTTP"), ("https://a:b@host", "KEY_ID")]
+        {
+            assert!(validate_endpoint(&builder(url)).unwrap_err().contains(remedy), "{url}");
+        }
+        for valid in [AmazonS3Builder::new(), builder("https://host"), builder("http://host").with_allow_http(true)] {
+            assert_eq!(validate_endpoint(&valid), Ok(()));
+        }
+    }
 
     #[test]
     fn locations_are_normalized_and_other_urls_are_refused() {

@@ -35,6 +35,7 @@ pub use codec::BackupKey;
 use codec::FILE_BYTES_MAX;
 pub use id::BackupId;
 pub use location::Location;
+use location::{RETRIES_AFTER_OPEN, RETRIES_ON_OPEN};
 pub(crate) use partition::{FileKind, FileRef, FileState, Inventory, PartitionDirectory};
 
 /// The version of the layout and of all file formats in a repository.
@@ -75,7 +76,7 @@ impl Repository {
             let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
             created.map_err(|error| storage_error(&location, "create", "", error))?;
         }
-        let mut this = Self::connect(location, None)?;
+        let mut this = Self::connect(location, None, RETRIES_ON_OPEN)?;
         let found = this.store.list_with_delimiter(None).await.map_err(this.failure("list", ""))?;
         let mut names = found.objects.iter().map(|file| &file.location).chain(&found.common_prefixes);
         if let Some(name) = names.find(|name| name.as_ref() != "lost+found") {
@@ -102,7 +103,7 @@ impl Repository {
         if matches!(&location, Location::Directory(path) if path.try_exists().is_ok_and(|exists| !exists)) {
             return Err(unusable(Defect::Missing));
         }
-        let this = Self::connect(location, key)?;
+        let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
         let text = match this.download(CONFIG).await {
             Err(BackupError::File(file)) => return Err(unusable(file.defect)),
             other => other?,
@@ -129,11 +130,11 @@ impl Repository {
                 )));
             }
         }
-        Ok(this)
+        Self::connect(this.location, this.key, RETRIES_AFTER_OPEN)
     }
 
-    fn connect(location: Location, key: Option<BackupKey>) -> Result<Self> {
-        let store = location.connect().map_err(|error| storage_error(&location, "open", "", error))?;
+    fn connect(location: Location, key: Option<BackupKey>, retries: usize) -> Result<Self> {
+        let store = location.connect(retries).map_err(|error| storage_error(&location, "open", "", error))?;
         Ok(Self { location, store, key })
     }
 
@@ -235,7 +236,10 @@ impl Repository {
     }
 
     fn failure(&self, action: &'static str, path: &str) -> impl FnOnce(object_store::Error) -> BackupError {
-        move |error| storage_error(&self.location, action, path, error)
+        move |error| match self.location.remedy(&error) {
+            Some(remedy) => storage_error(&self.location, action, path, format!("{error}; {remedy}")),
+            None => storage_error(&self.location, action, path, error),
+        }
     }
 }
 

@@ -42,7 +42,6 @@ impl RestorePlan<'_> {
             self.for_each_existing(async |entry| {
                 if entry.live && hash_in_pass(&entry.address).is_some_and(|hash| hashes.binary_search(&hash).is_err()) {
                     Box::pin(self.delete(&entry.address)).await?;
-                    self.stats.borrow_mut().deleted += 1;
                 }
                 Ok(())
             })
@@ -51,7 +50,7 @@ impl RestorePlan<'_> {
         Ok(())
     }
 
-    async fn delete(&self, address: &Address) -> Result<()> {
+    pub(super) async fn delete(&self, address: &Address) -> Result<()> {
         let client = self.cluster.client;
         self.cluster.throttle(0).await;
         let delete = async || {
@@ -61,7 +60,9 @@ impl RestorePlan<'_> {
             }
             Ok(())
         };
-        self.cluster.retry(delete).await
+        self.cluster.retry(delete).await?;
+        self.stats.borrow_mut().deleted += 1;
+        Ok(())
     }
 }
 

@@ -20,6 +20,7 @@ use crate::PARTITION_CONCURRENCY;
 use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
 use crate::error::{BackupError, Defects, Result};
 use crate::manifest::{BackupManifest, ItemCounts};
+use crate::memory::RecordSizes;
 use crate::repository::{PartitionDirectory, Repository};
 use crate::segment::{IndexEntry, Segment};
 
@@ -105,6 +106,8 @@ pub struct RestorePlan<'a> {
     options: RestoreOptions,
     targets: BTreeMap<Collection, RestoreTarget>,
     access_additions: AccessPolicy,
+    /// The sizes of the selected records that the cluster had at the time of the plan.
+    existing_sizes: RefCell<RecordSizes>,
     defects: RefCell<Defects>,
     stats: RefCell<RestoreStats>,
 }
@@ -160,7 +163,7 @@ impl RestorePlan<'_> {
     }
 
     async fn restore_segment(&self, directory: &PartitionDirectory<'_>, segment: &Segment) -> Result<()> {
-        let _memory = self.cluster.reserve_memory(segment.bytes).await;
+        let _memory = self.cluster.copied_items.reserve(segment.bytes).await;
         let index = segment.read_index(directory).await?;
         if index.clone().flatten().all(|(_, entry)| self.destination(&entry).is_none()) {
             return Ok(());

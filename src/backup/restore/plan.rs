@@ -11,6 +11,7 @@ use super::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreTarg
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Result};
 use crate::manifest::{BackupManifest, ItemCounts};
+use crate::memory::RecordSizes;
 use crate::repository::{Inventory, Repository};
 use crate::segment::Segment;
 use crate::verify::invalid_manifest;
@@ -32,7 +33,9 @@ impl<'a> RestorePlan<'a> {
     ) -> Result<Self> {
         let targets = select_targets(&manifest, &options)?;
         let (access_additions, defects, stats) = Default::default();
-        let mut plan = Self { cluster, repository, manifest, options, targets, access_additions, defects, stats };
+        let existing_sizes = RefCell::new(RecordSizes::new());
+        let mut plan =
+            Self { cluster, repository, manifest, options, targets, access_additions, existing_sizes, defects, stats };
         plan.check_access().await?;
         plan.check_backup().await?;
         plan.check_existing().await?;
@@ -124,6 +127,8 @@ impl<'a> RestorePlan<'a> {
     async fn check_existing(&mut self) -> Result<()> {
         let existing = RefCell::new(BTreeMap::<_, u64>::new());
         self.for_each_existing(async |entry| {
+            self.existing_sizes.borrow_mut().insert(&entry.address, entry.bytes);
+            let _memory = self.cluster.existing_items.reserve(entry.bytes.into()).await;
             // If the owners differ, one of them may have missed a delete.
             let is_live = entry.live && (entry.hash.is_some() || !self.cluster.read(&entry.address).await?.is_absent());
             *existing.borrow_mut().entry(Collection::of(&entry.address)).or_default() += u64::from(is_live);

@@ -53,6 +53,8 @@ fn is_future(time: Hlc) -> bool {
 impl EntryWriter<'_> {
     pub(super) async fn write(&self, data: EntryData) -> Result<()> {
         self.plan.cluster.throttle(self.entry.inline_bytes()).await;
+        let existing_bytes = self.plan.existing_sizes.borrow().upper_bound(self.address);
+        let _memory = self.plan.cluster.existing_items.reserve(existing_bytes).await;
         // The rare paths are boxed, so that the future of an ordinary item stays small.
         let outcome = match data {
             EntryData::Siblings(values) => self.write_siblings(values).await?,
@@ -61,6 +63,9 @@ impl EntryWriter<'_> {
             }
             EntryData::Object { properties, inline } => Box::pin(self.write_object(properties.into(), inline)).await?,
         };
+        if matches!(outcome, EntryOutcome::Expired) && self.entry.values > 0 {
+            Box::pin(self.roll_back_expired()).await?;
+        }
         let is_streamed = matches!(outcome, EntryOutcome::Restored);
         self.plan.cluster.progress.advance(if is_streamed {
             self.entry.inline_bytes()
@@ -74,6 +79,16 @@ impl EntryWriter<'_> {
             EntryOutcome::Skipped => &mut stats.skipped,
             EntryOutcome::Expired => &mut stats.expired,
         } += self.entry.counts().items;
+        Ok(())
+    }
+
+    /// Deletes the cluster's item in a rollback, once its values in the backup have expired. `delete_others` would
+    /// keep it, because the index has no expiry times.
+    async fn roll_back_expired(&self) -> Result<()> {
+        let RestorePlan { cluster, options, .. } = self.plan;
+        if options.delete_others && options.existing.replaces() && !cluster.read(self.address).await?.is_absent() {
+            self.plan.delete(self.address).await?;
+        }
         Ok(())
     }
 
