@@ -135,6 +135,20 @@ fn interrupted_prune_finishes() {
 }
 
 #[test]
+fn prune_keeps_older_backups_while_a_kept_one_is_incomplete() {
+    let (source, repository) = (Site::small(), Repository::local());
+    let [intact, incomplete] = [0, 1].map(|seed| write_and_back_up(&source, &repository, seed));
+    let file = repository.files(".blob").pop().unwrap();
+    fs::remove_file(repository.path(&file)).unwrap();
+    repository.command("prune --keep-last 1").run().expect_code(1).expect_stderr(&[&file, "nothing was deleted"]);
+    repository.run(&format!("verify {intact} --read-data"));
+
+    let repaired = id(&source.create(&repository));
+    repository.run(&format!("prune --keep-last 1 --remove {incomplete}"));
+    assert_eq!(repository.ids(), [repaired]);
+}
+
+#[test]
 fn prune_under_a_prefix() {
     let (source, store) = (Site::small(), Site::small());
     let [repository, sibling, nested] = ["a/b", "a/bc", "a/b/c"].map(|prefix| store.host_repository(prefix));

@@ -162,6 +162,29 @@ fn expired_values_are_skipped_and_counted() {
 }
 
 #[test]
+fn rollback_deletes_items_whose_saved_values_have_expired() {
+    let (site, repository) = (Site::small(), Repository::local());
+    wait_for("a backup holds values that are about to expire", || {
+        site.run("put k old --ttl 1s --table t.cas");
+        site.run("put k old --ttl 1s");
+        let summary = site.create(&repository);
+        if summary["items"] == 2 { Ok(()) } else { Err(summary.to_string()) }
+    });
+    wait_for("the values expire", || {
+        let read = site.command("get k").run();
+        if read.code == Some(4) { Ok(()) } else { Err(read.to_string()) }
+    });
+    site.run("put k new --table t.cas");
+    site.run("put k new");
+    for (options, deleted) in [("replace", 0), ("skip --delete-others", 0), ("replace --delete-others", 2)] {
+        let summary = site.restore(&repository, &format!("latest --existing {options}"));
+        assert_counts(&summary, &[("expired", 2), ("deleted", deleted)]);
+    }
+    site.command("get k --table t.cas").run().expect_code(4);
+    site.command("get k").run().expect_code(4);
+}
+
+#[test]
 fn killed_restore_resumes_without_duplicates() {
     let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
     source.fill_with_every_kind();
