@@ -165,7 +165,7 @@ impl Scans {
     /// Handles a page of keys that the storage has read for a scan.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ScanPage, ReadError>) {
         let Some(PageRead { requester, partition, incarnation }) = self.reads.remove(&id) else { return };
-        // The partition may have been dropped, created again or found to be damaged before it was read.
+        // The partition may have been dropped, created again or found to be corrupt before it was read.
         let is_intact = cx.env().owns(partition)
             && !cx.is_unverified(partition)
             && cx.local().incarnation(partition) == incarnation;
