@@ -132,6 +132,18 @@ impl<'a> Cluster<'a> {
         self.retry(async || Ok(scan.next_entry().await?)).await
     }
 
+    /// Returns whether a listed item has a value.
+    pub(crate) async fn exists(&self, entry: &ScanEntry) -> Result<bool> {
+        // One owner may have missed a delete, and the delete of a linearizable item may never be chosen.
+        let is_certain = if entry.live { entry.hash.is_some() } else { !entry.address.table().is_linearizable() };
+        if is_certain {
+            return Ok(entry.live);
+        }
+        self.throttle(entry.bytes.into()).await;
+        let _memory = self.existing_items.reserve(entry.bytes.into()).await;
+        Ok(!Box::pin(self.read(&entry.address)).await?.is_absent())
+    }
+
     /// Reads an item from enough owners to see every write that a write quorum of owners has.
     pub(crate) async fn read(&self, address: &Address) -> Result<Versions> {
         self.retry(async || {

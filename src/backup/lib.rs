@@ -10,7 +10,7 @@
 //! | `manifest` | The description of one backup, whose upload commits it |
 //! | `segment` | The formats in which the items of a partition are stored |
 //! | `access` | Grants and credentials |
-//! | `cluster` | Retries, the rate limit and the memory budget of requests to the cluster |
+//! | `cluster`, `memory` | Retries, the rate limit and the memory budgets |
 //! | `create`, `verify`, `prune`, `restore` | The operations |
 //!
 //! Each operation is one future that is not `Send`. Compression and encryption run on tokio's blocking threads.

@@ -40,7 +40,9 @@ impl RestorePlan<'_> {
             let mut hashes = hashes.into_inner();
             hashes.sort_unstable();
             self.for_each_existing(async |entry| {
-                if entry.live && hash_in_pass(&entry.address).is_some_and(|hash| hashes.binary_search(&hash).is_err()) {
+                if hash_in_pass(&entry.address).is_some_and(|hash| hashes.binary_search(&hash).is_err())
+                    && self.cluster.exists(&entry).await?
+                {
                     Box::pin(self.delete(&entry.address)).await?;
                 }
                 Ok(())

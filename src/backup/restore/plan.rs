@@ -128,9 +128,7 @@ impl<'a> RestorePlan<'a> {
         let existing = RefCell::new(BTreeMap::<_, u64>::new());
         self.for_each_existing(async |entry| {
             self.existing_sizes.borrow_mut().insert(&entry.address, entry.bytes);
-            let _memory = self.cluster.existing_items.reserve(entry.bytes.into()).await;
-            // If the owners differ, one of them may have missed a delete.
-            let is_live = entry.live && (entry.hash.is_some() || !self.cluster.read(&entry.address).await?.is_absent());
+            let is_live = self.cluster.exists(&entry).await?;
             *existing.borrow_mut().entry(Collection::of(&entry.address)).or_default() += u64::from(is_live);
             Ok(())
         })
