@@ -275,3 +275,16 @@ fn read_only_principal_backs_up_all_data_but_no_credentials() {
     assert_same(&target.contents(), &source.contents());
     assert_eq!(access(), before);
 }
+
+/// By default, `object_store` gives up after ten retries, which take only a few seconds.
+#[test]
+fn backup_outlasts_an_outage_of_the_s3_server() {
+    let site = Site::small();
+    let repository = site.host_repository("r");
+    let mut backup = repository.proxied(site.backup(&repository, "create"));
+    for _ in 0..12 {
+        assert!(backup.run_until(0, |request| request.uploads("/started/")));
+        backup.reject();
+    }
+    backup.expect_code(0);
+}

@@ -38,6 +38,12 @@ impl ProxiedCommand {
         }
     }
 
+    /// Answers the held request with status 503 instead of forwarding it.
+    pub(crate) fn reject(&mut self) {
+        let response = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+        self.held.take().expect("a request is held").client.write_all(response).expect("failed to respond");
+    }
+
     /// Forwards all remaining requests, and asserts that the command exits with `code`.
     pub(crate) fn expect_code(mut self, code: i32) {
         while self.next_request().is_some() {}
