@@ -80,7 +80,7 @@ pub(crate) fn invalid_manifest(id: BackupId) -> FileDefect {
 pub(crate) struct PartitionCheck<'a> {
     pub(crate) inventory: &'a Inventory<'a>,
     pub(crate) depth: VerifyDepth,
-    /// The budget for the data files that are being decoded.
+    /// The budget for the files that are being decoded, before and after decompression.
     pub(crate) memory: &'a MemoryBudget,
     pub(crate) progress: &'a Progress,
 }
@@ -95,7 +95,7 @@ impl PartitionCheck<'_> {
             let read = async { self.inventory.require(&file).map(|_| directory.read_manifest(&file))?.await };
             for segment in defects.absorb(manifest.id, read.await)?.unwrap_or_default().segments {
                 let decode = async || {
-                    let _memory = self.memory.reserve(segment.bytes).await;
+                    let _memory = self.memory.reserve(segment.bytes.saturating_add(segment.data.size.into())).await;
                     segment.read_data(directory).await?.try_for_each(|entry| entry.map(drop))
                 };
                 defects.absorb(manifest.id, self.file(&segment.data, decode).await)?;
@@ -127,9 +127,9 @@ impl PartitionCheck<'_> {
         let (directory, mut remaining) = (self.inventory.directory, entry.size);
         for file in entry.blob_files() {
             let expected = remaining.min(BLOB_BYTES as u64);
-            let decode = async || match directory.read(file).await?.len() as u64 == expected {
-                true => Ok(()),
-                false => Err(directory.corrupt(file)),
+            let decode = async || {
+                let _memory = self.memory.reserve(expected + u64::from(file.size)).await;
+                if directory.read(file).await?.len() as u64 == expected { Ok(()) } else { Err(directory.corrupt(file)) }
             };
             defects.absorb(backup, self.file(file, decode).await)?;
             remaining -= expected;
