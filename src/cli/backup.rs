@@ -1,7 +1,10 @@
 //! `quorate backup`: the arguments and the output of the operations in `quorate_backup`.
 
+use std::env;
 use std::num::{NonZeroU64, NonZeroUsize};
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -165,8 +168,22 @@ impl DepthArgs {
     }
 }
 
+/// Executes this command again with an allocator that returns freed memory to the system at once.
+///
+/// By default, mimalloc holds on to it for a while. With buffers of several megabytes on many threads, that doubles the
+/// resident memory. Only the environment at startup can change this without `unsafe`.
+fn restart_without_purge_delay() -> anyhow::Result<()> {
+    const VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
+    if env::var_os(VARIABLE).is_some() {
+        return Ok(());
+    }
+    let exec = |program| Err(Command::new(program).args(env::args_os().skip(1)).env(VARIABLE, "0").exec());
+    env::current_exe().and_then(exec).with_context(|| format!("cannot restart this program; set {VARIABLE}=0"))
+}
+
 /// Runs `quorate backup`.
 pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    restart_without_purge_delay()?;
     let dev_admin = connector.dev_admin();
     let (connector, timeout) = (dev_admin.as_ref().unwrap_or(connector), Some(REQUEST_TIMEOUT));
     match &args.command {
