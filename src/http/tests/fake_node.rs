@@ -213,7 +213,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
     };
     let version = Version {
         dot,
-        hlc: Hlc::ZERO.tick(NOW),
+        hlc: item.hlc().tick(NOW),
         write_id: request.write_id,
         tombstone,
         expires_at: request.expires_at.resolve(crate::system::wall_clock()),
