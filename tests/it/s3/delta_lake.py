@@ -1,6 +1,6 @@
 """Appends to one Delta Lake table from eight processes, and checks that every acknowledged commit is in it.
 
-Usage: python3 s3_delta_lake.py ENDPOINT..., with an access key in the environment. The writers run until the file
+Usage: python3 delta_lake.py ENDPOINT..., with an access key in the environment. The writers run until the file
 `stop` exists, and add a line to the file `acknowledged` for each commit.
 """
 

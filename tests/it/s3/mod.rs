@@ -68,7 +68,7 @@ impl S3Cluster {
 
     /// Runs a Python script from this directory and asserts that it prints `done`.
     fn run_script(&self, script: &str) {
-        let script = format!("{}/tests/it/{script}", env!("CARGO_MANIFEST_DIR"));
+        let script = format!("{}/tests/it/s3/{script}", env!("CARGO_MANIFEST_DIR"));
         let line = format!("python-aws {script} {} {} {}", self.endpoints(), self.id, self.secret);
         let output = self.run(&line);
         assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}\n{}", self.cluster.nodes[0].log());
@@ -77,18 +77,18 @@ impl S3Cluster {
 
 #[test]
 fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
-    S3Cluster::start(ClusterOptions::SMALL).run_script("s3_boto3.py");
+    S3Cluster::start(ClusterOptions::SMALL).run_script("operations.py");
 }
 
 #[test]
 fn one_of_several_racing_conditional_writes_wins() {
-    S3Cluster::start(ClusterOptions::SMALL).run_script("s3_conditions.py");
+    S3Cluster::start(ClusterOptions::SMALL).run_script("conditions.py");
 }
 
 #[test]
 fn bad_requests_are_rejected_without_changing_data_or_leaking_secrets() {
     let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
-    s3.run_script("s3_bad_requests.py");
+    s3.run_script("bad_requests.py");
     for node in 0..s3.cluster.nodes.len() {
         assert!(s3.cluster.nodes[node].is_running());
         let (log, metrics) = (s3.cluster.nodes[node].log(), s3.cluster.http(node).get("/metrics").to_string());
@@ -192,7 +192,7 @@ fn idle_connections_are_bounded_and_do_not_block_new_clients() {
 #[test]
 fn concurrent_part_uploads_leave_one_manifest_version() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
-    s3.run_script("s3_parts.py");
+    s3.run_script("parts.py");
     let listed = s3.cluster.quorate().args(["range", "vault", "--table", "quorate.objects.cas", "--json"]).run();
     let items = listed.expect_code(0).text().lines().count();
     assert_eq!(items, 1, "only the manifest should remain after the upload");
@@ -257,7 +257,7 @@ fn concurrent_delta_lake_appends_survive_node_crashes() {
     let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
     s3.run("python-aws -m venv delta && delta/bin/pip install -q deltalake==1.7.0 pyarrow==27.0.0").expect_code(0);
     s3.run(&format!("aws --endpoint-url {} s3 mb s3://lake", s3.endpoint(0))).expect_code(0);
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3_delta_lake.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3/delta_lake.py");
     let line = format!("{}delta/bin/python3 {script} {}", s3.environment(), s3.endpoints());
     let (directory, log) = (s3.cluster.path(""), s3.cluster.path("acknowledged"));
     let writers = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT));
@@ -296,12 +296,12 @@ fn s3s_conformance_suites_pass() {
     }
 }
 
-/// Prints each skipped test with the reason. `s3_moto.py` lists the tests that are expected to fail.
+/// Prints each skipped test with the reason. `moto_suite.py` lists the tests that are expected to fail.
 #[test]
 #[ignore = "fetches moto and its tests: make soak-s3"]
 fn moto_conformance_tests_pass() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
-    let script = format!("{}/tests/it/s3_moto.py", env!("CARGO_MANIFEST_DIR"));
+    let script = format!("{}/tests/it/s3/moto_suite.py", env!("CARGO_MANIFEST_DIR"));
     let output = s3.run(&format!("python-aws {script} {} {} {}", s3.endpoint(0), s3.id, s3.secret));
     println!("{}", output.stderr);
     assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}");

@@ -1,4 +1,4 @@
-"""Sends hostile requests to the S3 API. Usage: python3 s3_bad_requests.py ENDPOINT ACCESS_KEY SECRET_KEY"""
+"""Sends hostile requests to the S3 API. Usage: python3 bad_requests.py ENDPOINT ACCESS_KEY SECRET_KEY"""
 
 import datetime
 import hashlib
@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from s3_client import access_key, client, endpoint, secret_key
+from client import access_key, client, endpoint, secret_key
 
 address = urlsplit(endpoint)
 s3 = client(signature_version="s3v4", retries={"max_attempts": 0})

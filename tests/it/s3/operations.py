@@ -1,4 +1,4 @@
-"""Tests the supported S3 operations with boto3. Usage: python3 s3_boto3.py ENDPOINT ACCESS_KEY SECRET_KEY"""
+"""Tests the supported S3 operations with boto3. Usage: python3 operations.py ENDPOINT ACCESS_KEY SECRET_KEY"""
 
 import base64
 import hashlib
@@ -9,7 +9,7 @@ import urllib.request
 import zlib
 
 from botocore.exceptions import ClientError
-from s3_client import client
+from client import client
 
 
 def expect_error(code, call, **arguments):

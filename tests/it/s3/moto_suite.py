@@ -1,4 +1,4 @@
-"""Runs moto's S3 tests against Quorate. Usage, in an empty directory: python3 s3_moto.py ENDPOINT ACCESS_KEY SECRET_KEY
+"""Runs moto's S3 tests. Usage, in an empty directory: python3 moto_suite.py ENDPOINT ACCESS_KEY SECRET_KEY
 
 Moto is a mock of AWS, so its tests describe what S3 clients expect. A failing test is reported as skipped, with the
 reason, if one of its calls returned 501 or if `EXPECTED_FAILURES` lists it. A listed test that passes counts as a
@@ -70,7 +70,7 @@ def main(endpoint, access_key, secret_key):
         "TEST_SERVER_MODE": "true",
         "TEST_SERVER_MODE_ENDPOINT": endpoint,
     }
-    run = [python, "-m", "pytest", "-p", "s3_moto", "-p", "no:warnings", "-q", "-rsf", "--tb=short", "--color=no"]
+    run = [python, "-m", "pytest", "-p", "moto_suite", "-p", "no:warnings", "-q", "-rsf", "--tb=short", "--color=no"]
     run += [f"--ignore=test_s3/test_{name}.py" for name in MOTO_INTERNAL]
     subprocess.run([*run, "test_s3"], cwd=os.path.dirname(TESTS), env=environment, stdout=sys.stderr, check=True)
     print("done")

@@ -1,10 +1,10 @@
-"""Sends 64 parts of one upload concurrently. Usage: python3 s3_parts.py ENDPOINT ACCESS_KEY SECRET_KEY"""
+"""Sends 64 parts of one upload concurrently. Usage: python3 parts.py ENDPOINT ACCESS_KEY SECRET_KEY"""
 
 import hashlib
 import os
 from concurrent.futures import ThreadPoolExecutor
 
-from s3_client import client
+from client import client
 
 PARTS = 64
 s3 = client(retries=None, max_pool_connections=PARTS)

@@ -1,9 +1,9 @@
-"""Tests conditional writes. Usage: python3 s3_conditions.py ENDPOINT... ACCESS_KEY SECRET_KEY"""
+"""Tests conditional writes. Usage: python3 conditions.py ENDPOINT... ACCESS_KEY SECRET_KEY"""
 
 from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
-from s3_client import client, endpoints
+from client import client, endpoints
 
 WRITERS, INCREMENTS = 9, 4
 # An SDK retry of an applied write would fail its own condition.
