@@ -178,19 +178,22 @@ pub(crate) struct ObjectProperties {
     write_time: Hlc,
     headers: BTreeMap<String, String>,
     metadata: BTreeMap<String, String>,
+    tags: BTreeMap<String, String>,
     part_sizes: Vec<u64>,
+    part_checksums: Vec<String>,
 }
 
 impl From<ObjectSnapshot> for ObjectProperties {
-    fn from(ObjectSnapshot { size, etag, write_time, labels, part_sizes }: ObjectSnapshot) -> Self {
-        let ObjectLabels { headers, metadata } = labels;
-        Self { size, etag, write_time, headers, metadata, part_sizes }
+    fn from(ObjectSnapshot { size, etag, write_time, labels, part_sizes, part_checksums }: ObjectSnapshot) -> Self {
+        let ObjectLabels { headers, metadata, tags } = labels;
+        Self { size, etag, write_time, headers, metadata, tags, part_sizes, part_checksums }
     }
 }
 
 impl From<ObjectProperties> for ObjectSnapshot {
-    fn from(ObjectProperties { size, etag, write_time, headers, metadata, part_sizes }: ObjectProperties) -> Self {
-        Self { size, etag, write_time, labels: ObjectLabels { headers, metadata }, part_sizes }
+    fn from(stored: ObjectProperties) -> Self {
+        let ObjectProperties { size, etag, write_time, headers, metadata, tags, part_sizes, part_checksums } = stored;
+        Self { size, etag, write_time, labels: ObjectLabels { headers, metadata, tags }, part_sizes, part_checksums }
     }
 }
 

@@ -45,7 +45,7 @@ enum ObjectCommand {
     Ls(ObjectListArgs),
     /// Delete an object or an empty bucket.
     Rm(ObjectRemoveArgs),
-    /// Show an object's metadata.
+    /// Show an object's metadata and tags.
     ///
     /// The exit code is 4 if the object does not exist.
     Info(ObjectInfoArgs),
@@ -303,7 +303,8 @@ async fn info(client: &Client, args: &ObjectInfoArgs) -> anyhow::Result<CommandO
     let escape = |value: &str| escape::escape_bytes(value.as_bytes());
     let lines = lines.iter().map(|(name, value)| format!("{name}: {}", escape(value)));
     let metadata = info.labels.metadata.iter().map(|(name, value)| format!("meta {}={}", escape(name), escape(value)));
-    let text: Vec<String> = lines.chain(metadata).collect();
+    let tags = info.labels.tags.iter().map(|(name, value)| format!("tag {}={}", escape(name), escape(value)));
+    let text: Vec<String> = lines.chain(metadata).chain(tags).collect();
     output::print(format!("{}\n", text.join("\n")).as_bytes())?;
     Ok(CommandOutcome::Success)
 }
@@ -316,6 +317,7 @@ fn info_json(info: &ObjectInfo) -> serde_json::Value {
         "etag": info.etag,
         "headers": info.labels.headers,
         "metadata": info.labels.metadata,
+        "tags": info.labels.tags,
     })
 }
 

@@ -107,8 +107,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         };
         // The parts of a superseded completion could not be discarded, because another one may still commit them.
         let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
-        // Unlike the revision, the write time stays the same when object GC bumps the revision. A restore can move it
-        // backward, or keep it, which only costs another attempt.
+        // Unlike the revision, the write time stays the same when tags change or object GC bumps the revision. A
+        // restore can move it backward, or keep it, which only costs another attempt.
         let write_time = |found: &GetReply| found.versions.first().map(Version::write_time);
         let first_seen = write_time(&found);
         for _ in 0..CAS_ATTEMPTS_MAX {

@@ -14,7 +14,7 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket or object name is invalid. No request was sent.
     #[error(transparent)]
     Name(NameError),
-    /// The object's headers or metadata are invalid or too large. No request was sent.
+    /// The object's headers, metadata or tags are invalid or too large. No request was sent.
     #[error(transparent)]
     Labels(LabelError),
     /// The snapshot to restore does not describe a valid object. No request was sent.

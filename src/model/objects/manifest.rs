@@ -4,7 +4,7 @@
 //! object atomically.
 //!
 //! A small object is stored inline in its manifest. The part list of a multipart object is a separate item, because it
-//! can reach 240 KiB and listing a bucket reads every manifest.
+//! can reach 700 KiB and listing a bucket reads every manifest.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,17 @@ use serde::{Deserialize, Serialize};
 
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::record::{self, FormatError};
+use super::tags::{TAG_BYTES_MAX, TagError, validate_tags};
 
-/// The maximum size in bytes of an object's manifest, which stores its metadata and the location of its bytes. One page
-/// of a bucket listing holds a thousand manifests.
-pub(super) const MANIFEST_BYTES_MAX: usize = 4096;
+/// The maximum size of a manifest in bytes. Only unusually large headers and tags come near it.
+pub(super) const MANIFEST_BYTES_MAX: usize = 24 << 10;
+/// The manifest size in bytes up to which a put stores the object inline. A listing reads 1,000 manifests per page.
+pub(super) const INLINE_BYTES_MAX: usize = 4096;
 /// The maximum total size of the names and values of an object's user metadata in bytes, as in Amazon S3.
 pub const METADATA_BYTES_MAX: usize = 2048;
-/// The maximum total size of the names and values of an object's standard HTTP headers in bytes.
-pub const HEADER_BYTES_MAX: usize = 1024;
+/// The maximum total size of the names and values of an object's standard HTTP headers in bytes. Amazon S3 has this
+/// limit for all headers of a request.
+pub const HEADER_BYTES_MAX: usize = 8192;
 /// The maximum length of an ETag: 32 hexadecimal digits, a hyphen and the number of parts.
 const ETAG_BYTES_MAX: usize = 40;
 /// The maximum number of parts of a multipart object, as in Amazon S3.
@@ -29,13 +32,16 @@ pub const PARTS_MAX: u16 = 10_000;
 
 /// The maximum encoded size of an `ObjectDigest` in bytes, including header names and length prefixes.
 pub(super) const DIGEST_BYTES_MAX: usize = ETAG_BYTES_MAX + 256;
-/// Asserts that an object's manifest without inline content fits its size limit with any valid headers and user
-/// metadata. 512 bytes cover its other fields and length prefixes.
-const _: () = assert!(METADATA_BYTES_MAX + HEADER_BYTES_MAX + DIGEST_BYTES_MAX + 512 <= MANIFEST_BYTES_MAX);
-/// The maximum number of headers and metadata entries together, which bounds the space for their length prefixes.
-const ENTRIES_MAX: usize = 64;
+/// The maximum number of headers and metadata entries together. No more fit in the request headers of Amazon S3.
+const ENTRIES_MAX: usize = 512;
+/// Asserts that every manifest has room for any valid tags. An entry has up to four bytes of length prefixes, and 128
+/// bytes cover the other fields.
+const _: () = {
+    let untagged = METADATA_BYTES_MAX + HEADER_BYTES_MAX + 4 * ENTRIES_MAX + DIGEST_BYTES_MAX + 128;
+    assert!(INLINE_BYTES_MAX <= untagged && untagged + TAG_BYTES_MAX <= MANIFEST_BYTES_MAX);
+};
 
-/// The error for object headers or metadata that exceed a limit. Nothing changed.
+/// The error for invalid object headers, metadata or tags. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
     /// The user metadata exceeds [`METADATA_BYTES_MAX`].
@@ -47,15 +53,20 @@ pub enum LabelError {
     /// The object has too many headers and metadata entries in total.
     #[error("the object has {0} headers and metadata entries; the limit is {ENTRIES_MAX}")]
     Entries(usize),
+    /// The tags are invalid.
+    #[error(transparent)]
+    Tags(TagError),
 }
 
-/// The HTTP headers and user metadata stored with an object. Names are lower case.
+/// The HTTP headers, user metadata and tags stored with an object. Header and metadata names are lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ObjectLabels {
     /// Standard HTTP headers that are returned with the object, such as `content-type`.
     pub headers: BTreeMap<String, String>,
     /// User-defined name-value pairs.
     pub metadata: BTreeMap<String, String>,
+    /// User-defined name-value pairs that can change without replacing the object.
+    pub tags: BTreeMap<String, String>,
 }
 
 /// The stored description of an S3-style object: its size, ETag, HTTP headers, user metadata and the location of its
@@ -66,7 +77,7 @@ pub(super) struct Manifest {
     pub(super) size: u64,
     /// The entity tag, which changes whenever the content does.
     pub(super) etag: String,
-    /// The object's HTTP headers and user metadata.
+    /// The object's HTTP headers, user metadata and tags.
     pub(super) labels: ObjectLabels,
     /// The location of the object's bytes.
     pub(super) content: ManifestContent,
@@ -94,11 +105,13 @@ pub struct ObjectDigest {
     pub etag: String,
     /// The content's checksums (typically one or two), keyed by HTTP header name.
     pub headers: BTreeMap<String, String>,
+    /// The checksum of each part if the object has a composite checksum, and otherwise empty.
+    pub part_checksums: Vec<String>,
 }
 
 impl From<String> for ObjectDigest {
     fn from(etag: String) -> Self {
-        Self { etag, headers: BTreeMap::new() }
+        Self { etag, ..Self::default() }
     }
 }
 
@@ -106,10 +119,10 @@ impl ObjectLabels {
     /// Creates object metadata that consists only of a `content-type` header.
     #[must_use]
     pub fn with_content_type(content_type: &str) -> Self {
-        Self { headers: [("content-type".to_owned(), content_type.to_owned())].into(), metadata: BTreeMap::new() }
+        Self { headers: [("content-type".to_owned(), content_type.to_owned())].into(), ..Self::default() }
     }
 
-    /// Checks the size and number of the headers and metadata entries.
+    /// Checks the size and number of the headers and metadata entries, and validates the tags.
     ///
     /// # Errors
     /// Returns a [`LabelError`] for the first limit that is exceeded.
@@ -120,7 +133,7 @@ impl ObjectLabels {
             _ if metadata > METADATA_BYTES_MAX => Err(LabelError::Metadata(metadata)),
             _ if headers > HEADER_BYTES_MAX => Err(LabelError::Headers(headers)),
             entries if entries > ENTRIES_MAX => Err(LabelError::Entries(entries)),
-            _ => Ok(()),
+            _ => validate_tags(&self.tags).map_err(LabelError::Tags),
         }
     }
 }
@@ -166,23 +179,32 @@ impl Manifest {
     }
 }
 
-/// Encodes the ordered locations of a multipart object's parts for storage in an item.
-pub(super) fn encode_extents(extents: &[Extent]) -> Bytes {
-    record::encode(&extents)
+/// The parts of a multipart object, in order.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PartList {
+    pub(super) extents: Vec<Extent>,
+    /// See [`ObjectDigest::part_checksums`].
+    pub(super) checksums: Vec<String>,
 }
 
-/// Decodes the locations of a multipart object's parts and checks that the parts add up to `size` bytes.
-pub(super) fn decode_extents(value: &[u8], size: u64) -> Result<Vec<Extent>, FormatError> {
-    let extents: Vec<Extent> = record::decode(EXTENT_LIST, value)?;
-    let total = extents.iter().try_fold(0_u64, |sum, extent| sum.checked_add(extent.size));
-    if total != Some(size) || extents.len() > usize::from(PARTS_MAX) {
-        return Err(FormatError::Malformed { what: EXTENT_LIST });
+impl PartList {
+    pub(super) fn encode(&self) -> Bytes {
+        record::encode(self)
     }
-    Ok(extents)
+
+    /// Decodes a part list and checks that the parts add up to `size` bytes.
+    pub(super) fn decode(value: &[u8], size: u64) -> Result<Self, FormatError> {
+        let list: Self = record::decode(PART_LIST, value)?;
+        let total = list.extents.iter().try_fold(0_u64, |sum, extent| sum.checked_add(extent.size));
+        if total != Some(size) || list.extents.len() > usize::from(PARTS_MAX) {
+            return Err(FormatError::Malformed { what: PART_LIST });
+        }
+        Ok(list)
+    }
 }
 
 const MANIFEST: &str = "object manifest";
-const EXTENT_LIST: &str = "object part list";
+const PART_LIST: &str = "object part list";
 
 #[cfg(test)]
 mod tests {
@@ -222,9 +244,13 @@ mod tests {
     #[test]
     fn largest_labels_fit_in_a_manifest() {
         let fill = |count: usize, bytes: usize| -> BTreeMap<String, String> {
-            (0..count).map(|n| (format!("{n:02}"), "x".repeat(bytes / count - 2))).collect()
+            (0..count).map(|n| (format!("{n:02x}"), "x".repeat(bytes / count - 2))).collect()
         };
-        let labels = ObjectLabels { headers: fill(32, HEADER_BYTES_MAX), metadata: fill(32, METADATA_BYTES_MAX) };
+        let labels = ObjectLabels {
+            headers: fill(256, HEADER_BYTES_MAX),
+            metadata: fill(256, METADATA_BYTES_MAX),
+            tags: BTreeMap::new(),
+        };
         assert_eq!(labels.validate(), Ok(()));
         let manifest = Manifest {
             labels: labels.clone(),
@@ -242,7 +268,8 @@ mod tests {
             .extend(checksums.map(|(name, bytes)| (format!("x-amz-checksum-{name}"), "x".repeat(bytes))));
         let digest_bytes = with_checksums.encode().len() - bytes;
         assert!(
-            digest_bytes <= DIGEST_BYTES_MAX - ETAG_BYTES_MAX && with_checksums.encode().len() <= MANIFEST_BYTES_MAX
+            digest_bytes <= DIGEST_BYTES_MAX - ETAG_BYTES_MAX
+                && with_checksums.encode().len() + TAG_BYTES_MAX <= MANIFEST_BYTES_MAX
         );
         let mut more = labels;
         more.metadata.insert("more".to_owned(), String::new());
@@ -252,10 +279,11 @@ mod tests {
     #[test]
     fn longest_part_list_fits_in_one_value() {
         let extents = vec![Extent { id: u128::MAX, size: 5 << 30 }; usize::from(PARTS_MAX)];
-        let value = encode_extents(&extents);
+        let list = PartList { checksums: vec!["x".repeat(44); extents.len()], extents };
+        let value = list.encode();
         assert!(value.len() <= quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT, "{}", value.len());
-        let size = extents.iter().map(|extent| extent.size).sum();
-        assert_eq!(decode_extents(&value, size), Ok(extents));
-        assert!(decode_extents(&value, size - 1).is_err());
+        let size = list.extents.iter().map(|extent| extent.size).sum();
+        assert_eq!(PartList::decode(&value, size), Ok(list));
+        assert!(PartList::decode(&value, size - 1).is_err());
     }
 }

@@ -38,7 +38,9 @@ mod read_lease;
 mod record;
 mod restore;
 mod store;
+mod tags;
 mod upload;
+mod upload_listing;
 mod write;
 
 pub use buckets::{BUCKETS_TABLE, ListedBucket};
@@ -55,7 +57,9 @@ pub use read::{Object, ObjectInfo, manifest_address, object_at};
 pub use record::FormatError;
 pub use restore::ObjectSnapshot;
 pub use store::ObjectStore;
-pub use upload::{ListedPart, Upload, UploadedPart, first_manifest_address};
+pub use tags::TagError;
+pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, UploadedPart, first_manifest_address};
+pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
 
 #[cfg(test)]
 mod tests;

@@ -18,13 +18,13 @@ use super::commit::ObjectCondition;
 use super::error::ObjectError;
 use super::extent::{Extent, OBJECT_BYTES_MAX};
 use super::gc_record::{GcCause, GcRecord};
-use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, encode_extents};
+use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError, if_unchanged, malformed, with_sort_key};
 use super::upload::{
-    FIRST_NAME, FIRST_PART, ListedPart, PartRecord, Upload, UploadedPart, first_manifest_address, parse_part_key,
-    part_address, part_list_address, parts_table_address, upload_address,
+    ChecksumMode, FIRST_NAME, FIRST_PART, ListedPart, PartRecord, Upload, UploadedPart, first_manifest_address,
+    parse_part_key, part_address, part_list_address, parts_table_address, upload_address,
 };
 use super::write::UploadLease;
 use crate::registers::RegisterStore;
@@ -58,6 +58,28 @@ impl<I: RegisterStore> ObjectStore<I> {
         resume_key: &str,
     ) -> Result<u128, StoreError<I>> {
         labels.validate()?;
+        self.start_upload((bucket, name), labels, resume_key, None).await
+    }
+
+    /// Starts a multipart upload with the given [`Upload::checksum`], and returns its ID.
+    pub async fn create_upload_with_checksum(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        labels: ObjectLabels,
+        checksum: Option<ChecksumMode>,
+    ) -> Result<u128, StoreError<I>> {
+        labels.validate()?;
+        self.start_upload((bucket, name), labels, "", checksum).await
+    }
+
+    /// Starts a multipart upload whose labels are already validated.
+    pub(super) async fn start_upload(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        labels: ObjectLabels,
+        resume_key: &str,
+        checksum: Option<ChecksumMode>,
+    ) -> Result<u128, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let (id, now) = (self.items.random_id(), self.items.now().as_millis());
         let (name_text, resume_key) = (name.to_string(), resume_key.to_owned());
@@ -68,6 +90,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             touched: now,
             reserved: 0,
             multipart: Some(labels),
+            checksum,
             resume_key,
         };
         self.create_register(upload_address(bucket, name, id), upload.encode()).await?;
@@ -102,7 +125,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
         let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
         let size = self.write_extent(first, chunks, &mut lease, &record).await?;
-        let ObjectDigest { etag, headers: checksums } = etag().map_err(ObjectError::Source)?.into();
+        let ObjectDigest { etag, headers: checksums, .. } = etag().map_err(ObjectError::Source)?.into();
         let completed = UploadedPart { size, etag };
         let reserved = Extent { id: extent, size }.chunks();
         let part = PartRecord {
@@ -143,25 +166,25 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Completes a multipart upload by creating the object from the `selected` parts, if `condition` holds.
     ///
-    /// `etag` computes the object's ETag from those parts, or rejects them. The call can be retried safely if its
-    /// outcome is unknown. If the condition fails, the upload stays in progress.
-    pub async fn complete(
+    /// `digest` computes the object's ETag and checksums from those parts, or rejects them. The call can be retried
+    /// safely if its outcome is unknown. If the condition fails, the upload stays in progress.
+    pub async fn complete<S: Into<ObjectDigest>>(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         condition: &ObjectCondition,
         selected: &[PartSelection],
-        etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
+        digest: impl FnOnce(&[ListedPart]) -> io::Result<S> + Send,
     ) -> Result<ObjectInfo, StoreError<I>> {
-        self.complete_with_time((bucket, name, upload), condition, selected, etag, None).await
+        self.complete_with_time((bucket, name, upload), condition, selected, digest, None).await
     }
 
     /// Completes a multipart upload. A restore passes the original write time.
-    pub(super) async fn complete_with_time(
+    pub(super) async fn complete_with_time<S: Into<ObjectDigest>>(
         &self,
         (bucket, name, upload): (&BucketName, &ObjectName, u128),
         condition: &ObjectCondition,
         selected: &[PartSelection],
-        etag: impl FnOnce(&[ListedPart]) -> io::Result<String> + Send,
+        digest: impl FnOnce(&[ListedPart]) -> io::Result<S> + Send,
         preserved_time: Option<Hlc>,
     ) -> Result<ObjectInfo, StoreError<I>> {
         let record = match self.find_upload(bucket, name, upload).await {
@@ -182,13 +205,14 @@ impl<I: RegisterStore> ObjectStore<I> {
         if size > OBJECT_BYTES_MAX {
             return Err(ObjectError::TooLarge);
         }
-        let etag = etag(&parts).map_err(ObjectError::Source)?;
-        let listed = encode_extents(&extents);
+        let ObjectDigest { etag, headers, part_checksums } = digest(&parts).map_err(ObjectError::Source)?.into();
+        let listed = PartList { extents, checksums: part_checksums }.encode();
         let list_hash = xxh3_128(&listed);
         let content = ManifestContent::Multipart { upload, list_hash };
         let Some(record) = record else { return self.find_completed((bucket, name, upload), Some(&etag)).await };
         self.create_register(part_list_address(upload, list_hash), listed).await?;
-        let labels = record.multipart.unwrap_or_default();
+        let mut labels = record.multipart.unwrap_or_default();
+        labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
         let info = match self.commit((bucket, name), condition, Some(&manifest), preserved_time).await {
             Ok(_) => ObjectInfo::new(name, manifest, self.items.now()),

@@ -4,6 +4,7 @@
 //! bytes of a read belong to the same manifest.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -12,7 +13,7 @@ use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
 use super::extent::{ChunkSlice, Extent, chunk_address, slices};
-use super::manifest::{Manifest, ManifestContent, ObjectLabels, decode_extents};
+use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
 use super::record::FormatError;
@@ -35,7 +36,7 @@ pub struct ObjectInfo {
     pub etag: String,
     /// The time at which the object was written.
     pub modified: WallTime,
-    /// The HTTP headers and user metadata stored with the object.
+    /// The HTTP headers, user metadata and tags stored with the object.
     pub labels: ObjectLabels,
 }
 
@@ -57,7 +58,7 @@ pub struct Object<I> {
 #[derive(Debug, Clone)]
 enum ObjectData {
     Inline(Bytes),
-    Extents { upload: u128, extents: Vec<Extent> },
+    Extents { upload: u128, parts: Arc<PartList> },
 }
 
 /// Returns the address of the item that stores an object's metadata and the location of its bytes.
@@ -97,7 +98,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             let data = match &manifest.content {
                 ManifestContent::Inline(data) => ObjectData::Inline(data.clone().into()),
                 ManifestContent::Extent(upload) => {
-                    ObjectData::Extents { upload: *upload, extents: vec![Extent { id: *upload, size: manifest.size }] }
+                    let extents = vec![Extent { id: *upload, size: manifest.size }];
+                    ObjectData::Extents { upload: *upload, parts: PartList { extents, checksums: Vec::new() }.into() }
                 }
                 ManifestContent::Multipart { upload, list_hash } => {
                     let list = self.read(part_list_address(*upload, *list_hash)).await?;
@@ -108,7 +110,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                         // The object was replaced and collected between the two reads. Retry with the new manifest.
                         continue;
                     };
-                    ObjectData::Extents { upload: *upload, extents: decode_extents(&list.value, manifest.size)? }
+                    ObjectData::Extents { upload: *upload, parts: PartList::decode(&list.value, manifest.size)?.into() }
                 }
             };
             let info = ObjectInfo::new(name, manifest, version.write_time().wall_time());
@@ -165,10 +167,19 @@ impl<I: RegisterStore> Object<I> {
     pub fn parts(&self) -> Option<&[Extent]> {
         match &self.data {
             // A single-part upload has one extent, whose ID is the upload ID.
-            ObjectData::Extents { upload, extents } if extents.iter().all(|extent| extent.id != *upload) => {
-                Some(extents)
+            ObjectData::Extents { upload, parts } if parts.extents.iter().all(|extent| extent.id != *upload) => {
+                Some(&parts.extents)
             }
             ObjectData::Extents { .. } | ObjectData::Inline(_) => None,
+        }
+    }
+
+    /// Returns the checksum of each part if the object has a composite checksum, and otherwise nothing.
+    #[must_use]
+    pub fn part_checksums(&self) -> &[String] {
+        match &self.data {
+            ObjectData::Extents { parts, .. } => &parts.checksums,
+            ObjectData::Inline(_) => &[],
         }
     }
 
@@ -187,7 +198,8 @@ impl<I: RegisterStore> Object<I> {
     pub fn snapshot(&self) -> ObjectSnapshot {
         let ObjectInfo { size, etag, labels, .. } = self.info.clone();
         let part_sizes = self.parts().unwrap_or_default().iter().map(|part| part.size).collect();
-        ObjectSnapshot { size, etag, write_time: self.write_time, labels, part_sizes }
+        let part_checksums = self.part_checksums().to_vec();
+        ObjectSnapshot { size, etag, write_time: self.write_time, labels, part_sizes, part_checksums }
     }
 
     /// Streams a byte range of the object. The range is clamped to the object's size.
@@ -199,7 +211,7 @@ impl<I: RegisterStore> Object<I> {
                 let bytes = bytes.slice(offset(range.start)..offset(range.end).max(offset(range.start)));
                 (Some(bytes).filter(|bytes| !bytes.is_empty()), Vec::new())
             }
-            ObjectData::Extents { extents, .. } => (None, extents.clone()),
+            ObjectData::Extents { parts, .. } => (None, parts.extents.clone()),
         };
         let reader = self.clone();
         let chunks = stream::iter(slices(extents, range)).map(move |slice| {

@@ -13,10 +13,11 @@ use quorate_protocol::types::Hlc;
 use super::chunking::ByteSource;
 use super::commit::ObjectCondition;
 use super::error::ObjectError;
-use super::manifest::{Manifest, ManifestContent, ObjectLabels, PARTS_MAX};
+use super::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX};
 use super::multipart::{PART_BYTES_MIN, PartSelection};
 use super::names::{BucketName, ObjectName};
 use super::store::{ObjectStore, StoreError};
+use super::tags::{TAG_BYTES_MAX, validate_tags};
 use crate::registers::RegisterStore;
 
 /// The resume key of a restore's multipart upload, and the ETag of its parts. No part that another client adds to the
@@ -32,10 +33,12 @@ pub struct ObjectSnapshot {
     pub etag: String,
     /// The time at which the object was written.
     pub write_time: Hlc,
-    /// The HTTP headers, including checksums, and the user metadata.
+    /// The HTTP headers, including checksums, the user metadata and the tags.
     pub labels: ObjectLabels,
     /// The size of each part in bytes. Empty unless the object is from a multipart upload.
     pub part_sizes: Vec<u64>,
+    /// The checksum of each part. Empty unless the object has a composite checksum.
+    pub part_checksums: Vec<String>,
 }
 
 impl ObjectSnapshot {
@@ -45,10 +48,14 @@ impl ObjectSnapshot {
         }
         // `ObjectLabels::validate` is too strict here, because a put adds the checksums after that check.
         let content = ManifestContent::Multipart { upload: u128::MAX, list_hash: u128::MAX };
-        let (etag, labels) = (self.etag.clone(), self.labels.clone());
-        let largest = Manifest { size: self.size, etag, labels, content, is_unconditional: true };
-        if Manifest::decode(&largest.encode()).is_err() {
+        let (etag, mut labels) = (self.etag.clone(), self.labels.clone());
+        validate_tags(&std::mem::take(&mut labels.tags)).map_err(|_| "its tags are invalid")?;
+        let largest = Manifest { size: self.size, etag, labels, content, is_unconditional: true }.encode();
+        if largest.len() + TAG_BYTES_MAX > MANIFEST_BYTES_MAX || Manifest::decode(&largest).is_err() {
             return Err("its size, ETag or metadata exceeds the limit");
+        }
+        if ![0, self.part_sizes.len()].contains(&self.part_checksums.len()) {
+            return Err("its part checksums do not match its parts");
         }
         let Some((last, others)) = self.part_sizes.split_last() else { return Ok(()) };
         if self.part_sizes.len() > usize::from(PARTS_MAX) || others.iter().any(|size| *size < PART_BYTES_MIN) {
@@ -81,7 +88,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             let time = Some(snapshot.write_time);
             return self.put_with_time((bucket, name), condition, labels, source, etag, time).await.map(drop);
         }
-        let upload = self.create_upload((bucket, name), labels, RESTORE_TAG).await?;
+        let upload = self.start_upload((bucket, name), labels, RESTORE_TAG, None).await?;
         let restored = self.restore_parts((bucket, name, upload), condition, snapshot, source).await;
         if restored.is_err() {
             // If the abort fails too, object GC abandons the idle upload.
@@ -103,7 +110,8 @@ impl<I: RegisterStore> ObjectStore<I> {
             selected.push(PartSelection { number, etag: Some(part.etag) });
         }
         let time = Some(snapshot.write_time);
-        self.complete_with_time(upload, condition, &selected, |_| Ok(snapshot.etag.clone()), time).await.map(drop)
+        let digest = ObjectDigest { part_checksums: snapshot.part_checksums.clone(), ..snapshot.etag.clone().into() };
+        self.complete_with_time(upload, condition, &selected, |_| Ok(digest), time).await.map(drop)
     }
 }
 

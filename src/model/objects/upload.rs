@@ -59,8 +59,29 @@ pub struct Upload {
     /// The HTTP headers and user metadata of the object that a multipart upload will create, or `None` for a
     /// single-part upload.
     pub multipart: Option<ObjectLabels>,
+    /// The kind of checksum that the client requested for a multipart object.
+    pub checksum: Option<ChecksumMode>,
     /// A string chosen by the client so that it can find and resume the upload.
     pub resume_key: String,
+}
+
+/// The algorithm and type of a multipart object's checksum. The object store records them for the caller, which
+/// computes the checksums.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChecksumMode {
+    /// The name of the algorithm in lower case, such as `crc32`.
+    pub algorithm: String,
+    /// The input of the algorithm.
+    pub checksum_type: ChecksumType,
+}
+
+/// The data over which an object's checksum is computed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChecksumType {
+    /// The checksums of its parts.
+    Composite,
+    /// Its bytes.
+    FullObject,
 }
 
 /// The stored progress of one attempt to send a part of a multipart upload, used to complete the upload or clean up
@@ -109,11 +130,14 @@ pub fn first_manifest_address(bucket: &BucketName) -> Address {
         .expect("a bucket name is a valid key")
 }
 
+/// Returns the common start of the sort keys of all uploads whose name starts with `prefix`.
+pub(super) fn upload_key_prefix(prefix: &str) -> Vec<u8> {
+    std::iter::once(ZERO).chain(prefix.bytes().take(NAME_BYTES)).collect()
+}
+
 /// Returns the address of the item that tracks an object upload in progress.
 pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -> Address {
-    let name = name.as_str().as_bytes();
-    let name = name.get(..NAME_BYTES).unwrap_or(name);
-    let sort = [&[ZERO], name, &[ZERO], id.to_be_bytes().as_slice()].concat();
+    let sort = [upload_key_prefix(name.as_str()).as_slice(), &[ZERO], &id.to_be_bytes()].concat();
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort.into())
         .expect("the name was truncated to fit the sort key")
 }

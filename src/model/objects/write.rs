@@ -22,7 +22,7 @@ use super::chunking::{ByteSource, Chunker};
 use super::commit::{CommitOutcome, ObjectCondition};
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
-use super::manifest::{DIGEST_BYTES_MAX, MANIFEST_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
+use super::manifest::{DIGEST_BYTES_MAX, INLINE_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
 use super::names::{BucketName, ObjectName};
 use super::read::ObjectInfo;
 use super::store::{ObjectStore, StoreError};
@@ -98,11 +98,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let is_unconditional = *condition == ObjectCondition::None;
-        if first.len() < MANIFEST_BYTES_MAX {
+        if first.len() < INLINE_BYTES_MAX {
             let (size, content) = (first.len() as u64, ManifestContent::Inline(first.to_vec()));
             let manifest = Manifest { size, etag: String::new(), labels: labels.clone(), content, is_unconditional };
-            if manifest.encode().len() + DIGEST_BYTES_MAX <= MANIFEST_BYTES_MAX {
-                let ObjectDigest { etag, headers } = digest().map_err(ObjectError::Source)?.into();
+            if manifest.encode().len() + DIGEST_BYTES_MAX <= INLINE_BYTES_MAX {
+                let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
                 labels.headers.extend(headers);
                 let manifest = Manifest { etag, labels, ..manifest };
                 self.commit((bucket, name), condition, Some(&manifest), preserved_time).await?;
@@ -118,6 +118,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             touched: now,
             reserved,
             multipart: None,
+            checksum: None,
             resume_key: String::new(),
         };
         let address = upload_address(bucket, name, id);
@@ -125,7 +126,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let mut lease = UploadLease { address, extent: id, reserved, touched: now };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
         let size = self.write_extent(first, chunks, &mut lease, &record).await?;
-        let ObjectDigest { etag, headers } = digest().map_err(ObjectError::Source)?.into();
+        let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
         let outcome = self.commit((bucket, name), condition, Some(&manifest), preserved_time).await;

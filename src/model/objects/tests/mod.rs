@@ -3,6 +3,7 @@
 mod memory;
 mod races;
 mod restore;
+mod tags;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -461,4 +462,41 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
         fixture.memory.count(CHUNKS)
     });
     assert_eq!(outcomes, [1, 1], "only the current object's chunk remains");
+}
+
+proptest! {
+    /// With the long stem, names differ on both sides of the point where their sort keys are truncated.
+    #[test]
+    fn paged_upload_listing_is_ordered_by_name_and_start_time(
+        stem in prop_oneof![Just(String::new()), Just("x".repeat(1_004))],
+        names in prop::collection::vec(("[ab/]{1,4}", 0..4_u64), 0..20),
+        prefix in "[ab/]{0,1}",
+        delimiter in prop_oneof![Just(""), Just("/"), Just("b/")],
+        limit in 1..4_usize,
+    ) {
+        let (fixture, prefix, mut expected) = (Fixture::new(), format!("{stem}{prefix}"), BTreeSet::new());
+        fixture.memory.limit_pages(2);
+        for (id, (name, created)) in (0..).zip(names) {
+            let (name, multipart, resume_key) = (format!("{stem}{name}"), Some(ObjectLabels::default()), String::new());
+            expected.extend(name.strip_prefix(&prefix).map(|rest| match rest.find(delimiter) {
+                Some(at) if !delimiter.is_empty() => (name[..prefix.len() + at + delimiter.len()].to_owned(), None),
+                _ => (name.clone(), Some((created, id))),
+            }));
+            let address = upload::upload_address(&fixture.bucket, &object_name(&name), id);
+            let upload = Upload { name, id, created, touched: 0, reserved: 0, multipart, checksum: None, resume_key };
+            poll_once(fixture.objects.create_register(address, upload.encode())).unwrap();
+        }
+        let mut found: Vec<(String, Option<(u64, u128)>)> = Vec::new();
+        while found.len() <= expected.len() {
+            let (after_name, after_upload) = found.last().map_or(("", None), |(name, at)| (name, at.map(|at| at.1)));
+            let options = UploadListOptions { prefix: &prefix, delimiter, after_name, after_upload, limit };
+            let page = poll_once(fixture.objects.list_uploads(&fixture.bucket, options)).unwrap();
+            prop_assert_eq!(page.entries.len(), limit.min(expected.len() - found.len()));
+            found.extend(page.entries.into_iter().map(|(name, upload)| (name, upload.map(|it| (it.created, it.id)))));
+            if !page.is_truncated {
+                break;
+            }
+        }
+        prop_assert_eq!(found, Vec::from_iter(expected));
+    }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// A size that needs one chunk.
-const SIZE: usize = 5_000;
+pub(super) const SIZE: usize = 5_000;
 /// An upper bound on the number of requests of one operation.
 pub(super) const REQUESTS_MAX: usize = 12;
 
@@ -14,7 +14,7 @@ impl Fixture {
         self.objects.put((&self.bucket, &object_name("a")), &condition, labels, content, etag).await
     }
 
-    fn delete(&self) -> TestResult<bool> {
+    pub(super) fn delete(&self) -> TestResult<bool> {
         poll_once(self.objects.delete(&self.bucket, &object_name("a"), ALWAYS))
     }
 

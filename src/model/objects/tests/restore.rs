@@ -4,6 +4,7 @@ use futures_util::StreamExt as _;
 use quorate_protocol::types::{Address, Hlc, WallTime};
 
 use super::races::REQUESTS_MAX;
+use super::tags::largest_tags;
 use super::*;
 
 /// The sizes and part sizes of an inline, a single-part and a multipart object.
@@ -16,6 +17,7 @@ fn snapshot(size: usize, part_sizes: &[u64]) -> ObjectSnapshot {
         write_time: Hlc::from_bits(0x7_0003),
         labels: ObjectLabels::with_content_type("image/png"),
         part_sizes: part_sizes.to_vec(),
+        part_checksums: part_sizes.iter().map(u64::to_string).collect(),
     }
 }
 
@@ -29,7 +31,7 @@ impl Fixture {
         async move { self.objects.restore_object((&self.bucket, &name), ALWAYS, snapshot, source).await }
     }
 
-    fn open(&self) -> Object<MemoryStore> {
+    pub(super) fn open(&self) -> Object<MemoryStore> {
         poll_once(self.objects.open(&self.bucket, &object_name("a"))).unwrap()
     }
 }
@@ -58,14 +60,16 @@ fn restored_object_equals_its_snapshot_and_survives_gc() {
 #[test]
 fn largest_labels_with_checksums_are_restored() {
     let fill = |bytes: usize| (0..32).map(|n| (format!("{n:02}"), "x".repeat(bytes / 32 - 2))).collect();
-    let labels = ObjectLabels { headers: fill(HEADER_BYTES_MAX), metadata: fill(METADATA_BYTES_MAX) };
-    let digest = ObjectDigest { etag: "e".repeat(40), headers: [("checksum".into(), "c".repeat(240))].into() };
-    for size in (0..1_000).step_by(50) {
+    let labels =
+        ObjectLabels { headers: fill(HEADER_BYTES_MAX), metadata: fill(METADATA_BYTES_MAX), tags: largest_tags() };
+    let digest = ObjectDigest { headers: [("checksum".into(), "c".repeat(240))].into(), .."e".repeat(40).into() };
+    for (size, parts) in SHAPES {
         let (from, to, name, content) = (Fixture::new(), Fixture::new(), object_name("a"), bytes(size, 1));
         let digest = || Ok(digest.clone());
         poll_once(from.objects.put((&from.bucket, &name), ALWAYS, labels.clone(), source(&content), digest)).unwrap();
-        poll_once(to.restore(&from.open().snapshot(), source(&content))).unwrap();
-        assert_eq!(to.open().snapshot(), from.open().snapshot());
+        let saved = ObjectSnapshot { part_sizes: parts.to_vec(), ..from.open().snapshot() };
+        poll_once(to.restore(&saved, source(&content))).unwrap();
+        assert_eq!(to.open().snapshot(), saved);
     }
 }
 
@@ -129,9 +133,10 @@ fn invalid_snapshots_are_rejected_before_any_request() {
     for invalid in [
         ObjectSnapshot { write_time: Hlc::ZERO, ..snapshot(9, &[]) },
         ObjectSnapshot { etag: "e".repeat(41), ..snapshot(9, &[]) },
-        ObjectSnapshot { labels: ObjectLabels::with_content_type(&"x".repeat(4_050)), ..snapshot(9, &[]) },
+        ObjectSnapshot { labels: ObjectLabels::with_content_type(&"x".repeat(13_000)), ..snapshot(9, &[]) },
         ObjectSnapshot { size: OBJECT_BYTES_MAX + 1, ..snapshot(9, &[]) },
         ObjectSnapshot { size: too_many.iter().sum(), ..snapshot(9, &too_many) },
+        ObjectSnapshot { part_checksums: vec![String::new(); 2], ..snapshot(9, &[9]) },
         snapshot(9, &[8]),
         snapshot(9, &[4, 5]),
         snapshot(9, &[u64::MAX, 10]),
