@@ -244,8 +244,13 @@ async fn list(client: &Client, args: &ObjectListArgs) -> anyhow::Result<CommandO
         let page = bucket.list(&selection).await?;
         found |= !page.objects.is_empty() || !page.common_prefixes.is_empty();
         print_page(&page, args.json)?;
+        for name in &page.undecodable {
+            output::print_stderr(&format!(
+                "skipped {name:?}: cannot decode its manifest; replace or delete the object"
+            ));
+        }
         let Some(next) = page.next else { break };
-        selection.from = next;
+        selection.after = next;
     }
     Ok(if found { CommandOutcome::Success } else { CommandOutcome::NotFound })
 }

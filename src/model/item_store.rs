@@ -61,6 +61,9 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// Returns a random number for use as a unique ID.
     fn random_id(&self) -> u128;
 
+    /// Reports that a data model has skipped an item that it cannot decode. Nodes count and log such items.
+    fn report_undecodable(&self, _address: &Address, _error: &dyn std::error::Error) {}
+
     /// Generates a time-ordered write ID.
     #[expect(clippy::cast_possible_truncation, reason = "any 64 of the random bits will do")]
     fn new_write_id(&self) -> WriteId {
@@ -147,7 +150,11 @@ pub struct ItemsPage {
 
 /// Reads a page of the items of one key, with the same consistency as individual reads. Items on which the replicas
 /// disagree are read again one by one.
+///
+/// # Panics
+/// Panics if the request has a grouping, because dropping an absent item could then hide its group.
 pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
+    assert!(request.grouping.is_none(), "grouped ranges need a reader that searches groups");
     let RangeRequest { r, strictness, without_values, .. } = request;
     let (table, key) = (request.first.table().as_bytes().clone(), request.first.key().clone());
     let reply = items.range(request).await?;

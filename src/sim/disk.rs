@@ -21,13 +21,12 @@ use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
     Batch, DigestRange, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup,
-    MapCursor, Mutation, PartitionImage, RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage,
-    ScanRange, ScrubPage, ScrubRange, Storage, change_sequence, hint_prefix, is_in_hints_family, replica_config_key,
-    verified_header,
+    MapCursor, Mutation, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage,
+    ScrubRange, Storage, change_sequence, hint_prefix, is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
-use quorate_protocol::version::{Siblings, Version, checksum, has_no_live_value};
+use quorate_protocol::version::{Siblings, Version, checksum};
 
 use crate::boot_record::BootRecord;
 use crate::bugs::SimBug;
@@ -442,19 +441,7 @@ impl SimDisk {
         let Some(map) = self.committed.get(&range.partition).filter(|_| range.from < range.until) else {
             return RangePage::default();
         };
-        let mut rows = map.range(range.from.clone()..range.until.clone());
-        let mut page = RangePage::default();
-        let (mut visible, mut bytes) = (0, 0);
-        while let Some((key, record)) = if range.reverse { rows.next_back() } else { rows.next() } {
-            if visible == range.limit || page.len() == RANGE_ROWS_MAX || bytes > 0 && bytes >= range.bytes {
-                page.more = true;
-                break;
-            }
-            visible += usize::from(!has_no_live_value(record, range.now));
-            bytes += if range.only_hashes { 0 } else { record.len() };
-            page.push(key, record, range.only_hashes);
-        }
-        page
+        range.page_of(map.range(range.from.clone()..range.until.clone()))
     }
 
     /// Returns the keys and records of all committed hints.

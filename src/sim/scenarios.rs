@@ -98,7 +98,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_faults(options, &[Fault::ChangeTable, Fault::OneWayCut], options.durability);
             (options.load.keys, options.load.blind_writers, options.load.overwrite) = (10, 4, 0);
         }
-        InjectedBug::RangeWithoutQuorum => {
+        InjectedBug::RangeWithoutQuorum | InjectedBug::GroupEndsAtTombstone | InjectedBug::GroupIgnoresPeerRows => {
             with_faults(options, &[Fault::OneWayCut, Fault::Delay], options.durability);
             (options.load.keys, options.load.range_readers, options.network.loss) = (10, 4, 50_000);
         }

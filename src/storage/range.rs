@@ -25,8 +25,7 @@
 use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadError};
-use quorate_protocol::version::has_no_live_value;
+use quorate_protocol::replica::{KeyRange, PageBuilder, RANGE_ROWS_MAX, RangePage, ReadError};
 use rocksdb::{DBRawIterator, ReadOptions};
 
 use crate::column_family::CfName;
@@ -52,11 +51,14 @@ pub(crate) fn read_range_page(database: &Database, range: &KeyRange) -> Result<R
 fn read_forward(iter: &mut DBRawIterator<'_>, range: &KeyRange) -> Result<RangePage, rocksdb::Error> {
     let mut builder = PageBuilder::new(range);
     iter.seek(&range.from);
-    while iter.item().is_some_and(|(key, record)| builder.try_push(key, record)) {
-        iter.next();
+    while let Some((key, record)) = iter.item().filter(|(key, record)| builder.try_push(key, record)) {
+        match range.seek_target(key, record) {
+            Some(target) => iter.seek(target),
+            None => iter.next(),
+        }
     }
     // A corrupt block invalidates the iterator just like the end of the range, so check the status.
-    iter.status().map(|()| builder.page)
+    iter.status().map(|()| builder.finish())
 }
 
 fn read_reverse(
@@ -71,7 +73,7 @@ fn read_reverse(
     let mut end = range.until.clone();
     loop {
         // Deleted items do not count toward the limit, so let the windows grow with the page.
-        let rows_max = 2 * range.limit.clamp(builder.page.len(), RANGE_ROWS_MAX) + WINDOW_SPARE_ROWS;
+        let rows_max = 2 * range.limit.clamp(builder.row_count(), RANGE_ROWS_MAX) + WINDOW_SPARE_ROWS;
         if let Some(unread) = window.read(iter, points.last().unwrap_or(&range.from), &end, rows_max)? {
             search_last_key(iter, unread, &end, &mut points)?;
             continue;
@@ -79,9 +81,9 @@ fn read_reverse(
         if let Some((next, _)) = window.rows().rev().find(|(key, record)| !builder.try_push(key, record)) {
             points.push(Bytes::copy_from_slice(next));
             cache.insert(range, points);
-            return Ok(builder.page);
+            return Ok(builder.finish());
         }
-        let Some(start) = points.pop() else { return Ok(builder.page) };
+        let Some(start) = points.pop() else { return Ok(builder.finish()) };
         end = start;
     }
 }
@@ -189,36 +191,6 @@ struct SeekPointBytes;
 impl Weighter<Vec<u8>, Vec<Bytes>> for SeekPointBytes {
     fn weight(&self, from: &Vec<u8>, points: &Vec<Bytes>) -> u64 {
         points.iter().map(Bytes::len).chain([from.len()]).map(|bytes| bytes as u64 + KEY_OVERHEAD_BYTES).sum()
-    }
-}
-
-/// A builder that collects the rows of a range read into one page, within the item, row and byte limits.
-struct PageBuilder<'a> {
-    range: &'a KeyRange,
-    page: RangePage,
-    live_items: usize,
-    record_bytes: usize,
-}
-
-impl<'a> PageBuilder<'a> {
-    fn new(range: &'a KeyRange) -> Self {
-        Self { range, page: RangePage::default(), live_items: 0, record_bytes: 0 }
-    }
-
-    /// Appends a row. If the page is full, records that more rows follow and returns `false`. The byte limit never
-    /// excludes the first row, and only the row limit applies to a page of hashes.
-    fn try_push(&mut self, key: &[u8], record: &[u8]) -> bool {
-        let (range, rows) = (self.range, self.page.len());
-        if self.live_items >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && self.record_bytes >= range.bytes {
-            self.page.more = true;
-            return false;
-        }
-        if !range.only_hashes {
-            self.live_items += usize::from(!has_no_live_value(record, range.now));
-            self.record_bytes += record.len();
-        }
-        self.page.push(key, record, range.only_hashes);
-        true
     }
 }
 

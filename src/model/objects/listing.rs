@@ -1,21 +1,34 @@
 //! Lists the objects of a bucket in name order.
 //!
 //! Names that contain the delimiter after the prefix are grouped into a common prefix, as in S3: `photos/` for
-//! `photos/1.jpg` and `photos/2.jpg`. The listing then seeks past the group, so its cost does not depend on the number
-//! of objects in it.
+//! `photos/1.jpg` and `photos/2.jpg`. The replicas return only the first item of each group and seek past the rest, so
+//! the cost does not depend on the number of objects in it. If that item turns out to be deleted or undecodable, the
+//! listing searches the rest of its group with ordinary range reads.
+//!
+//! Deleted objects leave tombstones that a listing has to read. A page therefore ends after [`ROW_BUDGET`], even if it
+//! is still empty.
 
 use bytes::Bytes;
-use quorate_protocol::types::Address;
+use quorate_protocol::replica::RANGE_ROWS_MAX;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::wire::{RANGE_ITEMS_MAX, RangeRequest};
+use quorate_protocol::types::{Address, Grouping, end_of_prefix};
+use quorate_protocol::version::Version;
+use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeReply, RangeRequest};
 
-use super::error::ObjectError;
 use super::manifest::Manifest;
-use super::names::BucketName;
+use super::names::{BucketName, ObjectName};
 use super::read::ObjectInfo;
-use super::store::{ObjectStore, StoreError, malformed, successor};
-use super::upload::{FIRST_NAME, OBJECTS_TABLE};
+use super::record::FormatError;
+use super::store::{ObjectStore, StoreError, store_error, successor, with_sort_key};
+use super::upload::{FIRST_NAME, first_manifest_address};
+use crate::item_store::QuorumOptions;
 use crate::registers::RegisterStore;
+
+/// The number of rows after which a page ends, which take a fraction of a second to read. Each range read is charged
+/// the most rows that it can visit.
+const ROW_BUDGET: usize = 32 * RANGE_ROWS_MAX;
+/// The number of rows charged for a point read, which takes about as long.
+const POINT_READ_ROWS: usize = 128;
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -24,8 +37,9 @@ pub struct ListOptions {
     pub prefix: String,
     /// The delimiter that groups names into common prefixes, or empty for no grouping.
     pub delimiter: String,
-    /// The start position: [`ObjectListing::next`] of the previous page, or the result of [`ListOptions::start_after`].
-    pub from: Bytes,
+    /// The name after which the page starts, such as [`ObjectListing::next`] of the previous page. If it is a common
+    /// prefix, all names under it are skipped.
+    pub after: String,
     /// The maximum number of objects and common prefixes together.
     pub limit: usize,
 }
@@ -37,95 +51,159 @@ pub struct ObjectListing {
     pub objects: Vec<ObjectInfo>,
     /// The prefixes shared by groups of objects, each including the delimiter.
     pub common_prefixes: Vec<String>,
-    /// The start position of the next page, or `None` on the last page.
-    pub next: Option<Bytes>,
-}
-
-impl ListOptions {
-    /// Returns the listing position just after `name`. If `name` is a common prefix, skips all names under it.
-    #[must_use]
-    pub fn start_after(&self, name: &str) -> Bytes {
-        match self.common_prefix(name) {
-            Some(group) if group == name => prefix_end(group),
-            _ => successor(name.as_bytes()).expect("UTF-8 never contains 0xFF"),
-        }
-    }
-
-    /// Returns the common prefix under which `name` is listed, if any.
-    fn common_prefix<'a>(&self, name: &'a str) -> Option<&'a str> {
-        let rest = name.strip_prefix(&self.prefix).filter(|_| !self.delimiter.is_empty())?;
-        let end = rest.find(&self.delimiter)? + self.delimiter.len();
-        name.get(..self.prefix.len() + end)
-    }
-}
-
-/// Returns the first sort key above all names with this prefix. The increment cannot overflow, because UTF-8 never
-/// contains 0xFF.
-fn prefix_end(prefix: &str) -> Bytes {
-    let mut end = prefix.as_bytes().to_vec();
-    if let Some(last) = end.last_mut() {
-        *last = last.saturating_add(1);
-    }
-    end.into()
+    /// The names that were skipped because their manifests cannot be decoded.
+    pub undecodable: Vec<String>,
+    /// The name after which the next page starts, or `None` on the last page. Any page can be short or empty.
+    pub next: Option<String>,
 }
 
 impl<I: RegisterStore> ObjectStore<I> {
-    /// Returns one page of a bucket's objects, in name order.
+    /// Returns one page of a bucket's objects, in name order. A limit of zero yields an empty last page.
     pub async fn list(&self, bucket: &BucketName, options: &ListOptions) -> Result<ObjectListing, StoreError<I>> {
         self.find_bucket(bucket).await?;
-        let start = options.from.as_ref().max(options.prefix.as_bytes()).max(FIRST_NAME);
-        let until = if options.prefix.is_empty() { Bytes::new() } else { prefix_end(&options.prefix) };
-        let (mut page, mut next) = (ObjectListing::default(), Some(Bytes::copy_from_slice(start)));
-        let is_full = |page: &ObjectListing| page.objects.len() + page.common_prefixes.len() >= options.limit;
-        while let Some(from) = next.take() {
-            if !until.is_empty() && from >= until {
-                break;
-            }
-            if is_full(&page) {
-                page.next = Some(from);
-                break;
-            }
-            let wanted = options.limit - page.objects.len() - page.common_prefixes.len();
-            // With a delimiter, most of the items read may be skipped, so read fewer.
-            let limit = if options.delimiter.is_empty() { wanted } else { wanted.min(DELIMITED_PAGE_ITEMS) };
-            let Some(first) = start_address(bucket, &from) else { return Err(malformed(OBJECT_NAME)) };
-            let range = RangeRequest {
-                until: until.clone(),
-                limit: u16::try_from(limit).unwrap_or(RANGE_ITEMS_MAX).clamp(1, RANGE_ITEMS_MAX),
-                ..RangeRequest::from(first)
-            };
-            let (items, rest) = self.read_page(range).await?;
-            next = rest;
-            for (sort, found) in items {
-                if is_full(&page) {
-                    next = Some(sort);
-                    break;
-                }
-                let (Ok(name), Some(version)) = (std::str::from_utf8(&sort), found.versions.first()) else {
-                    return Err(ObjectError::Record(super::record::FormatError::Malformed { what: OBJECT_NAME }));
-                };
-                if let Some(group) = options.common_prefix(name) {
-                    page.common_prefixes.push(group.to_owned());
-                    next = Some(prefix_end(group));
-                    break;
-                }
-                page.objects.push(ObjectInfo::new(
-                    &name,
-                    Manifest::decode(&version.value)?,
-                    version.write_time().wall_time(),
-                ));
-            }
+        let mut reader = ListingReader {
+            objects: self,
+            first: first_manifest_address(bucket),
+            grouping: Grouping::new(options.prefix.len(), options.delimiter.clone().into()),
+            rows: 0,
+            page: ObjectListing::default(),
+        };
+        if options.limit > 0 && options.prefix.len() <= SORT_KEY_BYTES_MAX {
+            reader.page.next = reader.fill_page(options).await?;
         }
-        Ok(page)
+        Ok(reader.page)
     }
 }
 
-/// The maximum number of items per range read in a listing with a delimiter.
-const DELIMITED_PAGE_ITEMS: usize = 100;
-const OBJECT_NAME: &str = "object name";
+/// The state of reading one page of a listing.
+struct ListingReader<'a, I> {
+    objects: &'a ObjectStore<I>,
+    /// The lowest address of a manifest in the bucket.
+    first: Address,
+    grouping: Option<Grouping>,
+    /// The rows charged to [`ROW_BUDGET`] so far.
+    rows: usize,
+    page: ObjectListing,
+}
 
-/// Returns the first valid address at or after the position `from`, which may be too long for a sort key.
-fn start_address(bucket: &BucketName, from: &Bytes) -> Option<Address> {
-    let from = if from.len() > SORT_KEY_BYTES_MAX { successor(from)? } else { from.clone() };
-    Address::new(OBJECTS_TABLE.into(), bucket.to_key(), from).ok()
+/// The result of searching a group for an object.
+enum GroupSearch {
+    Found,
+    Empty,
+    /// The row budget ran out, and the group has no object up to this name.
+    Stopped(String),
+}
+
+impl<I: RegisterStore> ListingReader<'_, I> {
+    /// Adds entries to the page, and returns the name after which the next page starts.
+    async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
+        let wanted =
+            |page: &ObjectListing| options.limit.saturating_sub(page.objects.len() + page.common_prefixes.len());
+        let mut after = Bytes::from(options.after.clone());
+        loop {
+            let from = if self.is_group(&after) { Some(end_of_prefix(&after)) } else { successor(&after) };
+            let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? else { return Ok(None) };
+            let limit = u16::try_from(wanted(&self.page)).unwrap_or(u16::MAX).min(RANGE_ITEMS_MAX);
+            let mut reply = self.read(RangeRequest { limit, grouping: self.grouping.clone(), ..range }).await?;
+            after = reply.last_sort_key;
+            // Continuing after a deleted object named `photos/` would skip that group, so search it now.
+            if !reply.end && self.is_group(&after) && reply.items.last().is_none_or(|(sort, _)| *sort != after) {
+                reply.items.push((after.clone(), None));
+            }
+            for (sort, item) in reply.items {
+                let object = self.resolve(&sort, item).await?;
+                let Some(group) = self.group_of(&sort) else {
+                    self.page.objects.extend(object);
+                    continue;
+                };
+                let search = if object.is_some() { GroupSearch::Found } else { self.search(&group, sort).await? };
+                match search {
+                    GroupSearch::Found => self.page.common_prefixes.push(String::from_utf8_lossy(&group).into_owned()),
+                    GroupSearch::Empty => {}
+                    GroupSearch::Stopped(name) => return Ok(Some(name)),
+                }
+                if after.starts_with(&group) {
+                    after = group;
+                }
+            }
+            if reply.end {
+                return Ok(None);
+            }
+            if (wanted(&self.page) == 0 || self.rows >= ROW_BUDGET)
+                && let Ok(name) = str::from_utf8(&after)
+            {
+                return Ok(Some(name.to_owned()));
+            }
+        }
+    }
+
+    /// Searches the group with the prefix `group` for an object after the sort key `after`.
+    async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<GroupSearch, StoreError<I>> {
+        while let Some(range) = self.range(group, successor(&after).as_deref())? {
+            if self.rows >= ROW_BUDGET
+                && after != group
+                && let Ok(name) = str::from_utf8(&after)
+            {
+                return Ok(GroupSearch::Stopped(name.to_owned()));
+            }
+            let reply = self.read(range).await?;
+            for (sort, item) in reply.items {
+                if self.resolve(&sort, item).await?.is_some() {
+                    return Ok(GroupSearch::Found);
+                }
+            }
+            if reply.end {
+                break;
+            }
+            after = reply.last_sort_key;
+        }
+        Ok(GroupSearch::Empty)
+    }
+
+    fn group_of(&self, sort: &Bytes) -> Option<Bytes> {
+        Some(sort.slice_ref(self.grouping.as_ref()?.prefix_of(sort)?))
+    }
+
+    /// Returns whether `name` is itself the prefix of a group.
+    fn is_group(&self, name: &Bytes) -> bool {
+        name.len() <= SORT_KEY_BYTES_MAX && self.group_of(name).as_ref() == Some(name)
+    }
+
+    /// Returns the range of the names that have `prefix` and are not below `from`, or `None` if there can be none.
+    fn range(&self, prefix: &[u8], from: Option<&[u8]>) -> Result<Option<RangeRequest>, FormatError> {
+        let from = from.map(|from| from.max(prefix).max(FIRST_NAME));
+        let Some(from) = from.filter(|from| from.starts_with(prefix)) else { return Ok(None) };
+        let first = with_sort_key(&self.first, Bytes::copy_from_slice(from))?;
+        let QuorumOptions { r, strictness, .. } = self.objects.quorum();
+        Ok(Some(RangeRequest { until: end_of_prefix(prefix), r, strictness, ..RangeRequest::from(first) }))
+    }
+
+    async fn read(&mut self, range: RangeRequest) -> Result<RangeReply, StoreError<I>> {
+        self.rows += RANGE_ROWS_MAX;
+        self.objects.items.range(range).await.map_err(store_error)
+    }
+
+    /// Returns the object for an item of a range reply, or `None` if it is deleted or undecodable.
+    async fn resolve(&mut self, sort: &Bytes, item: Option<GetReply>) -> Result<Option<ObjectInfo>, StoreError<I>> {
+        let address = with_sort_key(&self.first, sort.clone())?;
+        let found = if let Some(found) = item {
+            found
+        } else {
+            self.rows += POINT_READ_ROWS;
+            self.objects.read(address.clone()).await?
+        };
+        let Some(version) = found.versions.first() else { return Ok(None) };
+        let object = self.objects.skip_undecodable(&address, decode_object(sort, version));
+        if object.is_none() {
+            self.page.undecodable.push(String::from_utf8_lossy(sort).into_owned());
+        }
+        Ok(object)
+    }
+}
+
+/// Decodes the name and the manifest of an object.
+pub(super) fn decode_object(sort: &[u8], version: &Version) -> Result<ObjectInfo, FormatError> {
+    let name = str::from_utf8(sort).ok().and_then(|name| ObjectName::new(name).ok());
+    let name = name.ok_or(FormatError::Malformed { what: "object name" })?;
+    Ok(ObjectInfo::new(&name, Manifest::decode(&version.value)?, version.write_time().wall_time()))
 }

@@ -56,6 +56,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.items.get(self.quorum().get(address)).await.map_err(store_error)
     }
 
+    /// Returns the record that was decoded from the item at `address`, or reports the item and returns `None`.
+    pub(super) fn skip_undecodable<T>(&self, address: &Address, decoded: Result<T, record::FormatError>) -> Option<T> {
+        decoded.inspect_err(|error| self.items.report_undecodable(address, error)).ok()
+    }
+
     /// Changes a linearizable item if `condition` holds.
     pub(super) async fn write_if(
         &self,

@@ -27,7 +27,7 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::purge::PurgeEpoch;
 use crate::ring::KeyHash;
 use crate::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
-use crate::types::{Address, Hlc, NodeId, PartitionId, WallTime};
+use crate::types::{Address, Grouping, Hlc, NodeId, PartitionId, WallTime, end_of_prefix};
 use crate::version::DueTimes;
 
 /// The type of a RocksDB entry, stored as the first byte of its key.
@@ -317,6 +317,15 @@ impl ItemKey {
 pub fn sort_key_suffix(prefix_len: usize, item_key: &[u8]) -> Option<Cow<'_, [u8]>> {
     let (sort, rest) = unescape(item_key.get(prefix_len..)?)?;
     rest.is_empty().then_some(sort)
+}
+
+/// Returns an exclusive upper bound for the item keys in the group of `item_key`, or `None` if it is in no group.
+pub(super) fn group_end(item_key: &[u8], grouping: &Grouping) -> Option<Bytes> {
+    let after_table = item_key.get(9..)?.splitn(2, |byte| *byte == 0).nth(1)?;
+    let (_, escaped_sort) = unescape(after_table)?;
+    let mut prefix = item_key.strip_suffix(escaped_sort)?.to_vec();
+    escape(grouping.prefix_of(&sort_key_suffix(prefix.len(), item_key)?)?, &mut prefix);
+    prefix.strip_suffix(&[0, 0]).map(end_of_prefix)
 }
 
 /// An `ItemKey` compares and hashes like its bytes.

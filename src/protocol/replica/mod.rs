@@ -20,7 +20,7 @@ pub use key::{
 pub use listing::{
     KeysCursor, Listing, ListingStep, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum, scan_quorum,
 };
-pub use page::{RangePage, RangeRow};
+pub use page::{PageBuilder, RangePage, RangeRow};
 pub use storage::{
     Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
     PartitionImage, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,

@@ -8,7 +8,13 @@
 //! A page uses only two buffers, because a read pool thread allocates it and a shard frees it. With a buffer per key
 //! and record, freeing memory across threads cost more than the read itself.
 
+use bytes::Bytes;
+
+use super::key::group_end;
+use super::{KeyRange, RANGE_ROWS_MAX};
 use crate::merkle::encode_and_hash_item;
+use crate::types::WallTime;
+use crate::version::has_no_live_value;
 
 /// A borrowed item in a page of a range read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +94,73 @@ impl RangePage {
             self.bytes.truncate(key_end);
         }
         self.spans.push(RowSpan { start, key_end, end: self.bytes.len(), hash });
+    }
+}
+
+/// A builder that collects the rows of a range read into one page, within the item, row and byte limits.
+#[derive(Debug)]
+pub struct PageBuilder<'a> {
+    range: &'a KeyRange,
+    page: RangePage,
+    live_items: usize,
+    record_bytes: usize,
+}
+
+impl<'a> PageBuilder<'a> {
+    /// Creates a builder with an empty page.
+    #[must_use]
+    pub fn new(range: &'a KeyRange) -> Self {
+        Self { range, page: RangePage::default(), live_items: 0, record_bytes: 0 }
+    }
+
+    /// Appends a row. If the page is full, records that more rows follow and returns `false`. The byte limit never
+    /// excludes the first row, and only the row limit applies to a page of hashes.
+    pub fn try_push(&mut self, key: &[u8], record: &[u8]) -> bool {
+        let (range, rows) = (self.range, self.page.len());
+        if self.live_items >= range.limit || rows >= RANGE_ROWS_MAX || rows > 0 && self.record_bytes >= range.bytes {
+            self.page.more = true;
+            return false;
+        }
+        if !range.only_hashes {
+            self.live_items += usize::from(!has_no_live_value(record, range.now));
+            self.record_bytes += record.len();
+        }
+        self.page.push(key, record, range.only_hashes);
+        true
+    }
+
+    /// Returns the number of rows collected so far.
+    #[must_use]
+    pub fn row_count(&self) -> usize {
+        self.page.len()
+    }
+
+    /// Returns the collected page.
+    #[must_use]
+    pub fn finish(self) -> RangePage {
+        self.page
+    }
+}
+
+impl KeyRange {
+    /// Returns the end of the row's group if the row has a value, in which case the read continues there.
+    ///
+    /// An expired value counts too, so that replicas with equal rows skip the same keys regardless of their clocks.
+    #[must_use]
+    pub fn seek_target(&self, key: &[u8], record: &[u8]) -> Option<Bytes> {
+        let grouping = self.grouping.as_ref().filter(|_| !self.reverse)?;
+        if has_no_live_value(record, WallTime::from_millis(0)) { None } else { group_end(key, grouping) }
+    }
+
+    /// Reads a page from an in-memory disk. `rows` has all keys and records within the bounds, in ascending order.
+    pub fn page_of<'a>(&self, mut rows: impl DoubleEndedIterator<Item = (&'a Bytes, &'a Bytes)>) -> RangePage {
+        let (mut builder, mut target) = (PageBuilder::new(self), Bytes::new());
+        while let Some((key, record)) = if self.reverse { rows.next_back() } else { rows.find(|row| *row.0 >= target) }
+            && builder.try_push(key, record)
+        {
+            target = self.seek_target(key, record).unwrap_or_default();
+        }
+        builder.finish()
     }
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::{DigestRange, HintKind, ItemKey, ScrubRange};
 use crate::merkle::{ListedItem, item_hash};
-use crate::types::{NodeId, PartitionId, WallTime};
+use crate::types::{Grouping, NodeId, PartitionId, WallTime};
 
 /// A caller-chosen ID for an asynchronous storage read, which is returned with the result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -157,6 +157,8 @@ pub struct KeyRange {
     pub bytes: usize,
     /// Whether to return only keys and hashes.
     pub only_hashes: bool,
+    /// The groups that an ascending read leaves after their first value ([`KeyRange::seek_target`]).
+    pub grouping: Option<Grouping>,
     /// The time against which expiry is evaluated.
     pub now: WallTime,
 }

@@ -324,7 +324,9 @@ fn ranges() {
     EncodedPage { end: false, last_sort_key: Bytes::from_static(b"b"), items: encoded }.encode(&mut page);
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let (from, until) = (key.clone(), ItemKey::upper_bound(&address(), KeyHash::from_bits(5)));
-    let digest_range = RangeDigestRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9 };
+    let grouping = quorate_protocol::types::Grouping::new(2, "/".into());
+    let digest_range =
+        RangeDigestRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9, grouping };
     let reply =
         RangeDigestReply { unverified: true, keys: KeysReply { status: PageStatus::More, items: vec![(key, 5); 3] } };
     fuzz(&[body!(range), page, body!(digest_range), body!(reply)], |bytes| {

@@ -3,6 +3,7 @@
 mod address;
 mod durability;
 mod expiry;
+mod grouping;
 mod histogram;
 mod host_port;
 mod id;
@@ -17,6 +18,7 @@ pub use address::{
 };
 pub use durability::Durability;
 pub use expiry::{Expiry, ExpiryError};
+pub use grouping::{Grouping, end_of_prefix};
 pub use histogram::{BatchSizes, Histogram, Scale, Seconds, SiblingCounts};
 pub use host_port::{HostPort, HostPortError};
 pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, PartitionId, WriteId};

@@ -7,7 +7,7 @@ use crate::types::{Address, AddressError};
 use crate::version::{Dot, RecordError};
 
 /// The wire protocol version of this build.
-pub const PROTOCOL_VERSION: u8 = 6;
+pub const PROTOCOL_VERSION: u8 = 7;
 
 /// A failure to decode a frame that a client or peer sent. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!   Range             first address | until len u16 | until | flags u8 (1 exclude first, 2 reverse, 4 no values)
-//!                     | limit u16 | bytes u32 | r u8 | strictness u8
+//!                     | limit u16 | bytes u32 | r u8 | strictness u8 | grouping
 //!   RangeReply        end u8 | last sort key len u16 | last sort key | count u16
 //!                     | (sort len u16 | sort | state u8 (0 included, 1 needs get) | [len u32 | GetReply body])*
 //!   RangeDigest       partition u16 | from len u16 | from | until len u16 | until | reverse u8 | running hash u64
+//!                     | grouping
 //!   RangeDigestReply  unverified u8 | KeysReply body
+//!   grouping          offset u16 | delimiter len u16 | delimiter      (both numbers are 0 for no grouping)
 //! ```
 //!
 //! An *included* item has the same guarantees as the result of a `Get`. An item that *needs a get* may differ between
@@ -28,7 +30,7 @@ use super::codec::Reader;
 use super::exchange::KeysReply;
 use super::request::{GetReply, strictness, strictness_u8};
 use crate::types::limits::SORT_KEY_BYTES_MAX;
-use crate::types::{Address, PartitionId, Strictness};
+use crate::types::{Address, Grouping, PartitionId, Strictness, end_of_prefix};
 use crate::version::{SingleValue, TokenSigner};
 
 /// The maximum number of items in a page of a range read.
@@ -67,6 +69,10 @@ pub struct RangeRequest {
     pub r: u8,
     /// Whether a strict or sloppy quorum applies when the range read has to fetch an item individually.
     pub strictness: Strictness,
+    /// The groups of which only the first item is returned. Requires ascending order.
+    ///
+    /// If that item needs a get, and the get finds it absent, the page says nothing about the rest of its group.
+    pub grouping: Option<Grouping>,
 }
 
 /// One page of the result of a range read.
@@ -111,6 +117,8 @@ pub struct RangeDigestRequest {
     pub reverse: bool,
     /// The running hash of the sender's items in the range, in the requested order.
     pub hash: u64,
+    /// The grouping with which the sender has read its items.
+    pub grouping: Option<Grouping>,
 }
 
 /// A replica's reply to the digest check of a range read: either that its items match the coordinator's hash, or its
@@ -184,6 +192,7 @@ impl Body for RangeRequest {
         out.put_u32(self.bytes);
         out.put_u8(self.r);
         out.put_u8(strictness_u8(self.strictness));
+        encode_grouping(out, self.grouping.as_ref());
     }
 }
 
@@ -201,6 +210,7 @@ impl RangeRequest {
             bytes: BYTES_DEFAULT,
             r: 0,
             strictness: Strictness::Sloppy,
+            grouping: None,
         }
     }
 
@@ -248,20 +258,27 @@ impl RangeRequest {
             bytes: reader.u32("bytes")?,
             r: reader.u8("r")?,
             strictness: strictness(&mut reader)?,
+            grouping: decode_grouping(&mut reader)?,
         };
         reader.finish()?;
         Ok(out)
     }
 }
 
-/// Returns the exclusive upper bound of the sort keys that start with `prefix`, or an empty key if they are unbounded.
-fn end_of_prefix(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::new() };
-    let mut end = prefix.get(..=last).unwrap_or_default().to_vec();
-    if let Some(byte) = end.last_mut() {
-        *byte += 1;
+fn encode_grouping(out: &mut impl Sink, grouping: Option<&Grouping>) {
+    let (offset, delimiter) = grouping.map(Grouping::parts).unwrap_or_default();
+    out.put_u16(offset);
+    put_bytes_u16(out, delimiter);
+}
+
+fn decode_grouping(reader: &mut Reader) -> Result<Option<Grouping>, WireError> {
+    let (offset, delimiter) = (reader.u16("delimiter offset")?, reader.bytes_u16("delimiter")?);
+    match u64::from(offset) + delimiter.len() as u64 {
+        0 => Ok(None),
+        found => Grouping::new(offset.into(), delimiter)
+            .map(Some)
+            .ok_or(WireError::Field { what: "end of the delimiter", found }),
     }
-    end.into()
 }
 
 impl RangeReply {
@@ -346,6 +363,7 @@ impl Body for RangeDigestRequest {
         put_bytes_u16(out, &self.until);
         out.put_u8(u8::from(self.reverse));
         out.put_u64(self.hash);
+        encode_grouping(out, self.grouping.as_ref());
     }
 }
 
@@ -359,6 +377,7 @@ impl RangeDigestRequest {
             until: reader.bytes_u16("upper bound")?,
             reverse: reader.u8("order")? != 0,
             hash: reader.u64("running hash")?,
+            grouping: decode_grouping(&mut reader)?,
         };
         reader.finish()?;
         Ok(out)
@@ -384,14 +403,6 @@ impl RangeDigestReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn end_of_prefix_is_first_key_without_the_prefix() {
-        let ends = [(&b""[..], &b""[..]), (b"a", b"b"), (b"a\xff\xff", b"b"), (b"\xff", b""), (b"2026-", b"2026.")];
-        for (prefix, end) in ends {
-            assert_eq!(end_of_prefix(prefix), end, "{}", prefix.escape_ascii());
-        }
-    }
 
     #[test]
     fn cursor_outside_its_range_is_rejected() {

@@ -136,12 +136,14 @@ proptest! {
             prop_assert_eq!(PreReadReply::decode(reply_body).unwrap(), PreReadReply { uses, read: found.to_body() });
             prop_assert_eq!(ReadReply::decode(found.to_body()).unwrap(), found);
         }
+        let grouping = crate::types::Grouping::new(r.into(), record.clone());
         for flag in [false, true] {
             let range = RangeRequest {
                 after_first: flag,
                 until: keys.first().cloned().unwrap_or_default(),
                 reverse: unverified,
                 without_values: !flag,
+                grouping: grouping.clone().filter(|_| flag),
                 r,
                 ..RangeRequest::from(get_address.clone())
             };
@@ -154,7 +156,8 @@ proptest! {
         let body = EncodedPage { end: page.end, last_sort_key: page.last_sort_key.clone(), items: encoded }.to_body();
         prop_assert_eq!(RangeReply::decode(body).unwrap(), page);
         let (from, until) = (record.clone(), scan.after.clone());
-        let digest_range = RangeDigestRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7 };
+        let digest_range =
+            RangeDigestRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7, grouping };
         prop_assert_eq!(RangeDigestRequest::decode(digest_range.to_body()).unwrap(), digest_range);
         let listed = KeysReply { status: PageStatus::More, items: keys.iter().map(|key| (key.clone(), 5)).collect() };
         let reply_body = RangeDigestReply { unverified, keys: listed };
@@ -450,5 +453,5 @@ fn golden_frame_pins_the_header() {
     let header = Header::new(Kind::Merge, 0x0102_0304_0506_0708, 500, LayoutId::new(7, 0xabcd << 112));
     let bytes = Frame::new(header.as_forwarded(), Bytes::from_static(b"\xee")).to_bytes();
     let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    assert_eq!(hex, "00000021063200010102030405060708000001f400000007abcd00000000000000000000ee");
+    assert_eq!(hex, "00000021073200010102030405060708000001f400000007abcd00000000000000000000ee");
 }

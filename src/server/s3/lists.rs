@@ -4,7 +4,6 @@ use std::fmt::Display;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_model::objects::{ListOptions, ObjectInfo, ObjectLabels, ObjectListing};
 use s3s::dto::{
@@ -90,10 +89,9 @@ impl S3Handler {
         let encoding = KeyEncoding::parse(input.encoding_type.as_ref())?;
         let mut options = list_options(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
         if let Some(marker) = &input.marker {
-            options.from = options.start_after(marker);
+            options.after.clone_from(marker);
         }
         let page = self.list_page(&request, &input.bucket, &options).await?;
-        let last = page.objects.last().map(|info| &info.name).max(page.common_prefixes.last());
         let encode = |text: &Option<String>| text.as_ref().map(|text| encoding.encode(text));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket.clone()),
@@ -103,7 +101,7 @@ impl S3Handler {
             encoding_type: input.encoding_type.clone(),
             max_keys: Some(input.max_keys.unwrap_or(PAGE_SIZE_MAX)),
             is_truncated: Some(page.next.is_some()),
-            next_marker: last.filter(|_| page.next.is_some()).map(|last| encoding.encode(last)),
+            next_marker: encode(&page.next),
             contents: Some(encoding.objects(&page.objects, true)),
             common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
             ..Default::default()
@@ -120,13 +118,16 @@ impl S3Handler {
         match (&input.continuation_token, &input.start_after) {
             (Some(token), _) => {
                 let from = URL_SAFE_NO_PAD.decode(token).ok();
-                let from = from.as_deref().and_then(|from| from.strip_prefix(TOKEN_PREFIX)).map(Bytes::copy_from_slice);
-                options.from = from.ok_or_else(|| {
+                let from = from
+                    .as_deref()
+                    .and_then(|from| from.strip_prefix(TOKEN_PREFIX))
+                    .and_then(|name| String::from_utf8(name.to_vec()).ok());
+                options.after = from.ok_or_else(|| {
                     let text = "The continuation token provided is incorrect";
                     error_xml::error(S3ErrorCode::InvalidArgument, text, &[("ArgumentName", &"continuation-token")])
                 })?;
             }
-            (None, Some(name)) => options.from = options.start_after(name),
+            (None, Some(name)) => options.after.clone_from(name),
             (None, None) => {}
         }
         let page = self.list_page(&request, &input.bucket, &options).await?;
@@ -144,7 +145,7 @@ impl S3Handler {
             next_continuation_token: page
                 .next
                 .as_ref()
-                .map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next].concat())),
+                .map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat())),
             contents: Some(encoding.objects(&page.objects, input.fetch_owner == Some(true))),
             common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
             ..Default::default()

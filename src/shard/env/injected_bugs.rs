@@ -32,6 +32,10 @@ pub enum InjectedBug {
     ReplaceableWithoutQuorum,
     /// A range read returns the coordinator's local items without comparing them with other owners.
     RangeWithoutQuorum,
+    /// A grouped range read skips the rest of a group after a deleted item.
+    GroupEndsAtTombstone,
+    /// A grouped range read omits the items of a group that only other owners have.
+    GroupIgnoresPeerRows,
     /// A partition scan returns the keys of the first owner that replies, instead of waiting for a quorum.
     ScanWithoutQuorum,
     /// Violates I20 (scans hide no writes): a scan reports the first owner's record hash although another one differs.
@@ -167,7 +171,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 64] = [
+    pub const ALL: [Self; 66] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -178,6 +182,8 @@ impl InjectedBug {
         Self::ReplaceableWithContext,
         Self::ReplaceableWithoutQuorum,
         Self::RangeWithoutQuorum,
+        Self::GroupEndsAtTombstone,
+        Self::GroupIgnoresPeerRows,
         Self::ScanWithoutQuorum,
         Self::ScanKeepsFirstHash,
         Self::TreatHeaderAsItem,

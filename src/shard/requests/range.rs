@@ -27,6 +27,13 @@
 //! last one.
 //!
 //! Fallbacks take no part in a range read, because they know only the writes that were sent to them.
+//!
+//! # Grouped ranges
+//!
+//! With a `Grouping`, each owner reads a group only up to its own first value, and then seeks to the next group. All
+//! owners have thus read the group up to the earliest of those values, and the comparison is valid that far. The
+//! coordinator returns the first item that is live or needs a point read, which is no later, and drops the rest of the
+//! group. If the point read finds nothing, the client must search the rest of the group itself.
 
 use core::time::Duration;
 use std::borrow::Cow;
@@ -375,7 +382,7 @@ impl RangeCoordinator {
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let RangeDigestRequest { partition, from, until, reverse, hash } =
+        let RangeDigestRequest { partition, from, until, reverse, hash, grouping } =
             RangeDigestRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
         let header = cx.env_mut().route_peer_partition(source, partition, frame)?;
         let Some(header) = header else { return Ok(()) };
@@ -386,10 +393,10 @@ impl RangeCoordinator {
             read_id,
             RangeReader::Peer { partition, source, correlation, hash, was_unverified: cx.is_unverified(partition) },
         );
-        let (limit, bytes) = (usize::MAX, usize::MAX);
+        let (limit, bytes, now) = (usize::MAX, usize::MAX, cx.now().wall_time);
         cx.read_range(
             read_id,
-            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, now: cx.now().wall_time },
+            KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: true, grouping, now },
         );
         Ok(())
     }
@@ -480,6 +487,7 @@ impl RangeCoordinator {
         let prefix_len = ItemKey::prefix_len(first);
         let (policy, signer) =
             (cx.env().view.policy(first.table()), TokenSigner::new(first, &cx.env().view.token_keys));
+        let mut returned_group: Option<Vec<u8>> = None;
         for (key, row) in query.merged_keys() {
             let past_compared = query.compared_until.as_ref().is_some_and(|last| query.is_before(last, key));
             if past_compared
@@ -490,7 +498,17 @@ impl RangeCoordinator {
                 break;
             }
             let Some(sort_key) = sort_key_suffix(prefix_len, key) else { continue };
+            if returned_group.as_ref().is_some_and(|prefix| sort_key.starts_with(prefix)) {
+                continue;
+            }
             last_sort_key = sort_key;
+            let group = || query.request.grouping.as_ref()?.prefix_of(&last_sort_key).map(<[u8]>::to_vec);
+            if cx.env().has_bug(InjectedBug::GroupEndsAtTombstone) {
+                returned_group = group();
+            }
+            if cx.env().has_bug(InjectedBug::GroupIgnoresPeerRows) && row.is_none() && group().is_some() {
+                continue;
+            }
             let needs_point_read = query.mismatched_keys.contains(key) || cx.is_unsynced(key);
             let row = row.filter(|_| !needs_point_read);
             if let Some(mut single) = row.and_then(|row| query.decode_single_value(row)) {
@@ -498,11 +516,12 @@ impl RangeCoordinator {
                     single.value = &[];
                 }
                 page.items.push_single(&last_sort_key, &single, &signer);
+                returned_group = group();
                 continue;
             }
             // `None` marks the item for a point read.
             let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
-            let reply = item.filter(|item| cx.can_evaluate_expiry(item) && !needs_round(cx, item)).map(|item| {
+            let mut reply = item.filter(|item| cx.can_evaluate_expiry(item) && !needs_round(cx, item)).map(|item| {
                 let revision = item.register().map(|_| Revision::new(item.hlc().to_bits()).to_token());
                 let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
                 if query.request.without_values {
@@ -514,9 +533,12 @@ impl RangeCoordinator {
                     horizon: Hlc::ZERO,
                 }
             });
-            if reply.as_ref().is_some_and(|reply| reply.versions.is_empty()) {
+            // Owners also seek after a value that has expired or lost to a delete. Omitting it would hide its group.
+            let is_absent = reply.take_if(|reply| reply.versions.is_empty()).is_some();
+            if is_absent && row.is_none_or(|row| query.range.seek_target(key, row.record).is_none()) {
                 continue;
             }
+            returned_group = group();
             page.point_reads += usize::from(reply.is_none());
             page.items.push(&last_sort_key, reply.as_ref());
         }
@@ -664,6 +686,9 @@ fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
     if request.bytes > RANGE_BYTES_MAX {
         return invalid(format!("page size of {} bytes is too large; the limit is {RANGE_BYTES_MAX}", request.bytes));
     }
+    if request.reverse && request.grouping.is_some() {
+        return invalid("a reverse range with a delimiter is not supported; read in ascending order".to_owned());
+    }
     if !request.until.is_empty() && *request.first.sort() > request.until {
         return invalid("invalid range: the lower bound is greater than the upper bound".to_owned());
     }
@@ -690,7 +715,8 @@ fn key_range(
         ItemKey::new(&last, hash).as_bytes().clone()
     };
     let (limit, bytes) = (usize::from(request.limit), request.bytes as usize);
-    Ok(KeyRange { partition, from, until, reverse: request.reverse, limit, bytes, only_hashes: false, now })
+    let (reverse, grouping) = (request.reverse, request.grouping.clone());
+    Ok(KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: false, grouping, now })
 }
 
 /// Builds the request that asks another replica to compare its rows in a key range with a hash of the local rows in
@@ -707,7 +733,8 @@ fn digest_request(range: &KeyRange, page: &RangePage) -> RangeDigestRequest {
         }
     }
     let hash = running_hash(page.rows().map(|row| (row.key, row.hash)));
-    RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash }
+    let grouping = range.grouping.clone();
+    RangeDigestRequest { partition: range.partition, from, until, reverse: range.reverse, hash, grouping }
 }
 
 /// Builds a replica's reply to the coordinator of a range read. The reply reports a match if `page` holds all local

@@ -6,12 +6,11 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
     Batch, DigestRange, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, MapCursor, PartitionImage,
-    RANGE_ROWS_MAX, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage,
-    hint_prefix, is_in_hints_family, replica_config_key, verified_header,
+    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, hint_prefix,
+    is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
-use quorate_protocol::version::has_no_live_value;
 use quorate_protocol::view::View;
 
 /// An in-memory `Storage` implementation, backed by an ordered map.
@@ -127,26 +126,11 @@ impl TestDisk {
         ItemPage { items, records, more }
     }
 
-    /// Reads one page of a key range. This is a simplified version of the storage crate's range read.
+    /// Reads one page of a key range.
     pub(super) fn range_page(&self, range: &KeyRange) -> RangePage {
         let fits = |key: &Bytes| *key >= range.from && *key < range.until;
         let rows = self.items.iter().filter(|((partition, key), _)| *partition == range.partition && fits(key));
-        let mut rows: Vec<_> = rows.map(|((_, key), record)| (key.clone(), record.clone())).collect();
-        if range.reverse {
-            rows.reverse();
-        }
-        let mut page = RangePage::default();
-        let (mut visible, mut bytes) = (0, 0);
-        for (key, record) in rows {
-            if visible == range.limit || page.len() == RANGE_ROWS_MAX || bytes > 0 && bytes >= range.bytes {
-                page.more = true;
-                break;
-            }
-            visible += usize::from(!has_no_live_value(&record, range.now));
-            bytes += if range.only_hashes { 0 } else { record.len() };
-            page.push(&key, &record, range.only_hashes);
-        }
-        page
+        range.page_of(rows.map(|((_, key), record)| (key, record)))
     }
 
     pub(super) fn hint_page(&self, range: &HintRange) -> HintPage {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Durability, WriteId};
+use quorate_protocol::types::{Address, Durability, Expiry, Grouping, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Body, Cursor, FailureCode, Kind, PutRequest, RangeReply, RangeRequest, WriteMode};
 
@@ -168,6 +168,7 @@ fn range_without_quorum_fails_and_names_unresponsive_owners() {
 fn invalid_range_is_rejected() {
     let mut cluster = three_nodes();
     let wrong = [
+        (RangeRequest { reverse: true, ..grouped_range() }, "read in ascending order"),
         (RangeRequest { limit: 0, ..range_from("") }, "1 to 1000"),
         (RangeRequest { limit: 1_001, ..range_from("") }, "1 to 1000"),
         (RangeRequest { bytes: 5 << 20, ..range_from("") }, "limit is 4194304"),
@@ -193,4 +194,45 @@ fn range_at_unverified_owner_includes_items_it_lacks() {
     cluster.drop_filter = Box::new(|_| false);
     cluster.swap_disk(lost, TestDisk::default());
     assert_eq!(all_sort_keys(&mut cluster, fallbacks[0], &RangeRequest::from(k)), [""]);
+}
+
+fn grouped_range() -> RangeRequest {
+    RangeRequest { grouping: Grouping::new(0, "/".into()), ..range_from("") }
+}
+
+/// Returns the sort keys of a grouped range, with a question mark after those that need a get.
+fn grouped_keys(cluster: &mut TestCluster, node: usize) -> Vec<String> {
+    let items = page(cluster, node, &grouped_range()).items.into_iter();
+    items.map(|(sort, got)| format!("{}{}", sort.escape_ascii(), got.map_or("?", |_| ""))).collect()
+}
+
+#[test]
+fn grouped_range_returns_the_first_item_that_may_be_live() {
+    let mut cluster = three_nodes();
+    for (id, sort) in (1..).zip(["a/1", "a/2", "b", "c/1", "c/2", "d/1", "f/2"]) {
+        put(&mut cluster, 0, sort, id);
+    }
+    delete_seen(&mut cluster, "c/1");
+    delete_seen(&mut cluster, "d/1");
+    assert_eq!(grouped_keys(&mut cluster, 0), ["a/1", "b", "c/2", "f/2"]);
+    cluster.drop_filter = Box::new(|packet| packet.to == 2 || packet.from == 2);
+    delete_seen(&mut cluster, "a/1");
+    for (id, sort) in (10..).zip(["c/3", "d/2", "e/1", "f/1"]) {
+        put(&mut cluster, 0, sort, id);
+    }
+    cluster.drop_filter = Box::new(|packet| packet.to == 1);
+    for node in [2, 0] {
+        cluster.set_peer_up(node, 1, false);
+        assert_eq!(grouped_keys(&mut cluster, node), ["a/1?", "b", "c/2", "d/2?", "e/1?", "f/1?"], "at node {node}");
+    }
+}
+
+#[test]
+fn expired_value_does_not_hide_its_group() {
+    let mut cluster = three_nodes();
+    let expires_at = Expiry::relative(Duration::from_millis(20)).unwrap();
+    cluster.put(0, &PutRequest { expires_at, ..put_request(&address_at("a/1"), 1, "", &Bytes::new()) }).unwrap_put();
+    put(&mut cluster, 0, "a/2", 2);
+    cluster.advance(Duration::from_millis(30));
+    assert_eq!(grouped_keys(&mut cluster, 0), ["a/1?"]);
 }

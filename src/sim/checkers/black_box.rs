@@ -14,6 +14,7 @@ use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply};
 use super::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::options::SimOptions;
+use crate::workload::range::is_skipped;
 use crate::workload::requests::with_sort_key;
 use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind, TABLES};
 
@@ -133,18 +134,20 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
             let address = sim.oracle.items[*item].address.clone();
             check_read(sim, id, &address, Some(&reply));
         }
-        (OperationKind::Range { first, reverse, expected, .. }, Some(Kind::RangeReply)) => {
+        (OperationKind::Range { request, expected }, Some(Kind::RangeReply)) => {
             let reply = RangeReply::decode(body).expect("nodes send well-formed replies");
             let is_omitted = |address: &&Address| {
                 let (sort, last) = (address.sort(), &reply.last_sort_key);
-                let is_passed = reply.end || if *reverse { sort >= last } else { sort <= last };
-                is_passed && reply.items.iter().all(|(listed, _)| listed != sort)
+                let is_passed = reply.end || if request.reverse { sort >= last } else { sort <= last };
+                is_passed
+                    && !is_skipped(request.grouping.as_ref(), &reply, sort)
+                    && reply.items.iter().all(|(listed, _)| listed != sort)
             };
             let in_range = expected.iter().map(|expected| &sim.oracle.items[expected.item].address);
             let mut reads: Vec<_> = in_range.filter(is_omitted).map(|address| (address.clone(), None)).collect();
             // An item that is listed without a reply has to be read separately.
             let shown = reply.items.iter().filter(|(_, item)| item.is_some());
-            reads.extend(shown.map(|(sort, item)| (with_sort_key(first, sort.clone()), item.as_ref())));
+            reads.extend(shown.map(|(sort, item)| (with_sort_key(&request.first, sort.clone()), item.as_ref())));
             for (address, item) in reads {
                 check_read(sim, id, &address, item);
             }

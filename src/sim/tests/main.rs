@@ -432,6 +432,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
+    (SimBug::Shard(InjectedBug::GroupEndsAtTombstone), &[Checker::AckedWrites], 0, 100),
+    (SimBug::Shard(InjectedBug::GroupIgnoresPeerRows), &[Checker::AckedWrites], 0, 100),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 1, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),
     (SimBug::AnnounceAddressOnce, &[Checker::Detector], 0, 100),

@@ -437,7 +437,7 @@ fn send_request(sim: &mut SimCluster, session_idx: usize, request: ItemRequest) 
             requests::new_write(sim, item, mode, write_id, token, value, expires_at)
         }
         ItemRequest::Range(RangeRequest { first, until, limit, .. }) => {
-            requests::new_range(sim, first, until, false, limit)
+            requests::new_range(sim, RangeRequest { until, limit, ..RangeRequest::from(first) })
         }
     };
     let node = requests::choose_node(sim, session_idx);

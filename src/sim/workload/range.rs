@@ -3,10 +3,12 @@
 //! Each item that a page returns with its versions is checked like a single read. Omitting an item is a violation if
 //! one of its values was visible before the request and no write, acknowledged or not, has replaced it since. The value
 //! then existed for the entire duration of the request. The same applies to an item that a scan reports as not live.
+//! A grouped range must omit exactly those items that follow a returned item of their group.
 
 use quorate_protocol::merkle::index_order;
+use quorate_protocol::types::Grouping;
 use quorate_protocol::version::{ConflictPolicy, Dot, VersionVector};
-use quorate_protocol::wire::{RangeReply, ScanReply};
+use quorate_protocol::wire::{RangeReply, RangeRequest, ScanReply};
 
 use super::objects::{ItemResponse, ObjectWorkload};
 use super::requests;
@@ -20,13 +22,17 @@ use crate::cluster::SimCluster;
 /// operation.
 pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: RangeReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
-    let OperationKind::Range { first, reverse, expected, .. } = operation.kind else { return };
+    let OperationKind::Range { request, expected } = operation.kind else { return };
+    let RangeRequest { first, reverse, grouping, .. } = request;
     let reader = format!("range {id} (session {}, at n{})", operation.session, operation.node + 1);
     sim.log(|| format!("{reader} of {first:?}: items {}, end {}", reply.items.len(), reply.end));
     let in_order =
         reply.items.windows(2).all(|pair| if reverse { pair[0].0 > pair[1].0 } else { pair[0].0 < pair[1].0 });
     if !in_order {
         sim.report_violation(Checker::Siblings, format!("{reader} returned items out of order"));
+    }
+    if reply.items.iter().any(|(sort, _)| is_skipped(grouping.as_ref(), &reply, sort)) {
+        sim.report_violation(Checker::Siblings, format!("{reader} returned several items of one group"));
     }
     let is_lww = first.table().as_str() == TABLES[LWW_TABLE];
     let policy = if is_lww { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
@@ -51,13 +57,19 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
         let sort = sim.oracle.items[expected_item.item].address.sort();
         let passed = reply.end || if reverse { *sort >= reply.last_sort_key } else { *sort <= reply.last_sort_key };
         let returned = reply.items.iter().any(|(returned, _)| returned == sort);
-        if passed && !returned {
+        if passed && !returned && !is_skipped(grouping.as_ref(), &reply, sort) {
             check_omitted(sim, expected_item, clock_range, &reader);
         }
     }
     sim.stats.ranges += 1;
     object_workload.deliver_response(operation.session, || ItemResponse::Range(reply));
     requests::schedule_next_step(sim, operation.session);
+}
+
+/// Returns whether `reply` has an earlier item in the group of `sort`.
+pub(crate) fn is_skipped(grouping: Option<&Grouping>, reply: &RangeReply, sort: &[u8]) -> bool {
+    let Some(prefix) = grouping.and_then(|grouping| grouping.prefix_of(sort)) else { return false };
+    reply.items.iter().any(|(returned, _)| returned.starts_with(prefix) && returned.as_ref() < sort)
 }
 
 /// Checks the order and completeness of a scan page, then requests the next page if there is one.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Expiry, Instant, PartitionId, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, Grouping, Instant, PartitionId, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, checksum};
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
@@ -19,6 +19,7 @@ use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
+use crate::rng::SimRng;
 
 /// The time that a client keeps waiting for a response after the request's time budget has run out.
 pub(super) const TIMEOUT_SLACK_NS: u64 = 200 * MS;
@@ -328,10 +329,8 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
             ScanRequest { partition, limit: 5, table: Bytes::new(), after, use_quorum: true }.encode(&mut body);
             Kind::Scan
         }
-        OperationKind::Range { first, until, reverse, limit, .. } => {
-            let range = RangeRequest::from(first.clone());
-            RangeRequest { until: until.clone(), reverse: *reverse, limit: *limit, strictness, ..range }
-                .encode(&mut body);
+        OperationKind::Range { request, .. } => {
+            RangeRequest { strictness, ..request.clone() }.encode(&mut body);
             Kind::Range
         }
     };
@@ -382,8 +381,8 @@ fn shard_for(sim: &SimCluster, operation: u64, shards: usize) -> usize {
             let hash = KeyHash::of(&sim.oracle.items[*item].address, layout.parameters().hash_seed);
             partition_of(hash, layout.partition_bits()).as_index() % shards
         }
-        Some(OperationKind::Range { first, .. }) => {
-            let hash = KeyHash::of(first, layout.parameters().hash_seed);
+        Some(OperationKind::Range { request, .. }) => {
+            let hash = KeyHash::of(&request.first, layout.parameters().hash_seed);
             partition_of(hash, layout.partition_bits()).as_index() % shards
         }
         Some(OperationKind::Scan { partition, .. }) => partition.as_index() % shards,
@@ -424,23 +423,29 @@ fn random_expiry(sim: &mut SimCluster) -> Expiry {
     Expiry::from_millis(end).expect("the expiry time is in range")
 }
 
-/// Creates a range read with a random direction and limit, over a key that the workload writes.
+/// Creates a range read with a random direction, limit and grouping, over a key that the workload writes.
 fn random_range(sim: &mut SimCluster) -> OperationKind {
     let item = choose_item(sim, SessionKind::RangeReader);
     let (reverse, limit) = (sim.workload.rng.chance(300_000), sim.workload.rng.pick(&[1, 3, 100]));
     let first = with_sort_key(&sim.oracle.items[item].address, Bytes::new());
-    new_range(sim, first, Bytes::new(), reverse, limit)
+    let grouping = choose_grouping(sim).filter(|_| !reverse);
+    new_range(sim, RangeRequest { reverse, limit, grouping, ..RangeRequest::from(first) })
 }
 
-/// Creates a range read for one page of a key's items, from `first` to the exclusive sort key `until`. An empty `until`
-/// means no upper bound.
-pub(crate) fn new_range(sim: &SimCluster, first: Address, until: Bytes, reverse: bool, limit: u16) -> OperationKind {
+/// Chooses no grouping, one that puts all generated sort keys in one group, or one that groups only some of them.
+pub(super) fn choose_grouping(sim: &SimCluster) -> Option<Grouping> {
+    Grouping::new(0, SimRng::new(sim.now, "grouping").pick(&["", "", "-", "1"]).into())
+}
+
+/// Creates a range read for one page of a key's items.
+pub(crate) fn new_range(sim: &SimCluster, request: RangeRequest) -> OperationKind {
+    let RangeRequest { first, until, .. } = &request;
     let in_range = |other: &Address| {
-        let within = other.sort() >= first.sort() && (until.is_empty() || *other.sort() < until);
+        let within = other.sort() >= first.sort() && (until.is_empty() || other.sort() < until);
         within && other.table() == first.table() && other.key() == first.key()
     };
     let expected = expected_items(sim, |item| in_range(&item.address));
-    OperationKind::Range { first, until, reverse, limit, expected }
+    OperationKind::Range { request, expected }
 }
 
 /// Creates a scan for the page of a partition's item keys that follows `after`.

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
-use quorate_protocol::types::{Address, Expiry, PartitionId, Strictness, WriteId};
+use quorate_protocol::types::{Expiry, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::VersionVector;
-use quorate_protocol::wire::WriteMode;
+use quorate_protocol::wire::{RangeRequest, WriteMode};
 
 use crate::checkers::history::ClockRange;
 use crate::options::LoadOptions;
@@ -103,10 +103,7 @@ pub(crate) enum OperationKind {
         expected: Vec<ExpectedItem>,
     },
     Range {
-        first: Address,
-        until: Bytes,
-        reverse: bool,
-        limit: u16,
+        request: RangeRequest,
         expected: Vec<ExpectedItem>,
     },
 }

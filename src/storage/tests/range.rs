@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use quorate_protocol::replica::{KeyRange, RANGE_ROWS_MAX, RangePage, ReadId, Storage};
+use quorate_protocol::types::Grouping;
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
@@ -54,6 +55,7 @@ fn full_range() -> KeyRange {
         limit,
         bytes,
         only_hashes: false,
+        grouping: None,
         now: quorate_protocol::types::WallTime::default(),
     }
 }
@@ -290,5 +292,29 @@ fn cost_of_a_range() {
             times.sort_unstable();
             println!("{thousands},000 sort keys, {name}: {:?}", times[50]);
         }
+    }
+}
+
+#[test]
+fn grouped_range_seeks_past_the_first_value_of_each_group() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let store = open(temp_dir.path(), Durability::Os);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    storage.commit(&batch(neighbor_keys())).unwrap();
+    // The delimiter is escaped in storage keys, and "a\x01" is the first key after its group.
+    let grouped = KeyRange { grouping: Grouping::new(0, "\0".into()), ..full_range() };
+    let expected = ["a\x000", "a\x001", "a\x01", "b\x000", "b\x001"].map(|sort| key(sort).as_bytes().clone());
+    for (size, flushes) in [(3, false), (1_000, false), (1_000, true), (3, false)] {
+        let sorts = (0..size).flat_map(|n| [format!("a\0{n}"), format!("b\0{n}")]).chain(["a\x01".to_owned()]);
+        let puts = sorts.map(|sort| put(0, &key(&sort), &record(&sort, (!sort.ends_with('0')).then_some("value"))));
+        storage.commit(&batch(puts.collect())).unwrap();
+        if flushes {
+            flusher::flush(&store.database, &store.database.family(CfName::Partition(ZERO)).unwrap(), true);
+        }
+        let (page, cost) = read_with_cost(&store, &grouped);
+        assert_eq!(page.rows().map(|row| row.key).collect::<Vec<_>>(), expected);
+        assert!(!page.more);
+        assert!(size < 1_000 || cost < read_with_cost(&store, &full_range()).1 / 10, "cost {cost}");
     }
 }

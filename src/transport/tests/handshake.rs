@@ -87,7 +87,7 @@ async fn disjoint_version_ranges_are_rejected() {
     let server = fixture.serve(echo);
     let newer = Hello { version_min: 8, version_max: 9, ..hello(Some(PEER)) };
     let result = fixture.connect_with_hello(Role::Node(PEER), &server, &newer).await;
-    assert_both_report(&server, result, "no common protocol version: the peer supports 8 to 9, this process 6 to 6")
+    assert_both_report(&server, result, "no common protocol version: the peer supports 8 to 9, this process 7 to 7")
         .await;
 }
 

@@ -57,6 +57,9 @@ struct MemoryState {
     tombstones_scanned: usize,
     /// The maximum number of items, including tombstones, that one range read passes over.
     page_items_max: Option<usize>,
+    range_reads: usize,
+    /// The items that were reported as undecodable.
+    undecodable: Vec<Address>,
 }
 
 impl MemoryStore {
@@ -121,6 +124,14 @@ impl MemoryStore {
 
     pub(super) fn tombstones_scanned(&self) -> usize {
         self.state().tombstones_scanned
+    }
+
+    pub(super) fn take_range_reads(&self) -> usize {
+        std::mem::take(&mut self.state().range_reads)
+    }
+
+    pub(super) fn take_undecodable(&self) -> Vec<Address> {
+        std::mem::take(&mut self.state().undecodable)
     }
 
     /// Returns the number of live items in a table.
@@ -240,20 +251,31 @@ impl ItemStore for MemoryStore {
             let same = address.table() == first.table() && address.key() == first.key();
             same && (request.until.is_empty() || *address.sort() < request.until)
         };
-        for (scanned, (address, item)) in all.take_while(|(address, _)| within(address)).enumerate() {
+        state.range_reads += 1;
+        let (mut scanned, mut returned_group) = (0, None);
+        for (address, item) in all.take_while(|(address, _)| within(address)) {
+            if returned_group.is_some_and(|prefix| address.sort().starts_with(prefix)) {
+                continue;
+            }
             if items.len() == usize::from(request.limit) || state.page_items_max == Some(scanned) {
                 return Ok(RangeReply { end: false, last_sort_key: last_key, items });
             }
+            scanned += 1;
             last_key = address.sort().clone();
             state.tombstones_scanned += usize::from(item.is_deleted());
             let reply = get_reply(address, item);
             // Simulate disagreeing replicas in about a third of the range reads.
             let replicas_agree = !state.next_id.is_multiple_of(3);
-            if !reply.versions.is_empty() {
+            if !reply.versions.is_empty() || !replicas_agree && request.grouping.is_some() {
+                returned_group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(address.sort()));
                 items.push((last_key.clone(), replicas_agree.then_some(reply)));
             }
         }
         Ok(RangeReply { end: true, last_sort_key: last_key, items })
+    }
+
+    fn report_undecodable(&self, address: &Address, _: &dyn std::error::Error) {
+        self.state().undecodable.push(address.clone());
     }
 
     fn replicas(&self) -> u8 {

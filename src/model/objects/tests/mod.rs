@@ -1,5 +1,6 @@
 //! Tests of the object store against an in-memory item store.
 
+mod listing;
 mod memory;
 mod races;
 mod restore;
@@ -13,7 +14,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use memory::{MemoryError, MemoryStore};
-use proptest::prelude::*;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 
 use super::gc_record::GcGracePeriods;
@@ -385,43 +385,6 @@ fn only_empty_bucket_is_deleted_and_late_put_restores_it() {
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
     assert_eq!(poll_once(fixture.objects.gc_buckets()).unwrap().len(), 0);
-}
-
-proptest! {
-    /// Compares the listing with a model that sorts and groups the names directly.
-    #[test]
-    fn paged_listing_returns_all_names_and_prefixes_in_order(
-        names in prop::collection::btree_set("[ab/\u{fc}]{1,5}", 0..25),
-        prefix in "[ab/]{0,2}",
-        delimiter in prop_oneof![Just(""), Just("/"), Just("b/")],
-        limit in 1..5_usize,
-    ) {
-        let fixture = Fixture::new();
-        for name in &names {
-            fixture.put(name, &bytes(1, 1)).unwrap();
-        }
-        let (mut objects, mut groups) = (Vec::new(), BTreeSet::new());
-        for name in names.iter().filter(|name| name.starts_with(&prefix)) {
-            match name[prefix.len()..].split_once(delimiter).filter(|_| !delimiter.is_empty()) {
-                Some((group, _)) => drop(groups.insert(format!("{prefix}{group}{delimiter}"))),
-                None => objects.push(name.clone()),
-            }
-        }
-        let mut options = ListOptions { prefix, delimiter: delimiter.to_owned(), from: Bytes::new(), limit };
-        let (mut found, mut found_groups) = (Vec::new(), Vec::new());
-        loop {
-            let page = poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap();
-            prop_assert!(page.objects.len() + page.common_prefixes.len() <= limit);
-            let last = page.objects.iter().map(|info| &info.name).chain(&page.common_prefixes).max().cloned();
-            found.extend(page.objects.into_iter().map(|info| info.name));
-            found_groups.extend(page.common_prefixes);
-            let Some(next) = page.next else { break };
-            // Continue from the cursor, or from the last returned name as older S3 clients do.
-            options.from = if found.len() % 2 == 0 { next } else { options.start_after(&last.unwrap()) };
-        }
-        prop_assert_eq!(found, objects);
-        prop_assert_eq!(found_groups, groups.into_iter().collect::<Vec<_>>());
-    }
 }
 
 #[test]

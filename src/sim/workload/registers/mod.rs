@@ -19,7 +19,8 @@ use quorate_protocol::wire::{Decision, GetReply, RangeReply, RangeRequest, ScanR
 
 use self::attempts::{RegisterRequest, Sender, random_member};
 use super::objects::ItemResponse;
-use super::requests::with_sort_key;
+use super::range::is_skipped;
+use super::requests::{choose_grouping, with_sort_key};
 use crate::checkers::registers::is_within_tolerance;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
@@ -199,7 +200,8 @@ impl RegisterWorkload {
                     after,
                     use_quorum: true,
                 }),
-                1 | 2 => RegisterRequest::Range(RangeRequest { reverse: rng.chance(300_000), ..range }),
+                1 | 2 if rng.chance(300_000) => RegisterRequest::Range(RangeRequest { reverse: true, ..range }),
+                1 | 2 => RegisterRequest::Range(RangeRequest { grouping: choose_grouping(sim), ..range }),
                 _ => RegisterRequest::Get(address.clone()),
             };
         }
@@ -331,10 +333,14 @@ impl RegisterWorkload {
     }
 
     fn record_range(&mut self, sim: &SimCluster, client: usize, operation: &Operation, page: &RangeReply) {
-        match page.items.iter().find(|(sort, _)| sort == sim.oracle.items[operation.item].address.sort()) {
+        let RegisterRequest::Range(request) = &operation.request else { unreachable!("only a range returns a page") };
+        let sort = sim.oracle.items[operation.item].address.sort();
+        match page.items.iter().find(|(returned, _)| returned == sort) {
             Some((_, Some(reply))) => self.record_read(sim, client, operation, Some(reply)),
-            None if page.end => self.record_read(sim, client, operation, None),
-            // The item needs a separate read or is on a later page.
+            None if page.end && !is_skipped(request.grouping.as_ref(), page, sort) => {
+                self.record_read(sim, client, operation, None);
+            }
+            // The item needs a separate read, follows another item of its group, or is on a later page.
             _ => {}
         }
     }

@@ -1,0 +1,118 @@
+//! Tests of object listings.
+
+use proptest::prelude::*;
+
+use super::*;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Live,
+    Deleted,
+    Undecodable,
+}
+
+fn store(fixture: &Fixture, name: &str, state: State) {
+    let address = manifest_address(&fixture.bucket, &object_name(name));
+    match state {
+        State::Undecodable => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
+        State::Live | State::Deleted => drop(fixture.put(name, &bytes(1, 1)).unwrap()),
+    }
+    if state == State::Deleted {
+        poll_once(fixture.objects.delete_register(address)).unwrap();
+    }
+}
+
+/// Returns the names and common prefixes of each page, and checks that no page exceeds the limit or the row budget.
+fn pages(fixture: &Fixture, mut options: ListOptions) -> Vec<Vec<String>> {
+    let mut pages = Vec::new();
+    loop {
+        let page = poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap();
+        assert!(fixture.memory.take_range_reads() <= 33);
+        let mut names: Vec<_> = page.objects.into_iter().map(|info| info.name).chain(page.common_prefixes).collect();
+        assert!(names.len() <= options.limit);
+        names.sort();
+        // Every other page continues from the last returned name, as older S3 clients do.
+        let last = names.last().filter(|_| pages.len() % 2 == 0).cloned();
+        pages.push(names);
+        let Some(next) = page.next else { return pages };
+        options.after = last.unwrap_or(next);
+    }
+}
+
+fn directories() -> ListOptions {
+    ListOptions { delimiter: "/".to_owned(), limit: 1_000, ..ListOptions::default() }
+}
+
+proptest! {
+    #[test]
+    fn listing_has_exactly_the_live_objects_and_their_prefixes(
+        names in prop::collection::btree_map(
+            "[ab/\u{fc}]{1,5}",
+            prop_oneof![2 => Just(State::Live), 3 => Just(State::Deleted), 1 => Just(State::Undecodable)],
+            0..60,
+        ),
+        prefix in "[ab/]{0,2}",
+        delimiter in prop_oneof![Just(""), Just("/"), Just("b/")],
+        limit in prop_oneof![1..5_usize, Just(1_000)],
+        rows in prop_oneof![1..3_usize, Just(1_000)],
+    ) {
+        let (fixture, mut expected) = (Fixture::new(), BTreeSet::new());
+        fixture.memory.limit_pages(rows);
+        for (name, state) in &names {
+            store(&fixture, name, *state);
+            if let Some(rest) = name.strip_prefix(&prefix).filter(|_| *state == State::Live) {
+                let group = rest.split_once(delimiter).filter(|_| !delimiter.is_empty());
+                expected.insert(group.map_or(name.clone(), |(group, _)| format!("{prefix}{group}{delimiter}")));
+            }
+        }
+        let options = ListOptions { prefix, delimiter: delimiter.to_owned(), after: String::new(), limit };
+        prop_assert_eq!(pages(&fixture, options).concat(), Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn page_of_directories_takes_one_range_read() {
+    let fixture = Fixture::new();
+    (0..200).for_each(|n| store(&fixture, &format!("{}/{n}", n % 50), State::Live));
+    let page = poll_once(fixture.objects.list(&fixture.bucket, &ListOptions { limit: 50, ..directories() })).unwrap();
+    assert_eq!((page.common_prefixes.len(), page.next, fixture.memory.take_range_reads()), (50, None, 1));
+}
+
+/// The budget runs out before, at and after the deleted object `z/`, whose name must not become the marker.
+#[test]
+fn row_budget_ends_a_page_without_hiding_a_directory() {
+    for (before, after) in [("", ""), ("", "/"), ("", "/x"), ("z/", "")] {
+        let fixture = Fixture::new();
+        fixture.memory.limit_pages(1);
+        store(&fixture, "z/", State::Deleted);
+        store(&fixture, "z/live", State::Live);
+        for n in 0..40 {
+            store(&fixture, &format!("{before}{n}{after}"), State::Deleted);
+            // The IDs issued so far determine whether the replicas disagree.
+            for _ in 0..3 {
+                crate::item_store::ItemStore::random_id(&fixture.memory);
+                let pages = pages(&fixture, directories());
+                assert_eq!(pages.concat(), ["z/"]);
+                assert!(n < 35 || pages[0].is_empty());
+            }
+        }
+    }
+}
+
+#[test]
+fn options_longer_than_any_name_are_accepted() {
+    let (fixture, long) = (Fixture::new(), format!("{}/", "a".repeat(70_000)));
+    store(&fixture, "b/c", State::Live);
+    assert!(pages(&fixture, ListOptions { prefix: long.clone(), ..directories() }).concat().is_empty());
+    assert_eq!(pages(&fixture, ListOptions { after: long.clone(), ..directories() }), [["b/"]]);
+    assert_eq!(pages(&fixture, ListOptions { delimiter: long, ..directories() }), [["b/c"]]);
+}
+
+#[test]
+fn undecodable_manifest_is_skipped_and_reported() {
+    let fixture = Fixture::new();
+    store(&fixture, "a", State::Undecodable);
+    let page = poll_once(fixture.objects.list(&fixture.bucket, &directories())).unwrap();
+    assert_eq!(page, ObjectListing { undecodable: vec!["a".to_owned()], ..ObjectListing::default() });
+    assert_eq!(fixture.memory.take_undecodable(), [manifest_address(&fixture.bucket, &object_name("a"))]);
+}
