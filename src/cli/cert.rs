@@ -51,7 +51,7 @@ enum CertCommand {
         #[arg(long, value_name = "HEX")]
         id: Option<NodeId>,
         /// DNS name or IP address at which HTTPS clients reach the node; may be repeated. Connections within the
-        /// cluster do not check it.
+        /// cluster do not check it. For virtual-hosted S3 requests, also pass '*.DOMAIN'.
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]

@@ -198,6 +198,10 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
         line(format!("\n  s3   http://{s3}   access key {id}   secret key {secret}"));
         let keys = format!("AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret} AWS_DEFAULT_REGION=us-east-1");
         line(format!("       {keys} aws --endpoint-url http://{s3} s3 mb s3://photos"));
+        // SDKs use path-style addressing for an IP address. That works even where `*.localhost` does not resolve.
+        if s3.ip().is_loopback() {
+            line(format!("       virtual-hosted: http://localhost:{0}, as in http://photos.localhost:{0}", s3.port()));
+        }
     }
     // Commands find the profile in ./.quorate without `--profile`.
     let profile = match dir == Path::new(".quorate") {

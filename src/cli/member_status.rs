@@ -185,6 +185,7 @@ pub(super) mod tests {
             clock_skew_ms: 0,
             uptime_s: 7_200,
             resolve_errors: Vec::new(),
+            s3_plain_http: false,
             backups: None,
             purge: None,
             generation: BootGeneration::new(1),

@@ -325,6 +325,9 @@ fn add_node_problems(status: &NodeStatus, address: &HostPort, messages: &mut Vec
         );
         messages.push((TextStyle::Bad, text));
     }
+    if status.s3_plain_http {
+        messages.push((TextStyle::Warn, format!("{name} serves the S3 API to other hosts without TLS")));
+    }
     if status.unverified {
         let text = format!(
             "{name} may be missing acknowledged writes: it does not count toward read quorums until anti-entropy \
@@ -521,6 +524,15 @@ mod tests {
         assert!(text.contains("\nthe clock of n2 is 2d behind most members; until it is corrected"), "{text}");
         assert!(text.contains("\nthe clock of n3 is 3h ahead of most members"), "{text}");
         assert!(!text.contains("the clock of n1"), "{text}");
+    }
+
+    #[test]
+    fn plain_http_on_the_s3_listener_is_reported() {
+        for s3_plain_http in [false, true] {
+            let members = [member(1, Ok(NodeStatus { s3_plain_http, ..status() }))];
+            assert_eq!(to_text(None, &members, None, Colors::NONE).contains("without TLS"), s3_plain_http);
+            assert_eq!(to_json(None, &members)["nodes"][0]["s3_plain_http"], s3_plain_http);
+        }
     }
 
     #[test]

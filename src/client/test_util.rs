@@ -601,6 +601,7 @@ fn status_of(node: &FakeNode) -> NodeStatus {
         clock_skew_ms: 0,
         uptime_s: 1,
         resolve_errors: Vec::new(),
+        s3_plain_http: false,
         backups: None,
         purge: None,
         generation: BootGeneration::new(1),

@@ -153,7 +153,10 @@ fn authenticate<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Role, 
         // Members never use this API, and the certificate of a removed node stays valid until it expires.
         (
             _,
-            ClientIdentity::Principal(Role::Node(_)) | ClientIdentity::Address(_) | ClientIdentity::UnixUser(_),
+            ClientIdentity::Principal(Role::Node(_))
+            | ClientIdentity::Address(_)
+            | ClientIdentity::UnixUser(_)
+            | ClientIdentity::Anonymous,
             None,
         ) => {
             let text = "this request needs credentials; send Authorization: Bearer TOKEN with a token from `quorate \

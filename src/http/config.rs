@@ -40,7 +40,7 @@ pub struct ListenerConfig {
     pub request_timeout: Duration,
     /// The timeouts for slow or idle clients.
     pub timeouts: HttpTimeouts,
-    /// The address of the S3 API, if it is enabled, and its TLS configuration (`None` on loopback).
+    /// The address of the S3 API, if it is enabled, and its TLS configuration (`None` for plain HTTP).
     pub s3: Option<(SocketAddr, Option<TlsSource>)>,
     /// The maximum number of open connections across all listeners; each uses a file descriptor. A single listener is
     /// also limited to [`CONNECTIONS_MAX`].

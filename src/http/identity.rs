@@ -44,6 +44,9 @@ pub enum ClientIdentity {
     Address(IpAddr),
     /// The user ID of a process that connected to the Unix socket.
     UnixUser(u32),
+    /// All S3 requests without a verified signature. They share one quota, because an attacker can have many addresses
+    /// and the users behind a proxy have only one.
+    Anonymous,
 }
 
 impl ClientIdentity {
@@ -66,6 +69,7 @@ impl fmt::Display for ClientIdentity {
             Self::Principal(role) => role.fmt(f),
             Self::Address(address) => address.fmt(f),
             Self::UnixUser(user) => write!(f, "user {user}"),
+            Self::Anonymous => f.write_str("anonymous clients"),
         }
     }
 }

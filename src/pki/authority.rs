@@ -420,7 +420,7 @@ pub fn hosts_of(certificate: &CertificateDer<'_>) -> Result<Vec<String>, Identit
     Ok(names.iter().filter_map(host).collect())
 }
 
-/// Parses a DNS name or IP address as a subject alternative name.
+/// Parses a DNS name, a wildcard such as `*.example.org` or an IP address as a subject alternative name.
 fn host_name(host: &str) -> Result<SanType, AuthorityError> {
     if let Ok(address) = host.parse() {
         return Ok(SanType::IpAddress(address));
@@ -429,7 +429,7 @@ fn host_name(host: &str) -> Result<SanType, AuthorityError> {
         let allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
         (1..=63).contains(&label.len()) && label.bytes().all(allowed)
     };
-    if host.len() > HOST_BYTES_MAX || !host.split('.').all(label) {
+    if host.len() > HOST_BYTES_MAX || !host.strip_prefix("*.").unwrap_or(host).split('.').all(label) {
         return Err(AuthorityError::Host(host.chars().take(HOST_BYTES_MAX).collect()));
     }
     Ok(SanType::DnsName(host.try_into()?))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_config::ServerConfig;
+use quorate_config::server::S3Config;
 use quorate_http::{ClientIdentity, HttpCounters};
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::RegisterSession;
@@ -451,6 +452,7 @@ impl NodeShared {
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
+            s3_plain_http: self.config.s3.as_ref().is_some_and(S3Config::exposes_plain_http),
             resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             backups: self.backups.status(self.peer_clocks.corrected_wall_time(self.clock.now())),
             purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),

@@ -92,7 +92,7 @@ fn errors_include_a_remedy() {
 fn renew_keeps_identity_and_hosts_and_replaces_the_key() {
     let dir = tempfile::tempdir().unwrap();
     cert(dir.path(), "ca").unwrap();
-    cert(dir.path(), "node n1 --host kv1 --host 10.0.0.1 --days 2").unwrap();
+    cert(dir.path(), "node n1 --host kv1 --host *.s3.test --host 10.0.0.1 --days 2").unwrap();
     let path = |name: &str| dir.path().join(name);
     let load = || Credentials::load(&path("n1.crt"), &path("n1.key"), &path("ca.crt")).unwrap();
     let (before, key) = (load(), std::fs::read(path("n1.key")).unwrap());
@@ -103,7 +103,7 @@ fn renew_keeps_identity_and_hosts_and_replaces_the_key() {
     assert!(after.not_after() < before.not_after());
     assert_ne!(std::fs::read(path("n1.key")).unwrap(), key);
     let output = cert(dir.path(), "show").unwrap();
-    assert!(output.contains("hosts        kv1, 10.0.0.1"), "{output}");
+    assert!(output.contains("hosts        kv1, *.s3.test, 10.0.0.1"), "{output}");
     assert!(output.contains("usage        connect, serve"), "{output}");
     assert!(output.contains("11 h left"), "{output}");
 

@@ -38,6 +38,10 @@ const MEMORY_MIN: ByteSize = ByteSize::new(128 << 20);
 /// The highest default of `write_buffers`. More would lengthen recovery, and could exceed the disk reserve.
 const WRITE_BUFFERS_DEFAULT_MAX: ByteSize = ByteSize::new(256 << 20);
 const ITEM_CACHE_MIN: ByteSize = ByteSize::new(1 << 20);
+/// The lowest `s3.transfer_memory`. Anonymous requests, which have the smallest quota, still get several chunks.
+const TRANSFER_MEMORY_MIN: ByteSize = ByteSize::new(32 << 20);
+/// The highest default of `s3.transfer_memory`. It lets one principal run hundreds of transfers.
+const TRANSFER_MEMORY_DEFAULT_MAX: ByteSize = ByteSize::new(768 << 20);
 const HTTP_PORT_DEFAULT: u16 = 7480;
 const HINTS_DEFAULT: ByteSize = ByteSize::new(1 << 30);
 const HINTS_MIN: ByteSize = ByteSize::new(0);
@@ -54,6 +58,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
     let name = node_name(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
     let (durability, interval) = durability(document, file.durability.as_ref(), &file.interval)?;
+    let storage = storage(document, &file.storage)?;
     Ok(ServerConfig {
         name,
         data_dir,
@@ -71,8 +76,8 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         drain_time: drain_time(document, &file.drain_time)?,
         tls: tls(document, file.tls)?,
         http: http(document, &file.http)?,
-        s3: s3(document, &file.s3)?,
-        storage: storage(document, &file.storage)?,
+        s3: s3(document, &file.s3, storage.memory)?,
+        storage,
         log: log(document, &file.log)?,
     })
 }
@@ -319,14 +324,16 @@ fn http_data(document: &ConfigDocument, data: &raw::Data, http_listen: SocketAdd
     Ok(HttpData { listen: listen.transpose()?, socket: socket.transpose()? })
 }
 
-fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, ConfigError> {
+fn s3(document: &ConfigDocument, s3: &raw::S3, memory: ByteSize) -> Result<Option<S3Config>, ConfigError> {
     let Some(text) = &s3.listen else {
         // Spelling out the default is allowed even if the S3 API is disabled.
         let tls = s3.tls.as_ref().filter(|tls| tls.get_ref() != "node");
-        return match tls.or(s3.certificate.as_ref()).or(s3.key.as_ref()) {
+        let unused = tls.or(s3.certificate.as_ref()).or(s3.key.as_ref()).or(s3.domain.as_ref()).map(Spanned::span);
+        return match unused.or(s3.transfer_memory.as_ref().map(Spanned::span)) {
             None => Ok(None),
-            Some(unused) => Err(document
-                .reject(unused.span(), "this field has no effect without s3.listen; remove it or set s3.listen")),
+            Some(unused) => {
+                Err(document.reject(unused, "this field has no effect without s3.listen; remove it or set s3.listen"))
+            }
         };
     };
     let listen = address(document, text)?;
@@ -340,10 +347,6 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
         return Err(document.reject(unused.span(), reason));
     }
     let tls = match (word, &s3.certificate, &s3.key) {
-        ("off", ..) if !listen.ip().is_loopback() => {
-            let reason = "without TLS, s3.listen must be a loopback address, because the traffic is not encrypted";
-            return Err(document.reject(origin.span(), reason));
-        }
         ("off", ..) => S3Tls::Off,
         ("node", ..) => S3Tls::Node,
         ("files", Some(certificate), Some(key)) => {
@@ -358,7 +361,23 @@ fn s3(document: &ConfigDocument, s3: &raw::S3) -> Result<Option<S3Config>, Confi
             return Err(document.reject(origin.span(), suggest::unknown_value_message(word, &["node", "files", "off"])));
         }
     };
-    Ok(Some(S3Config { listen, tls }))
+    let domain = s3.domain.as_ref().map(|domain| s3_domain(document, domain)).transpose()?;
+    let default = memory::share(memory, 4).clamp(TRANSFER_MEMORY_MIN, TRANSFER_MEMORY_DEFAULT_MAX);
+    let transfer_memory = size_in_range(document, &s3.transfer_memory, default, TRANSFER_MEMORY_MIN, memory)?;
+    Ok(Some(S3Config { listen, tls, domain, transfer_memory }))
+}
+
+fn s3_domain(document: &ConfigDocument, domain: &Spanned<String>) -> Result<String, ConfigError> {
+    let name = domain.get_ref().to_ascii_lowercase();
+    let is_label =
+        |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    // A numeric last label would make IP addresses look like subdomains.
+    let is_numeric = name.bytes().rev().take_while(|b| *b != b'.').all(|b| b.is_ascii_digit());
+    if name.len() <= HOST_BYTES_MAX && name.split('.').all(is_label) && !is_numeric {
+        return Ok(name);
+    }
+    let reason = "expected a DNS name without scheme, port or wildcard, such as \"s3.example.org\"";
+    Err(document.reject(domain.span(), reason))
 }
 
 fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {

@@ -119,12 +119,25 @@ pub struct S3Config {
     pub listen: SocketAddr,
     /// `tls`, `certificate` and `key`: the certificate that the S3 listener presents.
     pub tls: S3Tls,
+    /// `domain`: the lower-case DNS name whose subdomains address buckets. Unset by default.
+    pub domain: Option<String>,
+    /// `transfer_memory`: the memory for the buffers of uploads and downloads, from 32 MiB to `storage.memory`.
+    /// Default 1/4 of `storage.memory`, at most 768 MiB.
+    pub transfer_memory: ByteSize,
+}
+
+impl S3Config {
+    /// Returns whether the listener serves plain HTTP on an address other than loopback.
+    #[must_use]
+    pub fn exposes_plain_http(&self) -> bool {
+        self.tls == S3Tls::Off && !self.listen.ip().to_canonical().is_loopback()
+    }
 }
 
 /// The TLS mode of the S3 listener. The default is to use the node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum S3Tls {
-    /// `"off"`: plain HTTP, allowed only on a loopback address.
+    /// `"off"`: plain HTTP.
     Off,
     /// `"node"`: uses the node's certificate, so S3 clients must trust the cluster CA.
     Node,

@@ -198,8 +198,12 @@ section! {
         /// TCP address of the S3 listener. If unset, the S3 API is disabled.
         listen: Text = Example "\"10.0.0.1:7490\"",
 
+        /// DNS name under which BUCKET.DOMAIN addresses a bucket, as the JavaScript SDK and DuckDB expect by default.
+        /// DNS and the certificate must cover DOMAIN and *.DOMAIN. If unset, clients must use path-style addressing.
+        domain: Text = Example "\"s3.example.org\"",
+
         /// TLS mode: "node" (the node's certificate), "files" (`certificate` and `key` in this section) or "off" (plain
-        /// HTTP, only on a loopback address).
+        /// HTTP, for a trusted network or behind a proxy that terminates TLS).
         tls: Text = Default "\"node\"",
 
         /// Required with tls = "files": a certificate chain that S3 clients trust. It is reloaded when it changes.
@@ -207,6 +211,10 @@ section! {
 
         /// Required with tls = "files": the certificate's private key, protected like key under [tls].
         key: Text = Example "\"/etc/quorate/s3.key\"",
+
+        /// Memory for the buffers of uploads and downloads, from 32 MiB to memory under [storage]. Defaults to 1/4 of
+        /// that memory, but at most 768 MiB. One principal can use half of it.
+        transfer_memory: Bytes = Example "\"768 MiB\"",
     }
 }
 

@@ -58,6 +58,8 @@ listen = "10.0.0.2:7490"
 tls = "files"
 certificate = "/etc/quorate/s3.crt"
 key = "/etc/quorate/s3.key"
+domain = "S3.Example.org"
+transfer_memory = "1 GiB"
 
 [storage]
 memory = "3 GiB"
@@ -179,6 +181,8 @@ fn full_file_sets_every_field() {
         s3: Some(S3Config {
             listen: "10.0.0.2:7490".parse().unwrap(),
             tls: S3Tls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
+            domain: Some("s3.example.org".to_owned()),
+            transfer_memory: ByteSize::new(1 << 30),
         }),
         storage: StorageConfig {
             memory: ByteSize::new(3 << 30),
@@ -439,14 +443,27 @@ fn tls_listener_cannot_share_the_address_of_the_plain_one() {
 }
 
 #[test]
-fn s3_rejects_public_plaintext_listener_and_unused_fields() {
-    let section = |text: &str| with_section(&format!("[s3]\n{text}"));
-    let own = S3Config { listen: "10.0.0.1:7490".parse().unwrap(), tls: S3Tls::Node };
+fn s3_rejects_invalid_and_unused_fields() {
+    let section = |text: &str| with_section(&format!("[storage]\nmemory = \"1 GiB\"\n[s3]\n{text}"));
+    let own = S3Config {
+        listen: "10.0.0.1:7490".parse().unwrap(),
+        tls: S3Tls::Node,
+        domain: None,
+        transfer_memory: ByteSize::new(256 << 20),
+    };
     assert_eq!(parse(&section("listen = \"10.0.0.1:7490\"")).unwrap().s3, Some(own));
-    let local = parse(&section("listen = \"127.0.0.1:7490\"\ntls = \"off\"")).unwrap().s3;
-    assert_eq!(local.unwrap().tls, S3Tls::Off);
+    for (ip, tls, expected) in [("127.0.0.1", "off", false), ("0.0.0.0", "off", true), ("0.0.0.0", "node", false)] {
+        let s3 = parse(&section(&format!("listen = \"{ip}:7490\"\ntls = \"{tls}\""))).unwrap().s3.unwrap();
+        assert_eq!(s3.exposes_plain_http(), expected, "{s3:?}");
+    }
+    for domain in ["", ".s3", "s3.", "*.s3", "s3:7490", "http://s3", "10.0.0.1", "[::1]"] {
+        let error = parse(&section(&format!("listen = \"10.0.0.1:7490\"\ndomain = \"{domain}\""))).unwrap_err();
+        assert!(error.to_string().contains("expected a DNS name"), "{error}");
+    }
     for (text, expected) in [
-        ("listen = \"10.0.0.1:7490\"\ntls = \"off\"", "must be a loopback address"),
+        ("listen = \"10.0.0.1:7490\"\ntransfer_memory = \"2 GiB\"", "between 32 MiB and 1 GiB"),
+        ("domain = \"s3\"", "no effect without s3.listen"),
+        ("transfer_memory = \"1 GiB\"", "no effect without s3.listen"),
         ("tls = \"off\"", "no effect without s3.listen"),
         ("listen = \"10.0.0.1:7490\"\nkey = \"s3.key\"", "set tls = \"files\""),
         ("listen = \"10.0.0.1:7490\"\ntls = \"files\"\nkey = \"s3.key\"", "requires a certificate and a key"),

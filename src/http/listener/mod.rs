@@ -41,7 +41,7 @@ use crate::{HttpTimeouts, ListenerConfig, TlsSource};
 /// A bound TCP, Unix or TLS listening socket that is not yet registered with the runtime.
 #[derive(Debug)]
 pub(crate) enum BoundSocket {
-    /// Plain TCP, on loopback or for status only.
+    /// TCP without TLS.
     Tcp(TcpListener),
     /// A Unix socket, with the guard that removes its file.
     Unix(UnixListener, SocketFile),

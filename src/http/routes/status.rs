@@ -70,6 +70,8 @@ pub struct NodeCondition {
     generation: u64,
     /// The lookup errors of the host names in the node's `advertise` and `seeds` settings.
     resolve_errors: Vec<String>,
+    /// Whether the node serves the S3 API without TLS on an address other than loopback.
+    s3_plain_http: bool,
     /// The state of tombstone purging. Null until the node is a member.
     purge: Option<PurgeCondition>,
     /// The last verified backup of each repository, newest first. The node reads them once a minute. Null until it has.
@@ -102,6 +104,7 @@ impl From<NodeStatus> for NodeCondition {
             uptime_s: status.uptime_s,
             generation: status.generation.as_u64(),
             resolve_errors: status.resolve_errors,
+            s3_plain_http: status.s3_plain_http,
         }
     }
 }

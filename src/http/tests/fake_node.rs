@@ -322,6 +322,7 @@ impl Backend for FakeBackend {
             clock_skew_ms: 0,
             uptime_s: 5,
             resolve_errors: Vec::new(),
+            s3_plain_http: false,
             backups: None,
             purge: None,
             generation: BootGeneration::new(3),

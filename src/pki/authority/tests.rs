@@ -170,7 +170,7 @@ fn hosts_are_validated_and_added_as_alternative_names() {
     assert!(names.contains(&GeneralName::DNSName("kv1.example.org")), "{names:?}");
     assert!(names.contains(&GeneralName::IPAddress(&[10, 0, 0, 1])), "{names:?}");
 
-    for host in ["", "kv1:7443", "http://kv1", "a..b", "*.example.org", &"a".repeat(64), &"a.".repeat(200)] {
+    for host in ["", "kv1:7443", "http://kv1", "a..b", "*", "a.*.org", &"a".repeat(64), &"a.".repeat(200)] {
         let error = authority.issue_for_hosts("n1", role.clone(), &[host.to_owned()], HOUR, now).unwrap_err();
         assert!(matches!(error, AuthorityError::Host(_)), "{host}: {error}");
     }

@@ -366,6 +366,8 @@ pub struct NodeStatus {
     pub peers: Vec<PeerStatus>,
     /// An error for each name in the node's `advertise` and `seeds` settings that does not resolve.
     pub resolve_errors: Vec<String>,
+    /// Whether the node serves the S3 API without TLS on an address other than loopback.
+    pub s3_plain_http: bool,
     /// The state of tombstone purging, or `None` if the node is not a member yet.
     pub purge: Option<PurgeSummary>,
     /// The last verified backup of each repository, newest first, or `None` until the node has read them.

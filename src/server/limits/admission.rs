@@ -108,7 +108,10 @@ impl Admission {
     pub(crate) fn for_http_client(&self, client: &ClientIdentity) -> RequesterAdmission {
         let (own, requester) = match client {
             ClientIdentity::Principal(role @ (Role::Client(_) | Role::Admin(_))) => return self.for_role(role),
-            ClientIdentity::Principal(Role::Node(_)) | ClientIdentity::Address(_) | ClientIdentity::UnixUser(_) => {
+            ClientIdentity::Principal(Role::Node(_))
+            | ClientIdentity::Address(_)
+            | ClientIdentity::UnixUser(_)
+            | ClientIdentity::Anonymous => {
                 (self.http_clients.get_or_create(client), Requester::HttpClient(client.clone()))
             }
         };

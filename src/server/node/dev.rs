@@ -17,7 +17,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_config::server::{S3Config, S3Tls};
 use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::secrets::generate_access_key;
@@ -454,12 +453,16 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
     let name = node_name(number);
     let files = CredentialFiles::named(&certs, &name);
+    let s3 = s3_address(options, number).map_or_else(String::new, |address| {
+        let listen = SocketAddr::new(options.listen, address.port());
+        format!("[s3]\nlisten = \"{listen}\"\ntls = \"off\"\ndomain = \"localhost\"\n")
+    });
     // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
     // The caches are small and fixed, because the nodes share a workstation.
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
-         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n",
+         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n{s3}",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
         options.shards,
@@ -478,9 +481,6 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     for seed in node_numbers(&certs)? {
         config.seeds.extend(control_address(options, seed).ok().map(Into::into));
     }
-    // The parser allows S3 without TLS only on loopback.
-    let s3_listen = s3_address(options, number).map(|address| SocketAddr::new(options.listen, address.port()));
-    config.s3 = s3_listen.map(|listen| S3Config { listen, tls: S3Tls::Off });
     Ok(config)
 }
 

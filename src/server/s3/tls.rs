@@ -19,6 +19,9 @@ pub(crate) fn listener(
     config: Option<&S3Config>,
     credentials: &ReloadableCredentials,
 ) -> Result<Option<(SocketAddr, Option<TlsSource>)>, TlsError> {
+    if let Some(S3Config { listen, .. }) = config.filter(|config| config.exposes_plain_http()) {
+        tracing::warn!(%listen, "serving the S3 API without TLS; the network can read and replay requests");
+    }
     config.map(|config| Ok((config.listen, tls(&config.tls, credentials)?))).transpose()
 }
 

@@ -181,6 +181,7 @@ fn status(node: NodeId, hints: u64) -> NodeStatus {
         clock_skew_ms: 0,
         uptime_s: 0,
         resolve_errors: Vec::new(),
+        s3_plain_http: false,
         backups: None,
         purge: None,
         generation: BootGeneration::new(1),
