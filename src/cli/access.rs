@@ -1,11 +1,17 @@
 //! `quorate access`: manages grants, bearer tokens and S3 access keys.
 
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use quorate_client::{PolicySession, wall_clock_now};
 use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
-use quorate_protocol::access::{AccessLevel, AccessPolicy, CredentialKind, Principal, ResourcePattern};
+use quorate_protocol::access::{
+    AccessKey, AccessLevel, AccessPolicy, AccessSecret, CredentialKind, Principal, ResourcePattern,
+};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::types::limits::TTL_MAX;
 use serde_json::{Value as Json, json};
@@ -72,7 +78,15 @@ enum AccessCommand {
 #[derive(Debug, Subcommand)]
 enum KeyCommand {
     /// Create an access key and print its secret, which is not shown again.
-    Add(AddArgs),
+    ///
+    /// With --access-key and --secret-file, adds that key instead of a random one. Repeating the command changes
+    /// nothing. It fails if the ID has another principal or secret, or was revoked.
+    Add {
+        #[command(flatten)]
+        key: AccessKeyArgs,
+        #[command(flatten)]
+        args: AddArgs,
+    },
     /// List the access keys without their secrets.
     List(ListArgs),
     /// Revoke an access key permanently.
@@ -107,6 +121,34 @@ struct AddArgs {
     json: bool,
     #[command(flatten)]
     member: MemberArgs,
+}
+
+/// The arguments with which an operator chooses an access key.
+#[derive(Debug, Args)]
+pub(super) struct AccessKeyArgs {
+    /// ID of the S3 access key, 3 to 128 characters. Default: a random ID and secret.
+    #[arg(long, value_name = "ID", requires = "secret_file")]
+    access_key: Option<String>,
+    /// File with the secret of --access-key, 8 to 128 characters, or - for standard input.
+    #[arg(long, value_name = "FILE", requires = "access_key")]
+    secret_file: Option<PathBuf>,
+}
+
+impl AccessKeyArgs {
+    /// Reads and validates the key, if one was given.
+    pub(super) fn read(self) -> anyhow::Result<Option<AccessKey>> {
+        /// More than any valid secret, so that a wrong file is rejected without being read to its end.
+        const READ_BYTES_MAX: u64 = 1024;
+        let Some((id, path)) = self.access_key.zip(self.secret_file) else { return Ok(None) };
+        let mut text = String::new();
+        let read = match path.to_str() {
+            Some("-") => io::stdin().take(READ_BYTES_MAX).read_to_string(&mut text),
+            _ => File::open(&path).and_then(|file| file.take(READ_BYTES_MAX).read_to_string(&mut text)),
+        };
+        // The path is not repeated, because it may be a secret that was passed by mistake.
+        read.context("cannot read --secret-file")?;
+        Ok(Some(AccessKey::new(id, AccessSecret::new(text.trim_end_matches(['\r', '\n']).to_owned()))?))
+    }
 }
 
 /// The arguments for listing grants or credentials.
@@ -162,7 +204,10 @@ pub(crate) fn run(args: AccessArgs, connector: &Connector) -> anyhow::Result<Com
             });
             rows.collect()
         }),
-        AccessCommand::Key(KeyCommand::Add(args)) => add_key(args, connector),
+        AccessCommand::Key(KeyCommand::Add { key, args }) => match key.read()? {
+            Some(key) => add_chosen_key(&key, args, connector),
+            None => add_random_key(args, connector),
+        },
         AccessCommand::Key(KeyCommand::List(args)) => list_credentials(Key, args, connector),
         AccessCommand::Key(KeyCommand::Revoke(args)) => revoke_credential(Key, args, connector),
         AccessCommand::Token(TokenCommand::Add { expires, args }) => add_token(args, expires, connector),
@@ -224,7 +269,34 @@ fn warn_of_higher_grants(
     }
 }
 
-fn add_key(args: AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn add_chosen_key(key: &AccessKey, args: AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (AddArgs { principal, json, member }, id) = (args, key.id());
+    session::run(member, connector, async |session| {
+        let created = !session.policy().contains_key(&principal, key)?;
+        if created {
+            let change =
+                AccessPolicy::new_access_key(principal.clone(), id.to_owned(), key.secret().clone(), wall_clock_now());
+            session::apply(session, &change).await?;
+            session.policy().contains_key(&principal, key).context("the key was changed concurrently")?;
+        }
+        let text = match (json, created) {
+            (true, _) => json!({ "principal": principal, "access_key": id, "created": created }).to_string(),
+            (false, true) => format!("created key {id}"),
+            (false, false) => format!("key {id} already exists with this principal and secret"),
+        };
+        output::print(format!("{text}\n").as_bytes())?;
+        warn_of_missing_grants(session.policy(), &principal);
+        Ok(CommandOutcome::Success)
+    })
+}
+
+fn warn_of_missing_grants(policy: &AccessPolicy, principal: &Principal) {
+    if !policy.grants().any(|(holder, ..)| holder == principal || holder.is_wildcard()) {
+        output::print_stderr(&format!("{principal} has no grants yet; add them with `quorate access grant`"));
+    }
+}
+
+fn add_random_key(args: AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (id, secret) = generate_access_key()?;
     let text = match args.json {
         true => json!({ "principal": args.principal, "access_key": id, "secret_key": secret.expose() }).to_string(),
@@ -261,9 +333,7 @@ fn add_credential(
             let kind = CredentialKind::of_id(id).as_str();
             output::print_stderr(&format!("created {kind} {id}; save the secret now, because it is not shown again"));
         }
-        if !session.policy().grants().any(|(holder, ..)| *holder == principal || holder.is_wildcard()) {
-            output::print_stderr(&format!("{principal} has no grants yet; add them with `quorate access grant`"));
-        }
+        warn_of_missing_grants(session.policy(), &principal);
         Ok(CommandOutcome::Success)
     })
 }

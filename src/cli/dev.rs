@@ -11,6 +11,7 @@ use quorate_config::server::{LogFormat, validate_purge_after};
 use quorate_server::node::dev;
 use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 
+use super::access::AccessKeyArgs;
 use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
 
@@ -48,6 +49,8 @@ pub(crate) struct DevArgs {
     /// Minimum time to keep tombstones, 1s to 30days.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_purge_after)]
     purge_after: Duration,
+    #[command(flatten)]
+    s3_key: AccessKeyArgs,
     /// Level of the log on standard error.
     #[arg(long, value_name = "LEVEL", default_value = "error", value_parser = ["error", "warn", "info", "debug"])]
     log: String,
@@ -108,6 +111,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         shards,
         durability,
         purge_after,
+        s3_key: args.s3_key.read()?,
         commit: crate::COMMIT,
     };
     print(&format!("starting a cluster in {} ...\n", dir.display()));
@@ -115,7 +119,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         print(&format!("warning: listening on {listen}; other hosts can read and write without authentication\n"));
     }
     let ephemeral = temporary.is_some();
-    dev::run(&options, |cluster| print(&banner(cluster, &dir, ephemeral)))?;
+    dev::run(&options, |cluster| print(&banner(cluster, &options, ephemeral)))?;
     print("stopped; all acknowledged writes are on disk\n");
     Ok(())
 }
@@ -177,7 +181,8 @@ impl Drop for EphemeralDir {
     }
 }
 
-fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
+fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String {
+    let dir = &options.dir;
     let mut text = String::new();
     let kept = match (ephemeral, cluster.reused) {
         (true, _) => "removed on exit",
@@ -195,6 +200,8 @@ fn banner(cluster: &DevCluster, dir: &Path, ephemeral: bool) -> String {
         line(format!("  {name:<4} quic {node}/udp   http http://{http}"));
     }
     if let Some((s3, id, secret)) = &cluster.s3 {
+        // A secret from a file must not end up in the log of a container.
+        let secret = if options.s3_key.is_some() { "..." } else { secret };
         line(format!("\n  s3   http://{s3}   access key {id}   secret key {secret}"));
         let keys = format!("AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret} AWS_DEFAULT_REGION=us-east-1");
         line(format!("       {keys} aws --endpoint-url http://{s3} s3 mb s3://photos"));

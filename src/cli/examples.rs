@@ -216,7 +216,10 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ("access list", &[("quorate access list shop --admin alice", "List the grants that apply to shop")]),
     (
         "access key add",
-        &[("quorate access key add backup --admin alice", "Create a key for an S3 client such as restic")],
+        &[
+            ("quorate access key add backup --admin alice", "Create a key for an S3 client such as restic"),
+            ("quorate access key add web --access-key web-1 --secret-file web.secret", "Add a key of your choice"),
+        ],
     ),
     ("access key list", &[("quorate access key list --admin alice", "List the access keys")]),
     ("access key revoke", &[("quorate access key revoke Q3F09A1C47E5B2D86A10 --admin alice", "Revoke a key")]),

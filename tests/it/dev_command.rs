@@ -8,6 +8,7 @@ use tempfile::TempDir;
 use crate::support::command::{CommandOutput, shell};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{Process, Signal};
+use crate::support::s3::S3Client;
 use crate::wait_for;
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
@@ -224,4 +225,38 @@ fn administrative_commands_need_no_flags_on_a_dev_cluster() {
     // A profile that the user chose is never replaced.
     run("access list --profile .quorate/client.toml").expect_code(1);
     dev.stop();
+}
+
+#[test]
+fn chosen_access_keys_are_added_once_and_never_replaced() {
+    let mut dev = DevProcess::new(&["--nodes", "1", "--access-key", "first", "--secret-file", "secret"]);
+    dev.run("echo 'one/two+3' > secret").expect_code(0);
+    assert!(!dev.start().contains("one/two+3"));
+    let key = format!("{} access key", crate::support::process::PROGRAM);
+    let add = |principal, id, secret| {
+        dev.run(&format!("echo '{secret}' | {key} add {principal} --access-key {id} --secret-file - --json"))
+    };
+    for created in [true, false] {
+        assert_eq!(add("web", "Test-1", "one/two+3").expect_code(0).json()["created"], created);
+    }
+    for (principal, id, secret, error) in [
+        ("app", "Test-1", "one/two+3", "belongs to web"),
+        ("web", "Test-1", "different", "another secret"),
+        ("web", "a/b", "one/two+3", "invalid access key ID"),
+        ("web", "T0123456789ABCDEF", "one/two+3", "invalid access key ID"),
+        ("web", "new", "short", "invalid secret"),
+        ("web", "new", "two\nlong-lines", "invalid secret"),
+    ] {
+        add(principal, id, secret).expect_code(1).expect_stderr(&[error]);
+    }
+    for id in ["first", "Test-1"] {
+        let credentials = serde_json::json!({ "access_key": id, "secret_key": "one/two+3" });
+        S3Client::new(dev.ports.control(0), &credentials).request("GET", "/", None, b"").expect(200);
+        dev.run(&format!("{key} revoke {id}")).expect_code(0);
+    }
+    add("web", "Test-1", "one/two+3").expect_code(1).expect_stderr(&["was revoked"]);
+    dev.stop();
+    dev.process.start();
+    assert_eq!(dev.process.wait().code(), Some(1));
+    assert!(dev.process.log().contains("was revoked"));
 }

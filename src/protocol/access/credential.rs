@@ -3,14 +3,81 @@
 //! Only the hash of a token is stored. Verifying an S3 signature requires the secret itself, so every member stores it.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
 use super::grant::Principal;
 use crate::types::WallTime;
 
-/// The prefix that distinguishes the ID of a bearer token from that of an access key.
+/// The first character of the ID of a bearer token, which 16 hexadecimal digits follow.
 const TOKEN_ID_PREFIX: char = 'T';
+/// The valid lengths of an access key ID. The minimum is that of `MinIO`, so that clients can keep their keys.
+const KEY_ID_LENGTHS: RangeInclusive<usize> = 3..=128;
+/// The valid lengths of the secret of an access key, with the minimum of `MinIO`.
+const KEY_SECRET_LENGTHS: RangeInclusive<usize> = 8..=128;
+
+/// An S3 access key whose ID and secret an operator has chosen.
+#[derive(Debug, Clone)]
+pub struct AccessKey {
+    id: String,
+    secret: AccessSecret,
+}
+
+/// The reason that an [`AccessKey`] cannot be added. Nothing was changed, and a retry fails too.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AccessKeyError {
+    /// The ID would not survive in a signed request, or has the form of a token's ID.
+    #[error(
+        "invalid access key ID; use 3 to 128 letters, digits, '.', '_' and '-', starting with a letter or digit, but \
+         not T and 16 hexadecimal digits, which identifies a token"
+    )]
+    InvalidId,
+    /// The secret has an invalid length or character.
+    #[error("invalid secret; use 8 to 128 printable ASCII characters without spaces")]
+    InvalidSecret,
+    /// A key with the ID was revoked.
+    #[error("this access key ID was revoked and cannot be used again; choose another ID")]
+    Revoked,
+    /// The ID belongs to the given principal.
+    #[error("this access key ID already exists and belongs to {0}; choose another ID")]
+    OtherPrincipal(Principal),
+    /// The ID has another secret.
+    #[error("this access key ID already exists with another secret; add a key with a new ID, then revoke the old one")]
+    OtherSecret,
+}
+
+impl AccessKey {
+    /// Validates an ID and a secret.
+    ///
+    /// # Errors
+    /// Returns [`AccessKeyError::InvalidId`] or [`AccessKeyError::InvalidSecret`].
+    pub fn new(id: String, secret: AccessSecret) -> Result<Self, AccessKeyError> {
+        let is_valid_id = KEY_ID_LENGTHS.contains(&id.len())
+            && id.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+            && CredentialKind::of_id(&id) == CredentialKind::Key;
+        if !is_valid_id {
+            return Err(AccessKeyError::InvalidId);
+        }
+        if !KEY_SECRET_LENGTHS.contains(&secret.0.len()) || !secret.0.bytes().all(|b| b.is_ascii_graphic()) {
+            return Err(AccessKeyError::InvalidSecret);
+        }
+        Ok(Self { id, secret })
+    }
+
+    /// Returns the access key ID.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the secret.
+    #[must_use]
+    pub const fn secret(&self) -> &AccessSecret {
+        &self.secret
+    }
+}
 
 /// A bearer token or the secret of an S3 access key, redacted in debug output.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -74,7 +141,8 @@ impl CredentialKind {
     /// Returns the type of the credential with this ID.
     #[must_use]
     pub fn of_id(id: &str) -> Self {
-        if id.starts_with(TOKEN_ID_PREFIX) { Self::Token } else { Self::Key }
+        let is_hash = |rest: &str| rest.len() == 16 && rest.bytes().all(|b| b.is_ascii_hexdigit());
+        if id.strip_prefix(TOKEN_ID_PREFIX).is_some_and(is_hash) { Self::Token } else { Self::Key }
     }
 
     /// Returns `token` or `key`.

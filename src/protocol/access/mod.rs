@@ -13,7 +13,7 @@ mod index;
 mod policy;
 mod request;
 
-pub use credential::{AccessSecret, Credential, CredentialKind, TokenHash, Verifier};
+pub use credential::{AccessKey, AccessKeyError, AccessSecret, Credential, CredentialKind, TokenHash, Verifier};
 pub use grant::{AccessLevel, GrantSyntaxError, Principal, Resource, ResourcePattern};
 pub use index::GrantIndex;
 pub use policy::{AccessPolicy, PolicyFull};

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::credential::{AccessSecret, Credential, TokenHash, Verifier};
+use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, TokenHash, Verifier};
 use super::grant::{AccessLevel, Principal, ResourcePattern};
 use crate::types::{Hlc, WallTime};
 
@@ -136,6 +136,20 @@ impl AccessPolicy {
         match &credential.verifier {
             Verifier::Key(secret) => Some((&credential.principal, secret)),
             Verifier::Token { .. } => None,
+        }
+    }
+
+    /// Returns `true` if `principal` has exactly this key, and `false` if the key's ID is unused.
+    ///
+    /// # Errors
+    /// Fails if the ID is or was that of another key.
+    pub fn contains_key(&self, principal: &Principal, key: &AccessKey) -> Result<bool, AccessKeyError> {
+        match self.access_key(key.id()) {
+            None if self.credentials.contains_key(key.id()) => Err(AccessKeyError::Revoked),
+            None => Ok(false),
+            Some((holder, _)) if holder != principal => Err(AccessKeyError::OtherPrincipal(holder.clone())),
+            Some((_, secret)) if secret != key.secret() => Err(AccessKeyError::OtherSecret),
+            Some(_) => Ok(true),
         }
     }
 

@@ -21,7 +21,7 @@ use quorate_config::{ConfigError, Profile, ServerConfig};
 use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME, random_cluster, random_node};
 use quorate_pki::secrets::generate_access_key;
 use quorate_pki::{Authority, AuthorityError, CertTime, CredentialFiles, Role};
-use quorate_protocol::access::{AccessPolicy, Principal};
+use quorate_protocol::access::{AccessKey, AccessKeyError, AccessPolicy, Principal};
 use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError,
 };
@@ -67,6 +67,8 @@ pub struct DevOptions {
     pub durability: String,
     /// The `purge_after` setting of each node.
     pub purge_after: Duration,
+    /// The S3 access key to add, instead of a random one.
+    pub s3_key: Option<AccessKey>,
     /// The commit that the binary was built from, for the metric `quorate_build_info`.
     pub commit: &'static str,
 }
@@ -109,6 +111,9 @@ pub enum DevError {
     /// Certificates cannot be created or loaded.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
+    /// The chosen S3 access key conflicts with a key of an earlier run.
+    #[error(transparent)]
+    AccessKey(#[from] AccessKeyError),
     /// A client profile cannot be written, or a node's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -187,7 +192,7 @@ struct DevRunner<'a> {
     certs: PathBuf,
     /// The running nodes by node number, starting at 1.
     nodes: BTreeMap<u16, Node>,
-    /// The ID and secret of the automatically created S3 access key.
+    /// The ID and secret of the S3 access key of `dev`.
     s3_key: (String, String),
 }
 
@@ -328,12 +333,17 @@ impl DevRunner<'_> {
         let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(uninitialized()))?;
         let (policy, mut change) = (metadata.access(), AccessPolicy::full_access(&Principal::wildcard()));
         let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);
-        let (id, secret) = match own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id)?.1.clone()))) {
-            Some(existing) => existing,
-            None => generate_access_key()?,
+        let existing = own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id)?.1.clone())));
+        let principal = PRINCIPAL.parse().expect("the name is valid");
+        let (id, secret) = match (&self.options.s3_key, existing) {
+            (Some(key), _) => {
+                policy.contains_key(&principal, key)?;
+                (key.id().to_owned(), key.secret().clone())
+            }
+            (None, Some(existing)) => existing,
+            (None, None) => generate_access_key()?,
         };
         if policy.access_key(&id).is_none() {
-            let principal = PRINCIPAL.parse().expect("the name is valid");
             let now = Clock::start().now().wall_time;
             change = change.join(AccessPolicy::new_access_key(principal, id.clone(), secret.clone(), now));
         }
