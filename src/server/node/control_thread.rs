@@ -234,7 +234,9 @@ impl ControlPlane {
         config.default_principal = self.open_http.then(|| quorate_pki::Role::Client(super::dev::PRINCIPAL.to_owned()));
         let objects = s3::listener(self.shared.config.s3.as_ref(), &self.cx.credentials)?;
         let config = quorate_http::ListenerConfig { connections_max: self.connections_max, s3: objects, ..config };
-        let listeners = quorate_http::bind(&config)?.with_s3_router(s3::router(&self.shared), s3::encode_error);
+        let health = backend.clone();
+        let router = s3::router(&self.shared, move || quorate_http::Backend::readiness(&health).is_ok());
+        let listeners = quorate_http::bind(&config)?.with_s3_router(router, s3::encode_error);
         self.http = Some(HttpThread::start(listeners.with_drain_flag(self.shared.readiness.drain_flag()), backend)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::Waiting),

@@ -5,23 +5,19 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 use quorate_model::objects::{ByteSource, ObjectDigest};
 use s3s::TrailingHeaders;
 use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
-use s3s::dto::StreamingBlob;
 
-/// The time without new body bytes after which an upload fails.
-const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+use super::request::BodyStream;
 
-/// An upload whose body does not match its declared length or checksum, or that stalled. The stored object is
+/// An upload whose body does not match its declared length or checksum. The stored object is
 /// unchanged, and a retry is safe.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChecksumError {
@@ -52,9 +48,6 @@ pub(super) enum ChecksumError {
         /// The number of bytes that the client declared.
         expected: u64,
     },
-    /// The client stopped sending the body.
-    #[error("timed out after {} s waiting for more of the request body", BODY_IDLE_TIMEOUT.as_secs())]
-    Timeout,
 }
 
 /// A shared handle that computes the MD5 and other checksums of a streaming body.
@@ -150,24 +143,10 @@ impl BodyHasher {
         Self(Arc::new(Mutex::new(HasherState { md5: Md5::new(), checksums, bytes: 0 })))
     }
 
-    /// Returns a stream that hashes `body` as it is read and enforces [`BODY_IDLE_TIMEOUT`].
-    pub(super) fn wrap(&self, body: Option<StreamingBlob>) -> impl ByteSource + use<> {
+    /// Returns a stream that hashes `body` as it is read.
+    pub(super) fn wrap(&self, body: BodyStream) -> impl ByteSource + use<> {
         let hasher = self.clone();
-        let body = body.map(|body| (body, hasher));
-        Box::pin(stream::unfold(body, async |body| {
-            let (mut body, hasher) = body?;
-            let received = match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.next()).await {
-                Ok(received) => received?,
-                Err(_) => return Some((Err(io::Error::other(ChecksumError::Timeout)), None)),
-            };
-            Some(match received {
-                Ok(bytes) => {
-                    hasher.update(&bytes);
-                    (Ok::<Bytes, io::Error>(bytes), Some((body, hasher)))
-                }
-                Err(error) => (Err(io::Error::other(error)), None),
-            })
-        }))
+        body.inspect_ok(move |bytes| hasher.update(bytes))
     }
 
     pub(super) fn update(&self, bytes: &[u8]) {
@@ -234,7 +213,7 @@ fn hex(bytes: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-fn unhex(text: &str) -> Option<Vec<u8>> {
+pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
     let digits = text.as_bytes();
     let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     if digits.len().is_multiple_of(2) { digits.chunks(2).map(byte).collect() } else { None }

@@ -9,23 +9,23 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::{CrcAlgorithm, checksum_combine};
 use quorate_model::objects::ListedPart;
-use s3s::dto::{CompleteMultipartUploadInput, CompletedPart};
+use s3s::dto::CompletedPart;
 
 use super::checksum::{BodyHasher, ChecksumError, ExpectedChecksums, checksum_header, checksum_name};
 
 /// Verifies the size and checksums in a `CompleteMultipartUpload` request against the uploaded parts that it selects.
 pub(super) fn check(
     headers: &HeaderMap,
-    input: &CompleteMultipartUploadInput,
+    declared: &[CompletedPart],
     parts: &[ListedPart],
 ) -> Result<(), ChecksumError> {
     let found: u64 = parts.iter().map(|part| part.extent.size).sum();
-    let expected = input.mpu_object_size.map_or(found, i64::cast_unsigned);
+    let expected = super::request::header_text(headers, "x-amz-mp-object-size")
+        .map_or(found, |size| size.parse().unwrap_or(u64::MAX));
     if found != expected {
         return Err(ChecksumError::LengthMismatch { found, expected });
     }
-    let declared = input.multipart_upload.iter().flat_map(|upload| upload.parts.iter().flatten());
-    for (declared, part) in declared.zip(parts) {
+    for (declared, part) in declared.iter().zip(parts) {
         for (algorithm, expected) in part_checksums(declared) {
             let found = part.checksums.get(&checksum_header(algorithm)).cloned();
             compare(format!("part {} {algorithm}", part.number), expected, found)?;

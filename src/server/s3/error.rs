@@ -49,14 +49,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::NoSuchPart(_) => Code::InvalidPart,
         ObjectError::InvalidPartOrder => Code::InvalidPartOrder,
         ObjectError::TooLarge => Code::EntityTooLarge,
-        ObjectError::Source(source) => match source.get_ref().and_then(|inner| inner.downcast_ref::<ChecksumError>()) {
-            Some(ChecksumError::Mismatch { .. }) => Code::BadDigest,
-            Some(ChecksumError::Invalid { .. }) => Code::InvalidDigest,
-            Some(ChecksumError::Timeout) => Code::RequestTimeout,
-            // The error types of `s3s` are private, so match on the message.
-            None if source.to_string().contains("Mismatch") => Code::BadDigest,
-            Some(ChecksumError::LengthMismatch { .. }) | None => Code::IncompleteBody,
-        },
+        ObjectError::Source(source) => return body_error(source),
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,
         ObjectError::Record(_) | ObjectError::OutcomeUnknown(_) => Code::InternalError,
         ObjectError::Store(failure) => match failure.code {
@@ -70,6 +63,23 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
     S3Error::with_message(code, text)
 }
 
+/// Converts the error of a body stream or of its verification.
+pub(super) fn body_error(error: std::io::Error) -> S3Error {
+    error.downcast().unwrap_or_else(|error| {
+        let code = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(ChecksumError::Mismatch { .. }) => S3ErrorCode::BadDigest,
+            Some(ChecksumError::Invalid { .. }) => S3ErrorCode::InvalidDigest,
+            Some(ChecksumError::LengthMismatch { .. }) | None => S3ErrorCode::IncompleteBody,
+        };
+        S3Error::with_message(code, error.to_string())
+    })
+}
+
+/// Returns an `InvalidArgument` error that names the header or parameter and its value.
+pub(super) fn invalid_argument(name: &str, value: impl Display, message: &str) -> S3Error {
+    error_xml::error(S3ErrorCode::InvalidArgument, message, &[("ArgumentName", &name), ("ArgumentValue", &value)])
+}
+
 /// Returns a converter like [`to_s3_error`] that includes the upload ID in `NoSuchUpload` errors.
 pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Error {
     move |error| match error {
@@ -79,7 +89,9 @@ pub(super) fn to_upload_error(id: &str) -> impl Fn(ObjectError<Failure>) -> S3Er
 }
 
 pub(super) fn no_such_upload(id: &str) -> S3Error {
-    error_xml::error(S3ErrorCode::NoSuchUpload, error_xml::NO_SUCH_UPLOAD, &[("UploadId", &id)])
+    let text = "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted \
+                or completed.";
+    error_xml::error(S3ErrorCode::NoSuchUpload, text, &[("UploadId", &id)])
 }
 
 /// Returns a `PreconditionFailed` error that names the failed conditional header.

@@ -1,67 +1,78 @@
-//! The `ListObjects` and `ListObjectsV2` operations.
+//! The `ListObjects`, `ListObjectsV2` and `ListObjectVersions` operations.
 
-use std::fmt::Display;
-
+use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_model::objects::{ListOptions, ObjectInfo, ObjectLabels, ObjectListing};
+use s3s::S3Result;
 use s3s::dto::{
-    ChecksumAlgorithm, CommonPrefix, ETag, EncodingType, ListObjectsInput, ListObjectsOutput, ListObjectsV2Input,
-    ListObjectsV2Output, Object, ObjectStorageClass,
+    ChecksumAlgorithm, CommonPrefix, ETag, EncodingType, ListObjectVersionsOutput, ListObjectsOutput,
+    ListObjectsV2Output, Object, ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
 };
-use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 
 use super::buckets::owner;
 use super::checksum::checksum_name;
-use super::error::to_s3_error;
-use super::error_xml;
-use super::handler::{S3Handler, bucket_name, to_i64, to_timestamp};
+use super::error::{invalid_argument, to_s3_error};
+use super::objects::{NULL_VERSION, check_version_id};
+use super::query::Query;
+use super::request::S3Request;
+use super::response::{self, to_i64, to_timestamp, url_encode};
 
 /// The default and maximum number of entries in one page of a listing.
-pub(super) const PAGE_SIZE_MAX: i32 = 1000;
+const PAGE_SIZE_MAX: i32 = 1000;
 /// The prefix of a decoded continuation token, which precedes the start key of the next page.
 const TOKEN_PREFIX: &[u8] = b"from:";
-/// The characters that `encoding-type=url` escapes: all except `/` and the unreserved URL characters.
-const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-/// The encoding of object keys in a listing. Clients can request URL encoding, since XML cannot represent every key.
+/// The encoding of object keys in a listing. URL encoding helps clients whose XML parser cannot read every key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct KeyEncoding {
-    is_encoded: bool,
+pub(super) enum KeyEncoding {
+    Plain,
+    Url,
 }
 
 impl KeyEncoding {
-    pub(super) fn parse(requested: Option<&EncodingType>) -> S3Result<Self> {
-        match requested.map(EncodingType::as_str) {
-            None => Ok(Self { is_encoded: false }),
-            Some(EncodingType::URL) => Ok(Self { is_encoded: true }),
-            Some(other) => {
-                Err(s3_error!(InvalidArgument, "invalid encoding-type {other:?}: only \"url\" is supported"))
-            }
+    pub(super) fn parse(query: &Query) -> S3Result<Self> {
+        match query.get("encoding-type") {
+            None => Ok(Self::Plain),
+            Some(EncodingType::URL) => Ok(Self::Url),
+            Some(other) => Err(invalid_argument("encoding-type", other, "invalid encoding-type; use url")),
         }
     }
 
+    /// Returns the `EncodingType` element of a response.
+    pub(super) fn element(self) -> Option<EncodingType> {
+        (self == Self::Url).then(|| EncodingType::from_static(EncodingType::URL))
+    }
+
     pub(super) fn encode(self, text: &str) -> String {
-        if self.is_encoded { utf8_percent_encode(text, URL_ENCODE_SET).to_string() } else { text.to_owned() }
+        if self == Self::Url { url_encode(text) } else { text.to_owned() }
+    }
+
+    /// Returns the encoded value of a parameter that the response repeats.
+    pub(super) fn parameter(self, query: &Query, name: &str) -> Option<String> {
+        query.get(name).map(|text| self.encode(text))
     }
 
     pub(super) fn common_prefixes(self, prefixes: &[String]) -> Vec<CommonPrefix> {
         prefixes.iter().map(|group| CommonPrefix { prefix: Some(self.encode(group)) }).collect()
     }
 
-    fn objects(self, objects: &[ObjectInfo], with_owner: bool) -> Vec<Object> {
-        let object = |info: &ObjectInfo| Object {
+    fn object(self, info: &ObjectInfo, owner: Option<Owner>) -> Object {
+        Object {
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
-            owner: with_owner.then(owner),
+            owner,
             checksum_algorithm: checksum_algorithms(&info.labels),
             key: Some(self.encode(&info.name)),
             size: to_i64(info.size),
             e_tag: Some(ETag::Strong(info.etag.clone())),
             last_modified: Some(to_timestamp(info.modified)),
             ..Default::default()
-        };
-        objects.iter().map(object).collect()
+        }
+    }
+
+    /// Returns the marker with which a client requests the page after `page`, if there is one.
+    fn next_marker(self, page: &ObjectListing) -> Option<String> {
+        page.next.as_deref().map(|next| self.encode(next))
     }
 }
 
@@ -72,103 +83,131 @@ fn checksum_algorithms(labels: &ObjectLabels) -> Option<Vec<ChecksumAlgorithm>> 
     (!names.is_empty()).then_some(names)
 }
 
-/// Returns the requested page size, capped at [`PAGE_SIZE_MAX`]. `name` is the query parameter to cite in an error.
-pub(super) fn page_limit(requested: Option<i32>, name: &str) -> S3Result<usize> {
-    let limit = usize::try_from(requested.unwrap_or(PAGE_SIZE_MAX).min(PAGE_SIZE_MAX));
-    limit.map_err(|_| {
-        let text = format!("Argument {name} must be an integer between 0 and {}", i32::MAX);
-        let details: [(_, &dyn Display); 2] =
-            [("ArgumentName", &name), ("ArgumentValue", &requested.unwrap_or_default())];
-        error_xml::error(S3ErrorCode::InvalidArgument, &text, &details)
-    })
+/// The size of a page of a listing.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PageSize {
+    /// The size that the client requested, which the response repeats.
+    pub(super) requested: i32,
+    /// The size in effect, at most [`PAGE_SIZE_MAX`].
+    pub(super) limit: usize,
 }
 
-impl S3Handler {
-    pub(super) async fn list(&self, request: S3Request<ListObjectsInput>) -> S3Result<S3Response<ListObjectsOutput>> {
-        let input = &request.input;
-        let encoding = KeyEncoding::parse(input.encoding_type.as_ref())?;
-        let mut options = list_options(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
-        if let Some(marker) = &input.marker {
-            options.after.clone_from(marker);
-        }
-        let page = self.list_page(&request, &input.bucket, &options).await?;
-        let encode = |text: &Option<String>| text.as_ref().map(|text| encoding.encode(text));
-        Ok(S3Response::new(ListObjectsOutput {
-            name: Some(input.bucket.clone()),
-            prefix: Some(encoding.encode(&options.prefix)),
-            marker: Some(encode(&input.marker).unwrap_or_default()),
-            delimiter: encode(&input.delimiter),
-            encoding_type: input.encoding_type.clone(),
-            max_keys: Some(input.max_keys.unwrap_or(PAGE_SIZE_MAX)),
-            is_truncated: Some(page.next.is_some()),
-            next_marker: encode(&page.next),
-            contents: Some(encoding.objects(&page.objects, true)),
-            common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
-            ..Default::default()
-        }))
-    }
-
-    pub(super) async fn list_v2(
-        &self,
-        request: S3Request<ListObjectsV2Input>,
-    ) -> S3Result<S3Response<ListObjectsV2Output>> {
-        let input = &request.input;
-        let encoding = KeyEncoding::parse(input.encoding_type.as_ref())?;
-        let mut options = list_options(input.prefix.as_ref(), input.delimiter.as_ref(), input.max_keys)?;
-        match (&input.continuation_token, &input.start_after) {
-            (Some(token), _) => {
-                let from = URL_SAFE_NO_PAD.decode(token).ok();
-                let from = from
-                    .as_deref()
-                    .and_then(|from| from.strip_prefix(TOKEN_PREFIX))
-                    .and_then(|name| String::from_utf8(name.to_vec()).ok());
-                options.after = from.ok_or_else(|| {
-                    let text = "The continuation token provided is incorrect";
-                    error_xml::error(S3ErrorCode::InvalidArgument, text, &[("ArgumentName", &"continuation-token")])
-                })?;
-            }
-            (None, Some(name)) => options.after.clone_from(name),
-            (None, None) => {}
-        }
-        let page = self.list_page(&request, &input.bucket, &options).await?;
-        let encode = |text: &Option<String>| text.as_ref().map(|text| encoding.encode(text));
-        Ok(S3Response::new(ListObjectsV2Output {
-            name: Some(input.bucket.clone()),
-            prefix: Some(encoding.encode(&options.prefix)),
-            delimiter: encode(&input.delimiter),
-            start_after: encode(&input.start_after).filter(|_| input.continuation_token.is_none()),
-            encoding_type: input.encoding_type.clone(),
-            max_keys: Some(input.max_keys.unwrap_or(PAGE_SIZE_MAX)),
-            key_count: i32::try_from(page.objects.len() + page.common_prefixes.len()).ok(),
-            continuation_token: input.continuation_token.clone(),
-            is_truncated: Some(page.next.is_some()),
-            next_continuation_token: page
-                .next
-                .as_ref()
-                .map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat())),
-            contents: Some(encoding.objects(&page.objects, input.fetch_owner == Some(true))),
-            common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
-            ..Default::default()
-        }))
-    }
-
-    /// Returns one page of an object listing. A limit of zero yields an empty page that is not marked as truncated.
-    async fn list_page<T>(
-        &self,
-        request: &S3Request<T>,
-        bucket: &str,
-        options: &ListOptions,
-    ) -> S3Result<ObjectListing> {
-        let page = self.objects(request)?.list(&bucket_name(bucket)?, options).await.map_err(to_s3_error)?;
-        Ok(if options.limit == 0 { ObjectListing::default() } else { page })
+impl PageSize {
+    /// Parses the optional parameter `name`.
+    pub(super) fn parse(query: &Query, name: &str) -> S3Result<Self> {
+        let requested = query.integer(name)?.unwrap_or(PAGE_SIZE_MAX);
+        let limit = usize::try_from(requested.min(PAGE_SIZE_MAX)).map_err(|_| {
+            invalid_argument(name, requested, &format!("Argument {name} must be an integer between 0 and {}", i32::MAX))
+        })?;
+        Ok(Self { requested, limit })
     }
 }
 
-fn list_options(prefix: Option<&String>, delimiter: Option<&String>, max: Option<i32>) -> S3Result<ListOptions> {
-    Ok(ListOptions {
-        prefix: prefix.cloned().unwrap_or_default(),
-        delimiter: delimiter.cloned().unwrap_or_default(),
-        limit: page_limit(max, "max-keys")?,
-        ..ListOptions::default()
-    })
+pub(super) async fn objects(request: &S3Request) -> S3Result<Response> {
+    let query = &request.query;
+    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
+    let page = list_page(request, size, query.get("marker")).await?;
+    Ok(response::xml(&ListObjectsOutput {
+        name: Some(request.bucket().to_string()),
+        prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
+        marker: Some(encoding.parameter(query, "marker").unwrap_or_default()),
+        delimiter: encoding.parameter(query, "delimiter"),
+        encoding_type: encoding.element(),
+        max_keys: Some(size.requested),
+        is_truncated: Some(page.next.is_some()),
+        next_marker: encoding.next_marker(&page),
+        contents: Some(page.objects.iter().map(|info| encoding.object(info, Some(owner()))).collect()),
+        common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
+        ..Default::default()
+    }))
+}
+
+pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
+    let query = &request.query;
+    let list_type = query.get("list-type").unwrap_or_default();
+    if list_type != "2" {
+        return Err(invalid_argument("list-type", list_type, "invalid list-type; use 2"));
+    }
+    let fetch_owner = query.get("fetch-owner").unwrap_or("false").to_ascii_lowercase();
+    let with_owner: bool = fetch_owner
+        .parse()
+        .map_err(|_| invalid_argument("fetch-owner", &fetch_owner, "invalid fetch-owner; use true or false"))?;
+    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
+    let (page, token) = (list_page(request, size, query.get("start-after")).await?, query.get("continuation-token"));
+    Ok(response::xml(&ListObjectsV2Output {
+        name: Some(request.bucket().to_string()),
+        prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
+        delimiter: encoding.parameter(query, "delimiter"),
+        start_after: encoding.parameter(query, "start-after").filter(|_| token.is_none()),
+        encoding_type: encoding.element(),
+        max_keys: Some(size.requested),
+        key_count: i32::try_from(page.objects.len() + page.common_prefixes.len()).ok(),
+        continuation_token: token.map(str::to_owned),
+        is_truncated: Some(page.next.is_some()),
+        next_continuation_token: page
+            .next
+            .as_ref()
+            .map(|next| URL_SAFE_NO_PAD.encode([TOKEN_PREFIX, next.as_bytes()].concat())),
+        contents: Some(page.objects.iter().map(|info| encoding.object(info, with_owner.then(owner))).collect()),
+        common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
+        ..Default::default()
+    }))
+}
+
+/// Lists each object as its only version, as AWS does for a bucket that never had versioning.
+pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
+    let query = &request.query;
+    let (marker, version_marker) = (query.get("key-marker"), query.get("version-id-marker"));
+    if let (None, Some(version)) = (marker, version_marker) {
+        let text = "A version-id marker cannot be specified without a key marker.";
+        return Err(invalid_argument("version-id-marker", version, text));
+    }
+    check_version_id(version_marker)?;
+    let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
+    let page = list_page(request, size, marker).await?;
+    let versions = page.objects.iter().map(|info| encoding.object(info, Some(owner()))).map(|object| ObjectVersion {
+        checksum_algorithm: object.checksum_algorithm,
+        checksum_type: object.checksum_type,
+        e_tag: object.e_tag,
+        is_latest: Some(true),
+        key: object.key,
+        last_modified: object.last_modified,
+        owner: object.owner,
+        restore_status: None,
+        size: object.size,
+        storage_class: Some(ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD)),
+        version_id: Some(NULL_VERSION.to_owned()),
+    });
+    Ok(response::xml(&ListObjectVersionsOutput {
+        name: Some(request.bucket().to_string()),
+        prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
+        key_marker: Some(encoding.parameter(query, "key-marker").unwrap_or_default()),
+        version_id_marker: Some(version_marker.unwrap_or_default().to_owned()),
+        delimiter: encoding.parameter(query, "delimiter"),
+        encoding_type: encoding.element(),
+        max_keys: Some(size.requested),
+        is_truncated: Some(page.next.is_some()),
+        next_key_marker: encoding.next_marker(&page),
+        next_version_id_marker: page.next.is_some().then(|| NULL_VERSION.to_owned()),
+        versions: Some(versions.collect()),
+        common_prefixes: Some(encoding.common_prefixes(&page.common_prefixes)),
+        ..Default::default()
+    }))
+}
+
+/// Returns the page at the continuation token, or else after `marker`.
+async fn list_page(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ObjectListing> {
+    let after = match request.query.get("continuation-token") {
+        Some(token) => decode_token(token).ok_or_else(|| {
+            invalid_argument("continuation-token", token, "The continuation token provided is incorrect")
+        })?,
+        None => marker.unwrap_or_default().to_owned(),
+    };
+    let text = |name| request.query.get(name).unwrap_or_default().to_owned();
+    let options = ListOptions { prefix: text("prefix"), delimiter: text("delimiter"), after, limit: size.limit };
+    request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)
+}
+
+fn decode_token(token: &str) -> Option<String> {
+    String::from_utf8(URL_SAFE_NO_PAD.decode(token).ok()?.strip_prefix(TOKEN_PREFIX)?.to_vec()).ok()
 }

@@ -67,7 +67,7 @@ s3.put_object(Bucket="vault", Key="a", Body=b"old")
 
 # Every request needs a recent signature from an existing access key.
 expect_error(request("GET", "/vault/a"), 403, "AccessDenied", "quorate access key add")
-expect_error(request("GET", "/vault/a", {"authorization": "nonsense"}), 400, "InvalidRequest")
+expect_error(request("GET", "/vault/a", {"authorization": "nonsense"}), 400, "AuthorizationHeaderMalformed")
 expect_error(request("GET", "/vault/a", {"authorization": f"AWS {access_key}:c2ln", "date": "x"}), 400, "InvalidRequest", "version 4")
 expect_error(request("GET", "/vault/a", signed("GET", "/vault/b")), 403, "SignatureDoesNotMatch")
 expect_error(request("PUT", "/vault/a", signed("GET", "/vault/a")), 403, "SignatureDoesNotMatch")
@@ -87,7 +87,7 @@ while (found := request("GET", url.removeprefix(endpoint)))[0] == 200 and time.m
     time.sleep(0.1)
 expect_error(found, 403, "AccessDenied", "expired")
 url = s3.generate_presigned_url("get_object", Params={"Bucket": "vault", "Key": "a"}, ExpiresIn=8 * 86400)
-expect_error(request("GET", url.removeprefix(endpoint)), 400, "InvalidRequest", "604800")
+expect_error(request("GET", url.removeprefix(endpoint)), 400, "AuthorizationQueryParametersError", "604800")
 url = s3.generate_presigned_url("put_object", Params={"Bucket": "vault", "Key": "mine"}).removeprefix(endpoint)
 expect_error(request("PUT", url, {"x-amz-copy-source": "/vault/a", "content-length": "0"}), 403, "AccessDenied", "x-amz-copy-source")
 
@@ -100,7 +100,7 @@ def put(digest, sent=length, half_close=False, **more):
     return request("PUT", "/vault/a", signed("PUT", "/vault/a", more, digest) | sent, body=b"bad", half_close=half_close)
 
 
-expect_error(put(other_digest), 400, "BadDigest")
+expect_error(put(other_digest), 400, "XAmzContentSHA256Mismatch")
 expect_error(put("UNSIGNED-PAYLOAD", **{"content-md5": "AAAAAAAAAAAAAAAAAAAAAA=="}), 400, "BadDigest", "content-md5")
 expect_error(put("UNSIGNED-PAYLOAD", **{"x-amz-checksum-crc32": "AAAAAA=="}), 400, "BadDigest", "x-amz-checksum-crc32")
 assert put("UNSIGNED-PAYLOAD", {"content-length": "1000000"}, half_close=True)[0] in (0, 400)
@@ -109,7 +109,7 @@ chunked |= {"content-length": str(1 << 41)}
 found = request("PUT", "/vault/a", chunked, body=b"e8d4a51000;chunk-signature=" + b"0" * 64 + b"\r\n" + bytes(1 << 20))
 expect_error(found, 400, "IncompleteBody", "the limit is")
 form = {"content-type": "multipart/form-data; boundary=x", "content-length": "1000000000000"}
-expect_error(request("POST", "/vault", form, body=b"--x\r\n" + bytes(1 << 20)), 501, "NotImplemented", "form uploads")
+expect_error(request("POST", "/vault", form, body=b"--x\r\n" + bytes(1 << 20)), 400, "MaxPostPreDataLengthExceededError")
 xml_bytes = {"content-length": str(1 << 40)}
 found = request("POST", "/vault?delete", signed("POST", "/vault?delete") | xml_bytes, body=b"<Delete>" + bytes(5 << 20))
 expect_error(found, 400, "MaxMessageLengthExceeded")
@@ -130,7 +130,7 @@ for body in (b"small", bytes(1 << 20), iter([b"two", b"chunks"]), bytes(32 << 20
 assert not response.will_close
 
 # Unsupported operations return 501.
-for method, query in (("PUT", "policy"), ("PUT", "versioning"), ("PUT", "lifecycle"), ("GET", "cors"), ("PUT", "tagging")):
+for method, query in (("PUT", "versioning"), ("PUT", "website"), ("DELETE", "future")):
     found = request(method, f"/vault?{query}", signed(method, f"/vault?{query}") | {"content-length": "0"})
     expect_error(found, 501, "NotImplemented", "is not supported")
 print("done")

@@ -81,6 +81,17 @@ fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
 }
 
 #[test]
+fn requests_mean_what_they_mean_at_aws_or_are_refused() {
+    let cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let s3 = S3Cluster::start_with(cluster, |node| match node {
+        0 => "tls = \"off\"\ndomain = \"s3.example.test\"",
+        _ => "tls = \"off\"",
+    });
+    s3.run_script("protocol.py");
+    s3.run_script("form_uploads.py");
+}
+
+#[test]
 fn one_of_several_racing_conditional_writes_wins() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("conditions.py");
 }

@@ -46,7 +46,8 @@ assert part["Body"].read() == body[1048570:1048581] and part["ContentRange"] == 
 assert s3.get_object(Bucket="photos", Key="a b/\u00fc", Range="bytes=-3")["Body"].read() == body[-3:]
 expect_error("InvalidRange", s3.get_object, Bucket="photos", Key="a b/\u00fc", Range="bytes=3500000-")
 s3.put_object(Bucket="photos", Key="empty", Body=b"")
-expect_error("InvalidRange", s3.get_object, Bucket="photos", Key="empty", Range="bytes=-3")
+expect_error("InvalidRange", s3.get_object, Bucket="photos", Key="empty", Range="bytes=0-")
+assert s3.get_object(Bucket="photos", Key="empty", Range="bytes=-3")["Body"].read() == b""
 head = s3.head_object(Bucket="photos", Key="a b/\u00fc", Range="bytes=0-9")
 assert head["ContentLength"] == 10 and head["ResponseMetadata"]["HTTPStatusCode"] == 206
 assert len(head["ResponseMetadata"]["RequestId"]) == 16

@@ -9,14 +9,35 @@
 
 use std::collections::VecDeque;
 
+use axum::body::Body;
 use bytes::{Buf as _, Bytes};
+use futures_util::{TryStreamExt as _, stream};
+use s3s::StdError;
 
 /// Maximum size of a signed chunk in bytes. SDKs use 64 KiB to 1 MiB.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
 
+/// Converts a request body for `s3s`. Limits its chunks if `content_sha256` declares the `aws-chunked` encoding.
+pub(super) fn limit_chunks(content_sha256: &str, body: Body) -> s3s::Body {
+    if !content_sha256.starts_with("STREAMING") {
+        return s3s::Body::http_body_unsync(body);
+    }
+    let decoder = AwsChunkedDecoder::new(!content_sha256.starts_with("STREAMING-UNSIGNED"));
+    let chunks = stream::try_unfold((body.into_data_stream(), decoder), |(mut body, mut decoder)| async move {
+        loop {
+            if let Some(chunk) = decoder.next() {
+                return Ok::<_, StdError>(Some((chunk, (body, decoder))));
+            }
+            let Some(received) = body.try_next().await? else { return Ok(None) };
+            decoder.push(received)?;
+        }
+    });
+    s3s::Body::http_body_unsync(Body::from_stream(chunks))
+}
+
 /// A client error in the framing of an `aws-chunked` request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum AwsChunkedError {
+enum AwsChunkedError {
     /// A signed chunk exceeds the size limit. The client can retry with smaller chunks.
     #[error("a signed chunk of the request body has {0} bytes; the limit is {SIGNED_CHUNK_BYTES_MAX}")]
     ChunkTooLong(u64),
@@ -42,7 +63,7 @@ enum DecoderState {
 
 /// A streaming filter for `aws-chunked` bodies that splits unsigned chunks and limits the size of signed ones.
 #[derive(Debug)]
-pub(super) struct AwsChunkedDecoder {
+struct AwsChunkedDecoder {
     is_signed: bool,
     state: DecoderState,
     output: VecDeque<Bytes>,
@@ -51,17 +72,17 @@ pub(super) struct AwsChunkedDecoder {
 const LINE_END: &[u8; 2] = b"\r\n";
 
 impl AwsChunkedDecoder {
-    pub(super) const fn new(is_signed: bool) -> Self {
+    const fn new(is_signed: bool) -> Self {
         Self { is_signed, state: DecoderState::Length(None), output: VecDeque::new() }
     }
 
     /// Returns the next output buffer to pass to `s3s`, if any.
-    pub(super) fn next(&mut self) -> Option<Bytes> {
+    fn next(&mut self) -> Option<Bytes> {
         self.output.pop_front()
     }
 
     /// Parses received body bytes and queues the resulting output.
-    pub(super) fn push(&mut self, mut received: Bytes) -> Result<(), AwsChunkedError> {
+    fn push(&mut self, mut received: Bytes) -> Result<(), AwsChunkedError> {
         if self.is_signed {
             self.output.push_back(received.clone());
         }

@@ -1,21 +1,18 @@
 //! Resolves the `Range` header or `partNumber` parameter of a read to a byte range.
 //!
-//! # Limitations
-//!
-//! A malformed `Range` header fails with status 400, whereas AWS ignores it and sends the entire object. `s3s` parses
-//! the header between authorization and the operation, with no hook in between. It cannot be removed earlier, because
-//! most clients sign it.
+//! A malformed header or one with several ranges selects the entire object, as RFC 9110 allows and as AWS does.
 
 use std::fmt::Display;
 use std::ops::Range;
 
-use axum::http::header::IF_RANGE;
+use axum::http::header::{CONTENT_RANGE, IF_RANGE, RANGE};
 use axum::http::{HeaderMap, StatusCode};
 use quorate_model::objects::{Extent, ObjectInfo};
-use s3s::{S3ErrorCode, S3Result, dto, s3_error};
+use s3s::{S3ErrorCode, S3Result, s3_error};
 
-use super::error_xml;
-use super::handler::to_i64;
+use crate::s3::error_xml;
+use crate::s3::request::header_text;
+use crate::s3::response::set_header;
 
 /// The byte range of an object that a GET or HEAD request selects.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,27 +27,36 @@ pub(super) struct ObjectRange {
 impl ObjectRange {
     /// Resolves the requested range or part number against an object. Without either, selects the entire object.
     pub(super) fn resolve(
-        requested: (Option<dto::Range>, Option<i32>),
+        part: Option<i32>,
         headers: &HeaderMap,
-        (info, parts): (&ObjectInfo, Option<&[Extent]>),
+        info: &ObjectInfo,
+        parts: Option<&[Extent]>,
     ) -> S3Result<Self> {
-        match requested {
+        match (header_text(headers, RANGE), part) {
             (Some(_), Some(_)) => {
                 Err(s3_error!(InvalidRequest, "Cannot specify both Range header and partNumber query parameter"))
             }
             (None, Some(number)) => Self::from_part(number, info.size, parts),
-            (Some(range), None) if if_range_matches(headers, info) => Self::from_range(range, info.size),
-            (_, None) => Ok(Self { bytes: 0..info.size, content_range: None, parts_count: None }),
+            (Some(range), None) if if_range_matches(headers, info) => Self::from_header(range, info.size),
+            (_, None) => Ok(Self::entire(info.size)),
         }
     }
 
-    fn from_range(range: dto::Range, size: u64) -> S3Result<Self> {
-        // `s3s` accepts a suffix range on an empty object, although it is not satisfiable.
-        let bytes = range.check(size).ok().filter(|bytes| !bytes.is_empty()).ok_or_else(|| {
-            let requested = range.to_header_string();
-            let details: [(_, &dyn Display); 2] = [("ActualObjectSize", &size), ("RangeRequested", &requested)];
-            error_xml::error(S3ErrorCode::InvalidRange, "The requested range is not satisfiable", &details)
-        })?;
+    const fn entire(size: u64) -> Self {
+        Self { bytes: 0..size, content_range: None, parts_count: None }
+    }
+
+    fn from_header(header: &str, size: u64) -> S3Result<Self> {
+        let Some(bytes) = parse_range(header, size) else { return Ok(Self::entire(size)) };
+        if bytes.is_empty() {
+            let details: [(_, &dyn Display); 2] = [("ActualObjectSize", &size), ("RangeRequested", &header)];
+            let mut error =
+                error_xml::error(S3ErrorCode::InvalidRange, "The requested range is not satisfiable", &details);
+            let mut headers = HeaderMap::new();
+            set_header(&mut headers, CONTENT_RANGE, format!("bytes */{size}"));
+            error.set_headers(headers);
+            return Err(error);
+        }
         Ok(Self { content_range: content_range(&bytes, size), bytes, parts_count: None })
     }
 
@@ -71,9 +77,26 @@ impl ObjectRange {
         let parts = parts.and_then(|parts| i32::try_from(parts.len()).ok());
         Ok(Self { content_range: content_range(&bytes, size), bytes, parts_count: parts })
     }
+}
 
-    pub(super) fn length(&self) -> Option<i64> {
-        to_i64(self.bytes.end - self.bytes.start)
+/// Returns the bytes that a `Range` header selects, which are empty if it is not satisfiable. Returns `None` if the
+/// header must be ignored.
+fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
+    let (_, range) = header.split_once('=').filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
+    let number = |digits: &str| {
+        (!digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
+            .then(|| digits.parse().unwrap_or(u64::MAX))
+    };
+    match range.trim().split_once('-')? {
+        // A suffix of an empty object is satisfiable, but `Content-Range` cannot express it.
+        ("", length) => {
+            number(length).filter(|length| size > 0 || *length == 0).map(|length| size.saturating_sub(length)..size)
+        }
+        (first, "") => Some(number(first)?..size),
+        (first, last) => {
+            let (first, last) = (number(first)?, number(last)?);
+            (first <= last).then(|| first..last.saturating_add(1).min(size))
+        }
     }
 }
 
@@ -103,20 +126,25 @@ mod tests {
 
     /// Resolves a `Range` header to a byte range and a `Content-Range` value.
     fn ranged(range: &str, headers: &HeaderMap, size: u64) -> S3Result<(Range<u64>, Option<String>)> {
-        let requested = (Some(dto::Range::parse(range).unwrap()), None);
-        ObjectRange::resolve(requested, headers, (&info(size), None))
-            .map(|resolved| (resolved.bytes, resolved.content_range))
+        let mut headers = headers.clone();
+        headers.insert(RANGE, range.parse().unwrap());
+        ObjectRange::resolve(None, &headers, &info(size), None).map(|resolved| (resolved.bytes, resolved.content_range))
     }
 
     #[test]
-    fn every_range_of_an_empty_object_is_rejected() {
+    fn range_is_clamped_rejected_or_ignored_as_in_rfc_9110() {
         let none = HeaderMap::new();
-        for range in ["bytes=-5", "bytes=-0", "bytes=0-", "bytes=0-0"] {
-            assert_eq!(ranged(range, &none, 0).unwrap_err().code(), &S3ErrorCode::InvalidRange, "{range}");
+        for range in ["bytes=-5", "Bytes=0-", "bytes=0-99999999999999999999999"] {
+            assert_eq!(ranged(range, &none, 3).unwrap(), (0..3, Some("bytes 0-2/3".to_owned())), "{range}");
         }
-        assert_eq!(ranged("bytes=-5", &none, 3).unwrap(), (0..3, Some("bytes 0-2/3".to_owned())));
-        let full = ObjectRange { bytes: 0..0, content_range: None, parts_count: None };
-        assert_eq!(ObjectRange::resolve((None, None), &none, (&info(0), None)).unwrap(), full);
+        for (range, size) in [("bytes=-0", 3), ("bytes=3-", 3), ("bytes=4-9", 3), ("bytes=0-0", 0)] {
+            let error = ranged(range, &none, size).expect_err(range);
+            assert_eq!(error.headers().unwrap()[CONTENT_RANGE], format!("bytes */{size}"));
+        }
+        for range in ["bytes=2-1", "bytes=0-0,2-2", "lines=1-2", "bytes=+1-2", "bytes=-", "1-2"] {
+            assert_eq!(ranged(range, &none, 3).unwrap(), (0..3, None), "{range}");
+        }
+        assert_eq!(ranged("bytes=-5", &none, 0).unwrap(), (0..0, None));
     }
 
     /// Regression test: a download that resumed after the object was replaced mixed the bytes of both objects.
@@ -135,8 +163,7 @@ mod tests {
     #[test]
     fn part_number_selects_the_byte_range_of_that_part() {
         let parts = [Extent { id: 1, size: 5 }, Extent { id: 2, size: 3 }];
-        let requested =
-            |number, parts| ObjectRange::resolve((None, Some(number)), &HeaderMap::new(), (&info(8), parts));
+        let requested = |number, parts| ObjectRange::resolve(Some(number), &HeaderMap::new(), &info(8), parts);
         let part = |bytes, content_range: &str, parts| ObjectRange {
             bytes,
             content_range: Some(content_range.to_owned()),
@@ -150,9 +177,9 @@ mod tests {
             assert_eq!(error.code().as_str(), "InvalidPartNumber");
             assert_eq!(error.status_code(), Some(StatusCode::RANGE_NOT_SATISFIABLE));
         }
-        let both = (Some(dto::Range::Suffix { length: 1 }), Some(1));
-        assert!(ObjectRange::resolve(both, &HeaderMap::new(), (&info(8), None)).is_err());
+        let both = [(RANGE, "bytes=-1".parse().unwrap())].into_iter().collect();
+        assert!(ObjectRange::resolve(Some(1), &both, &info(8), None).is_err());
         let empty = ObjectRange { bytes: 0..0, content_range: None, parts_count: None };
-        assert_eq!(ObjectRange::resolve((None, Some(1)), &HeaderMap::new(), (&info(0), None)).unwrap(), empty);
+        assert_eq!(ObjectRange::resolve(Some(1), &HeaderMap::new(), &info(0), None).unwrap(), empty);
     }
 }

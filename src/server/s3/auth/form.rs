@@ -1,0 +1,231 @@
+//! Verification of the form of a `PostObject` request, with which browsers upload a file.
+//!
+//! The signature covers a policy, which must have a condition for each field. The fields are read and verified first,
+//! within a small limit, and are then converted to headers and parameters. They thus pass the same checks as those of a
+//! PUT. The file is streamed, and fields after it are ignored, as at AWS.
+
+use std::io;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::HeaderMap;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use multer::{Field, Multipart};
+use ring::hmac;
+use s3s::post_policy::{PostPolicy, PostPolicyCondition};
+use s3s::{S3Error, S3Result, s3_error};
+use tokio::sync::oneshot;
+
+use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header, wrong_signature};
+use super::{find_key, presigned_v2, unsigned};
+use crate::s3::address::{S3Address, object_name};
+use crate::s3::checksum::unhex;
+use crate::s3::objects::STORED_HEADERS;
+use crate::s3::query::Query;
+use crate::s3::request::{BodyStream, header_text};
+use crate::s3::response::to_timestamp;
+use crate::state::NodeShared;
+
+/// The maximum size of everything before the file in bytes, as in AWS.
+const FIELD_BYTES_MAX: usize = 20 << 10;
+/// The time in which a client must send the first [`FIELD_BYTES_MAX`] bytes. It is not authenticated until then.
+const FIELDS_TIMEOUT: Duration = Duration::from_secs(15);
+/// The fields that need no condition in the policy.
+const SIGNATURE_FIELDS: [&str; 4] = ["awsaccesskeyid", "policy", "signature", "x-amz-signature"];
+
+/// Returns whether the body of a request is declared as a multipart form.
+pub(super) fn has_form(headers: &HeaderMap) -> bool {
+    header_text(headers, CONTENT_TYPE).is_some_and(|text| text.to_ascii_lowercase().contains("multipart/form-data"))
+}
+
+/// Verifies a form upload. Sets the key of `address`, and adds the fields that are not headers to `query`.
+pub(in crate::s3) async fn verify_form(
+    shared: &NodeShared,
+    request: Request,
+    address: &mut S3Address,
+    query: &mut Query,
+) -> S3Result<VerifiedRequest> {
+    let mut headers = transport_headers(request.headers(), query)?;
+    let (mut fields, file) = read_form(request).await?;
+    let key_id = verify_signature(shared, &fields)?;
+    let policy = PostPolicy::from_base64(required(&fields, "policy")?);
+    let policy = policy.map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
+    if policy.expiration <= to_timestamp(shared.clock.now().wall_time) {
+        return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
+    }
+
+    let bucket = address.bucket.as_ref().expect("PostObject is routed only for a bucket").to_string();
+    if fields.get("bucket").is_some_and(|field| field != bucket) {
+        return Err(s3_error!(InvalidArgument, "the form field bucket differs from the bucket in the URL"));
+    }
+    fields.remove_if(|name| name == "bucket" || SIGNATURE_FIELDS.contains(&name) || name.starts_with("x-ignore-"));
+    fields.insert("bucket".to_owned(), bucket)?;
+    let fields = expand_file_name(&fields, file.file_name().unwrap_or_default())?;
+    address.key = Some(object_name(required(&fields, "key")?)?);
+    check_conditions(&policy, &fields)?;
+
+    for (name, value) in fields.iter() {
+        match name {
+            "bucket" | "key" | "x-amz-algorithm" | "x-amz-credential" | "x-amz-date" => {}
+            "acl" => add_header(&mut headers, "x-amz-acl", value)?,
+            _ if name.starts_with(AMZ_PREFIX) || name == "content-md5" || STORED_HEADERS.contains(&name) => {
+                add_header(&mut headers, name, value)?;
+            }
+            _ => query.insert(name.to_owned(), value.to_owned())?,
+        }
+    }
+    Ok(VerifiedRequest { key_id: Some(key_id), headers, body: limit_length(&policy, file), trailers: None })
+}
+
+/// Returns the headers that describe the endpoint. Refuses options outside the form, which the policy does not cover.
+fn transport_headers(headers: &HeaderMap, query: &Query) -> S3Result<HeaderMap> {
+    let is_option = |name: &&str| {
+        (name.starts_with(AMZ_PREFIX) && !name.starts_with("x-amz-cf-"))
+            || name.starts_with("if-")
+            || *name == AUTHORIZATION
+    };
+    let header = headers.keys().map(axum::http::HeaderName::as_str).find(is_option);
+    if let Some(name) = header.or(query.iter().next().map(|(name, _)| name)) {
+        return Err(s3_error!(InvalidArgument, "{name} is not supported in PostObject; put all options in the form"));
+    }
+    let kept = headers.iter().filter(|(name, _)| *name == HOST || *name == "x-forwarded-proto");
+    Ok(kept.map(|(name, value)| (name.clone(), value.clone())).collect())
+}
+
+fn malformed(error: impl std::fmt::Display) -> S3Error {
+    s3_error!(MalformedPOSTRequest, "the body is not a valid multipart/form-data form: {error}")
+}
+
+/// Reads the fields up to the file, with their names in lower case.
+async fn read_form(request: Request) -> S3Result<(Query, Field<'static>)> {
+    let content_type = header_text(request.headers(), CONTENT_TYPE).unwrap_or_default();
+    let boundary = multer::parse_boundary(content_type).map_err(malformed)?;
+    let (mut body, mut start) = (request.into_body().into_data_stream().fuse(), bytes::BytesMut::new());
+    let read_start = async {
+        while start.len() <= FIELD_BYTES_MAX
+            && let Some(bytes) = body.try_next().await.map_err(malformed)?
+        {
+            start.extend_from_slice(&bytes);
+        }
+        Ok::<_, S3Error>(())
+    };
+    tokio::time::timeout(FIELDS_TIMEOUT, read_start).await.map_err(|_| {
+        s3_error!(RequestTimeout, "the start of the form did not arrive within {} s", FIELDS_TIMEOUT.as_secs())
+    })??;
+    // The parser buffers preambles and part headers without a limit, so it gets the rest only after it found the file.
+    let (rest_tx, rest) = oneshot::channel();
+    let rest = stream::once(rest).flat_map(stream::iter).flatten();
+    let excess = start.split_off(start.len().min(FIELD_BYTES_MAX)).freeze();
+    let mut form = Multipart::new(stream::iter([Ok(start.freeze())]).chain(rest), boundary);
+    let parsed = read_fields(&mut form).now_or_never().ok_or_else(|| match excess.is_empty() {
+        true => malformed("it ends before the file"),
+        false => {
+            s3_error!(MaxPostPreDataLengthExceededError, "the fields before the file exceed {FIELD_BYTES_MAX} bytes")
+        }
+    })?;
+    drop(rest_tx.send(stream::iter([Ok(excess)]).chain(body)));
+    parsed
+}
+
+async fn read_fields(form: &mut Multipart<'static>) -> S3Result<(Query, Field<'static>)> {
+    let mut fields = Query::default();
+    while let Some(field) = form.next_field().await.map_err(malformed)? {
+        let name = field.name().ok_or_else(|| malformed("a field has no name"))?.to_ascii_lowercase();
+        if name == "file" {
+            return Ok((fields, field));
+        }
+        let value = field.bytes().await.map_err(malformed)?;
+        fields.insert(name, String::from_utf8(value.into()).map_err(malformed)?)?;
+    }
+    Err(s3_error!(InvalidArgument, "POST requires exactly one file upload per request."))
+}
+
+fn required<'a>(fields: &'a Query, name: &str) -> S3Result<&'a str> {
+    fields.get(name).ok_or_else(|| s3_error!(InvalidArgument, "the form needs the field {name} before the file"))
+}
+
+/// Verifies the signature of the policy, and returns the access key ID.
+fn verify_signature(shared: &NodeShared, fields: &Query) -> S3Result<String> {
+    let policy = fields.get("policy").ok_or_else(unsigned)?.as_bytes();
+    if let Some(signature) = fields.get("signature") {
+        let key_id = required(fields, "awsaccesskeyid")?;
+        presigned_v2::verify_hmac(&find_key(shared, key_id)?.1, policy, signature)?;
+        return Ok(key_id.to_owned());
+    }
+    let credential: Vec<_> = required(fields, "x-amz-credential")?.split('/').collect();
+    let ([key_id, scope @ ..], "AWS4-HMAC-SHA256") = (credential.as_slice(), required(fields, "x-amz-algorithm")?)
+    else {
+        return Err(s3_error!(InvalidArgument, "x-amz-algorithm must be AWS4-HMAC-SHA256"));
+    };
+    if !matches!(scope, [_, _, "s3", "aws4_request"]) {
+        return Err(s3_error!(InvalidArgument, "x-amz-credential must be KEY/DATE/REGION/s3/aws4_request"));
+    }
+    let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
+    let root = key(format!("AWS4{}", find_key(shared, key_id)?.1.expose()).as_bytes());
+    let signing_key = scope.iter().fold(root, |parent, part| key(hmac::sign(&parent, part.as_bytes()).as_ref()));
+    let signature = unhex(required(fields, "x-amz-signature")?).unwrap_or_default();
+    hmac::verify(&signing_key, policy, &signature).map_err(|_| wrong_signature())?;
+    Ok((*key_id).to_owned())
+}
+
+/// Replaces `${filename}` in all fields by the last segment of `path`.
+fn expand_file_name(fields: &Query, path: &str) -> S3Result<Query> {
+    const VARIABLE: &str = "${filename}";
+    let file_name = path.rsplit(['/', '\\']).next().unwrap_or_default();
+    let uses: usize = fields.iter().map(|(_, value)| value.matches(VARIABLE).count()).sum();
+    if uses * file_name.len() > FIELD_BYTES_MAX {
+        return Err(s3_error!(InvalidArgument, "{VARIABLE} expands to more than {FIELD_BYTES_MAX} bytes"));
+    }
+    let mut expanded = Query::default();
+    fields.iter().try_for_each(|(name, value)| expanded.insert(name.to_owned(), value.replace(VARIABLE, file_name)))?;
+    Ok(expanded)
+}
+
+/// Checks that the fields satisfy every condition, and that every field has a condition.
+fn check_conditions(policy: &PostPolicy, fields: &Query) -> S3Result<()> {
+    let mut covered = Vec::new();
+    for condition in &policy.conditions {
+        let actual = |field| fields.get(field).unwrap_or_default();
+        let (operator, field, operand, holds) = match condition {
+            PostPolicyCondition::ContentLengthRange { .. } => continue,
+            PostPolicyCondition::Eq { field, value } => ("eq", field, value, actual(field) == value),
+            // Browsers use the last entry of a list, so `image/png,text/html` must not pass as an image.
+            PostPolicyCondition::StartsWith { field, prefix } if field == "content-type" => {
+                ("starts-with", field, prefix, actual(field).split(',').all(|entry| entry.trim().starts_with(prefix)))
+            }
+            PostPolicyCondition::StartsWith { field, prefix } => {
+                ("starts-with", field, prefix, actual(field).starts_with(prefix))
+            }
+        };
+        if !holds {
+            let condition = format!("[\"{operator}\", \"${field}\", {operand:?}]");
+            return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy Condition failed: {condition}"));
+        }
+        covered.push(field.as_str());
+    }
+    match fields.iter().find(|(name, _)| !covered.contains(name)) {
+        Some((name, _)) => Err(s3_error!(AccessDenied, "Invalid according to Policy: Extra input fields: {name}")),
+        None => Ok(()),
+    }
+}
+
+/// Returns the bytes of the file, which fail as soon as their length is known to violate the policy.
+fn limit_length(policy: &PostPolicy, file: Field<'static>) -> BodyStream {
+    let (min, max) = policy.conditions.iter().fold((0, u64::MAX), |(low, high), condition| match *condition {
+        PostPolicyCondition::ContentLengthRange { min, max } => (min.max(low), max.min(high)),
+        _ => (low, high),
+    });
+    let chunks = stream::try_unfold((file, 0), move |(mut file, length)| async move {
+        let chunk = file.chunk().await.map_err(malformed)?;
+        let length = length + chunk.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        match chunk {
+            _ if length > max => Err(s3_error!(EntityTooLarge, "the file exceeds the policy's limit of {max} bytes")),
+            None if length < min => {
+                Err(s3_error!(EntityTooSmall, "the policy requires a file of at least {min} bytes"))
+            }
+            chunk => Ok(chunk.map(|bytes| (bytes, (file, length)))),
+        }
+    });
+    Box::pin(chunks.map_err(io::Error::other))
+}

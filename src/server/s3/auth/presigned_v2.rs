@@ -1,0 +1,74 @@
+//! Presigned URLs with signature version 2, which boto3 still generates by default.
+//!
+//! `s3s` does not compare these signatures in constant time, so its timing would reveal the correct prefix.
+
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_protocol::access::AccessSecret;
+use ring::hmac;
+use s3s::{S3Result, s3_error};
+
+use super::find_key;
+use super::signature::{AMZ_PREFIX, CONTENT_SHA256, wrong_signature};
+use crate::s3::address::{AddressingStyle, S3Address};
+use crate::s3::query::Query;
+use crate::state::NodeShared;
+
+/// The query parameters that signature version 2 covers, in the byte order in which they are signed.
+#[rustfmt::skip]
+const SIGNED_SUBRESOURCES: [&str; 25] = [
+    "acl", "cors", "delete", "lifecycle", "location", "logging", "notification", "partNumber", "policy",
+    "requestPayment", "response-cache-control", "response-content-disposition", "response-content-encoding",
+    "response-content-language", "response-content-type", "response-expires", "restore", "tagging", "torrent",
+    "uploadId", "uploads", "versionId", "versioning", "versions", "website",
+];
+/// The parameters of the signature. With the last two, boto3 repeats headers that the client must send.
+const PARAMETERS: [&str; 5] = ["AWSAccessKeyId", "Expires", "Signature", "content-md5", "content-type"];
+
+/// Verifies a presigned URL, removes the parameters of its signature from `query`, and returns its access key ID.
+pub(super) fn verify(shared: &NodeShared, request: &Parts, address: &S3Address, query: &mut Query) -> S3Result<String> {
+    let (Some(key_id), Ok(Some(expires))) = (query.get("AWSAccessKeyId"), query.integer::<u64>("Expires")) else {
+        return Err(s3_error!(AccessDenied, "the presigned URL needs the parameters AWSAccessKeyId and Expires"));
+    };
+    let (_, secret) = find_key(shared, key_id)?;
+    verify_hmac(&secret, &string_to_sign(request, address, query), query.get("Signature").unwrap_or_default())?;
+    if shared.clock.now().wall_time.as_millis() > expires.saturating_mul(1000) {
+        return Err(s3_error!(AccessDenied, "Request has expired"));
+    }
+    if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != "UNSIGNED-PAYLOAD") {
+        return Err(s3_error!(InvalidRequest, "{CONTENT_SHA256} requires signature version 4"));
+    }
+    let key_id = key_id.to_owned();
+    query.remove_if(|name| PARAMETERS.contains(&name));
+    Ok(key_id)
+}
+
+/// Verifies the base64 version 2 `signature` of `message` in constant time.
+pub(super) fn verify_hmac(secret: &AccessSecret, message: &[u8], signature: &str) -> S3Result<()> {
+    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.expose().as_bytes());
+    hmac::verify(&key, message, &STANDARD.decode(signature).unwrap_or_default()).map_err(|_| wrong_signature())
+}
+
+fn string_to_sign(request: &Parts, address: &S3Address, query: &Query) -> Vec<u8> {
+    let header = |name| request.headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default().trim_ascii();
+    let (method, expires) = (request.method.as_str().as_bytes(), query.get("Expires").unwrap_or_default().as_bytes());
+    let mut signed = vec![method, b"\n", header("content-md5"), b"\n", header("content-type"), b"\n", expires, b"\n"];
+    let mut names: Vec<_> = request.headers.keys().map(HeaderName::as_str).collect();
+    names.sort_unstable();
+    for name in names.into_iter().filter(|name| name.starts_with(AMZ_PREFIX) && !name.starts_with("x-amz-cf-")) {
+        signed.extend([name.as_bytes(), b":", header(name), b"\n"]);
+    }
+    if let (AddressingStyle::VirtualHosted, Some(bucket)) = (&address.style, &address.bucket) {
+        signed.extend(["/", bucket.as_str()].map(str::as_bytes));
+    }
+    signed.push(request.uri.path().as_bytes());
+    for (number, name) in SIGNED_SUBRESOURCES.into_iter().filter(|name| query.contains(name)).enumerate() {
+        signed.extend([if number == 0 { "?" } else { "&" }, name].map(str::as_bytes));
+        if let Some(value) = query.get(name) {
+            signed.extend(["=", value].map(str::as_bytes));
+        }
+    }
+    signed.concat()
+}

@@ -1,0 +1,94 @@
+//! The `CopyObject` operation, and the source of a copy.
+
+use axum::http::HeaderMap;
+use axum::response::Response;
+use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectName};
+use s3s::dto::{CopyObjectResult, ETag};
+use s3s::{S3Result, s3_error};
+
+use super::conditions::check_copy_source;
+use super::{body_stream, check_version_id, parse_labels, write_condition};
+use crate::api::item_store::NodeItemStore;
+use crate::s3::address::{bucket_name, object_name};
+use crate::s3::checksum::{BodyHasher, ExpectedChecksums, checksum_header, checksum_name};
+use crate::s3::error::{invalid_argument, to_s3_error};
+use crate::s3::query::percent_decode;
+use crate::s3::request::{S3Request, header_text};
+use crate::s3::response::{self, to_timestamp};
+
+/// The header that names the source of a copy.
+pub(in crate::s3) const COPY_SOURCE: &str = "x-amz-copy-source";
+
+/// The object from which a request copies.
+pub(in crate::s3) struct CopySource {
+    pub(in crate::s3) bucket: BucketName,
+    key: ObjectName,
+}
+
+impl CopySource {
+    /// Parses the [`COPY_SOURCE`] header, which must be present.
+    pub(in crate::s3) fn parse(headers: &HeaderMap) -> S3Result<Self> {
+        let text = header_text(headers, COPY_SOURCE).unwrap_or_default();
+        let (path, version) = text.split_once("?versionId=").map_or((text, None), |(path, id)| (path, Some(id)));
+        check_version_id(version)?;
+        let path = percent_decode(path)?;
+        match path.strip_prefix('/').unwrap_or(&path).split_once('/') {
+            Some((bucket, _)) if bucket.starts_with("arn:") => {
+                Err(s3_error!(NotImplemented, "{COPY_SOURCE}: access points are not supported"))
+            }
+            Some((bucket, key)) => Ok(Self { bucket: bucket_name(bucket)?, key: object_name(key)? }),
+            None => Err(invalid_argument(COPY_SOURCE, text, "invalid x-amz-copy-source; use /BUCKET/KEY")),
+        }
+    }
+}
+
+/// Opens the source object of a copy, and checks the conditions on it.
+pub(in crate::s3) async fn open_copy_source(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
+    let source = CopySource::parse(&request.headers)?;
+    let object = request.objects().open(&source.bucket, &source.key).await.map_err(to_s3_error)?;
+    check_copy_source(&request.headers, object.info())?;
+    Ok(object)
+}
+
+/// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
+pub(in crate::s3) async fn copy(request: &S3Request) -> S3Result<Response> {
+    let (target, names) = ((request.bucket(), request.key()), CopySource::parse(&request.headers)?);
+    let is_same_object = target == (&names.bucket, &names.key);
+    let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
+    let source = open_copy_source(request).await?;
+    if is_same_object && !replaces && request.header("x-amz-storage-class").is_none() {
+        return Err(s3_error!(
+            InvalidRequest,
+            "cannot copy an object to itself without changing it; set x-amz-metadata-directive to REPLACE to update \
+             its metadata"
+        ));
+    }
+    let mut labels = if replaces { parse_labels(&request.headers)? } else { source.info().labels.clone() };
+    // Recompute the checksums, because the bytes could be corrupted during the copy.
+    labels.headers.retain(|name, _| checksum_name(name).is_none());
+    let source_checksum = source.info().labels.headers.keys().find(|name| checksum_name(name).is_some()).cloned();
+    let requested = request.header("x-amz-checksum-algorithm").map(|name| checksum_header(&name.to_lowercase()));
+    let expected = ExpectedChecksums::for_copy(requested.or(source_checksum));
+    let (hasher, size) = (BodyHasher::new(&expected), source.info().size);
+    let condition = write_condition(&request.headers)?;
+    // A copy onto itself must not bring back the bytes that a concurrent put has replaced.
+    let is_guarded = is_same_object && matches!(condition, ObjectCondition::None | ObjectCondition::Present);
+    let condition = if is_guarded { ObjectCondition::ETag(source.info().etag.clone()) } else { condition };
+    let body = hasher.wrap(body_stream(request.caller.clone(), source, 0..size));
+    let stored = match request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await {
+        Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),
+        other => other,
+    };
+    let stored = stored.map_err(to_s3_error)?;
+    let checksum = |name: &str| stored.labels.headers.get(&checksum_header(name)).cloned();
+    Ok(response::xml(&CopyObjectResult {
+        checksum_crc32: checksum("crc32"),
+        checksum_crc32c: checksum("crc32c"),
+        checksum_crc64nvme: checksum("crc64nvme"),
+        checksum_sha1: checksum("sha1"),
+        checksum_sha256: checksum("sha256"),
+        e_tag: Some(ETag::Strong(stored.etag)),
+        last_modified: Some(to_timestamp(stored.modified)),
+        ..Default::default()
+    }))
+}

@@ -1,0 +1,79 @@
+//! The `DeleteObject` and `DeleteObjects` operations.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures_util::{StreamExt as _, stream};
+use quorate_model::objects::ObjectCondition;
+use s3s::S3Result;
+use s3s::dto::{DeleteObjectsOutput, DeletedObject, Error};
+
+use super::check_version_id;
+use super::conditions::{etag_condition, write_condition};
+use crate::s3::address::object_name;
+use crate::s3::error::to_s3_error;
+use crate::s3::request::S3Request;
+use crate::s3::response;
+use crate::s3::xml::{XmlElement, malformed};
+
+/// The number of objects that a `DeleteObjects` request deletes concurrently.
+const DELETE_CONCURRENCY: usize = 8;
+/// Maximum number of objects in a `DeleteObjects` request, as in AWS.
+const DELETE_OBJECTS_MAX: usize = 1000;
+
+/// An entry of a `DeleteObjects` request.
+struct Deletion {
+    key: String,
+    version_id: Option<String>,
+    etag: Option<String>,
+}
+
+impl Deletion {
+    fn parse(element: XmlElement) -> S3Result<Self> {
+        element.fields(|object| {
+            object.refuse(&["LastModifiedTime", "Size"])?;
+            let version_id = object.text("VersionId")?.filter(|id| !id.is_empty());
+            Ok(Self { key: object.required("Key")?.text()?, version_id, etag: object.text("ETag")? })
+        })
+    }
+
+    async fn apply(&self, request: &S3Request) -> S3Result<()> {
+        check_version_id(self.version_id.as_deref())?;
+        let condition = self.etag.as_deref().map_or(Ok(ObjectCondition::None), etag_condition)?;
+        let name = object_name(&self.key)?;
+        request.objects().delete(request.bucket(), &name, &condition).await.map(drop).map_err(to_s3_error)
+    }
+}
+
+/// Deletes an object. Without `If-Match`, succeeds even if the object does not exist.
+pub(in crate::s3) async fn delete(request: &S3Request) -> S3Result<Response> {
+    let condition = write_condition(&request.headers)?;
+    request.objects().delete(request.bucket(), request.key(), &condition).await.map_err(to_s3_error)?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Deletes the objects that the body lists, and reports a result for each. A malformed body deletes nothing.
+pub(in crate::s3) async fn delete_many(request: &S3Request) -> S3Result<Response> {
+    let document = request.xml("Delete").await?;
+    let (objects, is_quiet) =
+        document.fields(|delete| Ok((delete.all("Object"), delete.value("Quiet")? == Some(true))))?;
+    if !(1..=DELETE_OBJECTS_MAX).contains(&objects.len()) {
+        return Err(malformed(format!("the request lists {} objects; list 1 to {DELETE_OBJECTS_MAX}", objects.len())));
+    }
+    let deletions = objects.into_iter().map(Deletion::parse).collect::<S3Result<Vec<_>>>()?;
+    request.objects().find_bucket(request.bucket()).await.map_err(to_s3_error)?;
+    let results = stream::iter(deletions).map(|deletion| async move { (deletion.apply(request).await, deletion) });
+    let (mut results, mut deleted, mut errors) = (results.buffered(DELETE_CONCURRENCY), Vec::new(), Vec::new());
+    while let Some((result, Deletion { key, version_id, .. })) = results.next().await {
+        match result {
+            Ok(()) if is_quiet => {}
+            Ok(()) => deleted.push(DeletedObject { key: Some(key), version_id, ..Default::default() }),
+            Err(error) => errors.push(Error {
+                code: Some(error.code().as_str().to_owned()),
+                message: error.message().map(str::to_owned),
+                key: Some(key),
+                version_id,
+            }),
+        }
+    }
+    Ok(response::xml(&DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() }))
+}

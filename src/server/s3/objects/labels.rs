@@ -1,0 +1,88 @@
+//! Conversion between HTTP headers and the headers and metadata that are stored with an object.
+
+use std::borrow::Cow;
+
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_model::objects::ObjectLabels;
+use s3s::{S3Result, s3_error};
+
+use crate::s3::checksum::checksum_name;
+use crate::s3::error::to_s3_error;
+
+/// Request headers that are stored with an object and returned when it is read.
+pub(in crate::s3) const STORED_HEADERS: [&str; 6] =
+    ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
+/// The header name prefix of user-defined object metadata.
+const METADATA_PREFIX: &str = "x-amz-meta-";
+/// The content type of objects that were uploaded without one.
+const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
+/// The `Content-Encoding` value that describes the upload's framing and is not stored with the object.
+const AWS_CHUNKED: &str = "aws-chunked";
+
+/// Extracts the user metadata and the headers to store with an object from the request headers.
+pub(in crate::s3) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
+    let mut labels = ObjectLabels::default();
+    for (name, value) in headers {
+        let (name, metadata) = (name.as_str(), name.as_str().strip_prefix(METADATA_PREFIX));
+        if metadata.is_none() && !STORED_HEADERS.contains(&name) {
+            continue;
+        }
+        let text = std::str::from_utf8(value.as_bytes());
+        let text = text.map_err(|_| s3_error!(InvalidArgument, "the value of header {name} is not valid UTF-8"))?;
+        if let Some(metadata) = metadata {
+            labels.metadata.insert(metadata.to_owned(), text.to_owned());
+            continue;
+        }
+        let parts = text.split(',').map(str::trim).filter(|part| *part != AWS_CHUNKED && !part.is_empty());
+        let stored = if name == "content-encoding" { parts.collect::<Vec<_>>().join(",") } else { text.to_owned() };
+        if !stored.is_empty() {
+            labels.headers.insert(name.to_owned(), stored);
+        }
+    }
+    labels.validate().map_err(|error| to_s3_error(error.into()))?;
+    Ok(labels)
+}
+
+/// Returns an object's stored headers and metadata as response headers. Checksums cover the entire object and clients
+/// verify them, so `with_checksums` must be `false` for a range.
+pub(super) fn response_headers(labels: &ObjectLabels, with_checksums: bool) -> HeaderMap {
+    let stored = labels.headers.iter().filter(|(name, _)| with_checksums || checksum_name(name).is_none());
+    let stored = stored.map(|(name, value)| (name.clone(), Cow::from(value)));
+    let metadata =
+        labels.metadata.iter().map(|(name, value)| (format!("{METADATA_PREFIX}{name}"), encode_metadata_value(value)));
+    // Skip entries that are not valid HTTP headers, which a non-S3 client may have stored.
+    let header = |(name, value): (String, Cow<'_, str>)| {
+        Some((HeaderName::try_from(name).ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
+    };
+    let mut headers: HeaderMap = stored.chain(metadata).filter_map(header).collect();
+    headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(DEFAULT_CONTENT_TYPE));
+    headers
+}
+
+/// Encodes a non-ASCII metadata value as an RFC 2047 encoded word, as AWS does. ASCII values are unchanged.
+fn encode_metadata_value(value: &str) -> Cow<'_, str> {
+    if value.is_ascii() { value.into() } else { format!("=?UTF-8?B?{}?=", STANDARD.encode(value)).into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_omit_aws_chunked_and_convert_to_response_headers() {
+        let headers = [("content-encoding", "gzip, aws-chunked"), ("x-amz-meta-who", "Tom"), ("host", "x")];
+        let headers = headers.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        let labels = parse_labels(&headers.into_iter().collect()).unwrap();
+        assert_eq!(labels.headers, [("content-encoding".to_owned(), "gzip".to_owned())].into());
+        assert_eq!(labels.metadata, [("who".to_owned(), "Tom".to_owned())].into());
+        assert_eq!(response_headers(&labels, false).len(), 3);
+        assert_eq!((&*encode_metadata_value("Tom"), &*encode_metadata_value("\u{e4}")), ("Tom", "=?UTF-8?B?w6Q=?="));
+        let checksum = ("x-amz-checksum-crc32".to_owned(), "NhCmhg==".to_owned());
+        let labels = ObjectLabels { headers: [checksum].into(), ..ObjectLabels::default() };
+        assert_eq!(response_headers(&labels, false).keys().collect::<Vec<_>>(), [CONTENT_TYPE]);
+        assert_eq!(response_headers(&labels, true).len(), 2);
+    }
+}

@@ -1,0 +1,29 @@
+//! S3 operations on objects.
+
+mod conditions;
+mod copy;
+mod delete;
+mod labels;
+mod put;
+mod ranges;
+mod read;
+
+pub(super) use conditions::write_condition;
+pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source};
+pub(super) use delete::{delete, delete_many};
+pub(super) use labels::{STORED_HEADERS, parse_labels};
+pub(super) use put::{post, put};
+pub(super) use read::{body_stream, get, head, tags};
+
+use super::error::invalid_argument;
+
+/// The ID of the only version of an object in a bucket without versioning.
+pub(super) const NULL_VERSION: &str = "null";
+
+/// Rejects any version ID other than [`NULL_VERSION`].
+pub(super) fn check_version_id(version: Option<&str>) -> s3s::S3Result<()> {
+    match version {
+        None | Some(NULL_VERSION) => Ok(()),
+        Some(other) => Err(invalid_argument("versionId", other, "Invalid version id specified")),
+    }
+}

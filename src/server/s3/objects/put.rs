@@ -1,0 +1,79 @@
+//! The `PutObject` and `PostObject` operations.
+
+use axum::http::header::{CONTENT_LENGTH, LOCATION, TRANSFER_ENCODING};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
+use s3s::xml::{SerResult, Serialize, Serializer};
+use s3s::{S3Result, s3_error};
+
+use super::{parse_labels, write_condition};
+use crate::s3::checksum::BodyHasher;
+use crate::s3::error::{invalid_argument, to_s3_error};
+use crate::s3::request::{S3Request, header_text};
+use crate::s3::response::{self, set_etag, set_header, url_encode};
+
+pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+    if !request.headers.contains_key(CONTENT_LENGTH) && !request.headers.contains_key(TRANSFER_ENCODING) {
+        return Err(s3_error!(MissingContentLength, "You must provide the Content-Length HTTP header."));
+    }
+    let mut response = response::empty(StatusCode::OK);
+    *response.headers_mut() = store(request).await?;
+    Ok(response)
+}
+
+/// Stores the file of a form, and responds as the `success_action_*` fields request.
+pub(in crate::s3) async fn post(request: &S3Request) -> S3Result<Response> {
+    let redirect = request.query.get("success_action_redirect").or(request.query.get("redirect"));
+    let is_url = |url: &str| {
+        !url.contains(char::is_control)
+            && url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
+    };
+    if let Some(url) = redirect.filter(|url| !is_url(url)) {
+        return Err(invalid_argument("success_action_redirect", url, "the redirect must be an HTTP or HTTPS URL"));
+    }
+    let headers = store(request).await?;
+    let (bucket, key) = (request.bucket().as_str(), request.key().as_str());
+    let (mut location, etag) = (request.object_url(), header_text(&headers, "etag").unwrap_or_default());
+    let mut response = match (redirect, request.query.get("success_action_status")) {
+        (Some(url), _) => {
+            let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
+            let separator = if url.contains('?') { '&' } else { '?' };
+            location =
+                format!("{url}{separator}bucket={bucket}&key={}&etag={}{fragment}", url_encode(key), url_encode(etag));
+            response::empty(StatusCode::SEE_OTHER)
+        }
+        (None, Some("200")) => response::empty(StatusCode::OK),
+        (None, Some("201")) => {
+            let elements = [("Location", location.as_str()), ("Bucket", bucket), ("Key", key), ("ETag", etag)];
+            let mut response = response::xml(&PostResponse(&elements));
+            *response.status_mut() = StatusCode::CREATED;
+            response
+        }
+        // AWS defines 204 as the status for every other value.
+        (None, _) => response::empty(StatusCode::NO_CONTENT),
+    };
+    response.headers_mut().extend(headers);
+    set_header(response.headers_mut(), LOCATION, location);
+    Ok(response)
+}
+
+/// Stores the body as an object, and returns the response headers that describe it.
+async fn store(request: &S3Request) -> S3Result<HeaderMap> {
+    let (labels, condition) = (parse_labels(&request.headers)?, write_condition(&request.headers)?);
+    let expected = request.checksums();
+    let hasher = BodyHasher::new(&expected);
+    let (target, body) = ((request.bucket(), request.key()), hasher.wrap(request.take_body()));
+    let stored = request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await;
+    let mut headers = expected.response_headers();
+    set_etag(&mut headers, &stored.map_err(to_s3_error)?.etag);
+    Ok(headers)
+}
+
+/// The names and texts of the elements in the response to a form upload.
+struct PostResponse<'a>(&'a [(&'a str, &'a str)]);
+
+impl Serialize for PostResponse<'_> {
+    fn serialize<W: std::io::Write>(&self, serializer: &mut Serializer<W>) -> SerResult {
+        serializer.element("PostResponse", |inner| self.0.iter().try_for_each(|(name, text)| inner.content(name, text)))
+    }
+}

@@ -1,0 +1,102 @@
+//! The `GetObject` and `HeadObject` operations.
+
+use std::ops::Range;
+
+use axum::body::Body;
+use axum::http::header::{ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, EXPIRES, LAST_MODIFIED};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::response::Response;
+use futures_util::StreamExt as _;
+use quorate_model::objects::Object;
+use s3s::S3Result;
+use s3s::dto::GetObjectTaggingOutput;
+
+use super::conditions::{ReadCondition, evaluate_read};
+use super::labels::response_headers;
+use super::ranges::ObjectRange;
+use crate::api::item_store::NodeItemStore;
+use crate::s3::auth::S3Caller;
+use crate::s3::error::{invalid_argument, precondition_failed, to_s3_error};
+use crate::s3::request::{BodyStream, S3Request};
+use crate::s3::response::{self, set_etag, set_header, to_system_time};
+
+pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+    let object = open(request).await?;
+    Ok(describe(request, &object)?.map(|range| match range.is_empty() {
+        true => Body::empty(),
+        false => Body::from_stream(body_stream(request.caller.clone(), object, range)),
+    }))
+}
+
+pub(in crate::s3) async fn head(request: &S3Request) -> S3Result<Response> {
+    Ok(describe(request, &open(request).await?)?.map(|_| Body::empty()))
+}
+
+/// Returns an empty tag set. Tags are not supported, but clients request them before a multipart copy.
+pub(in crate::s3) async fn tags(request: &S3Request) -> S3Result<Response> {
+    open(request).await?;
+    Ok(response::xml(&GetObjectTaggingOutput::default()))
+}
+
+async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
+    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)
+}
+
+/// Returns the status and headers of a read, with the selected byte range in place of the body.
+fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Response<Range<u64>>> {
+    let info = object.info();
+    let range = match evaluate_read(&request.headers, info) {
+        ReadCondition::Failed(header) => return Err(precondition_failed(header)),
+        ReadCondition::NotModified(_) => None,
+        ReadCondition::Satisfied => {
+            Some(ObjectRange::resolve(request.query.integer("partNumber")?, &request.headers, info, object.parts())?)
+        }
+    };
+    let is_complete = range.as_ref().is_some_and(|range| range.content_range.is_none());
+    let mut headers = response_headers(&info.labels, is_complete && request.header("x-amz-checksum-mode").is_some());
+    override_headers(request, &mut headers)?;
+    set_etag(&mut headers, &info.etag);
+    set_header(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(to_system_time(info.modified)));
+    let Some(range) = range else {
+        // Caches update their copy from these headers (RFC 9110, section 15.4.5).
+        let kept =
+            [CACHE_CONTROL, ETAG, EXPIRES, LAST_MODIFIED].map(|name| Some((name.clone(), headers.remove(name)?)));
+        let mut response = response::empty(StatusCode::NOT_MODIFIED).map(|_| 0..0);
+        response.headers_mut().extend(kept.into_iter().flatten());
+        return Ok(response);
+    };
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(CONTENT_LENGTH, (range.bytes.end - range.bytes.start).into());
+    if let Some(count) = range.parts_count {
+        headers.insert("x-amz-mp-parts-count", count.into());
+    }
+    let mut response = Response::new(range.bytes);
+    if let Some(content_range) = range.content_range {
+        set_header(&mut headers, CONTENT_RANGE, content_range);
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// Applies the `response-*` parameters, whose names the operation table has validated.
+fn override_headers(request: &S3Request, headers: &mut HeaderMap) -> S3Result<()> {
+    for (parameter, text) in request.query.iter().filter(|(_, text)| !text.is_empty()) {
+        let Some(name) = parameter.strip_prefix("response-") else { continue };
+        let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(text)) else {
+            return Err(invalid_argument(parameter, text, "a header cannot contain control characters"));
+        };
+        headers.insert(name, value);
+    }
+    Ok(())
+}
+
+/// Returns a byte range of an object as a stream for a response or upload body. The stream fails when `caller` loses
+/// its access.
+pub(in crate::s3) fn body_stream(caller: S3Caller, object: Object<NodeItemStore>, range: Range<u64>) -> BodyStream {
+    Box::pin(
+        object.read(range).map(move |chunk| {
+            caller.authorize().and_then(|()| chunk.map_err(to_s3_error)).map_err(std::io::Error::other)
+        }),
+    )
+}

@@ -1,0 +1,134 @@
+//! An authorized S3 request, as the handler of an operation receives it.
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::http::HeaderMap;
+use axum::http::header::{AsHeaderName, CONTENT_LENGTH, HOST};
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use futures_util::stream::BoxStream;
+use quorate_config::server::S3Tls;
+use quorate_model::objects::{BucketName, ObjectName, ObjectStore};
+use s3s::{S3Result, TrailingHeaders, s3_error};
+
+use super::address::{AddressingStyle, S3Address};
+use super::auth::S3Caller;
+use super::checksum::{BodyHasher, ExpectedChecksums};
+use super::error::{body_error, invalid_argument};
+use super::query::Query;
+use super::response::url_encode;
+use super::xml::XmlElement;
+use crate::api::item_store::NodeItemStore;
+use crate::state::NodeShared;
+
+/// The maximum size of an XML or JSON request body in bytes, enough to list 10,000 parts with checksums.
+const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+
+/// The bytes of a request or response body. An error can wrap the `S3Error` to report; see [`body_error`].
+pub(super) type BodyStream = BoxStream<'static, io::Result<Bytes>>;
+
+/// A request whose sender is authorized, and whose operation accepts all of its headers and parameters.
+pub(super) struct S3Request {
+    pub(super) shared: Arc<NodeShared>,
+    pub(super) caller: S3Caller,
+    pub(super) address: S3Address,
+    pub(super) query: Query,
+    /// The headers, each with one value, including those that were sent as query parameters or form fields.
+    pub(super) headers: HeaderMap,
+    /// The trailers of an `aws-chunked` body, which are available once the body has been read.
+    pub(super) trailers: Option<TrailingHeaders>,
+    /// The decoded body. The mutex lets a handler take it while borrowing the other fields.
+    pub(super) body: Mutex<Option<BodyStream>>,
+}
+
+/// Returns the value of a header, or `None` if it is absent, empty or not UTF-8.
+pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
+    str::from_utf8(headers.get(name)?.as_bytes()).ok().filter(|value| !value.is_empty())
+}
+
+impl S3Request {
+    /// Returns an object store whose requests count against the quota of the caller.
+    pub(super) fn objects(&self) -> ObjectStore<NodeItemStore> {
+        ObjectStore::new(NodeItemStore::for_client(self.shared.clone(), self.caller.identity()))
+    }
+
+    pub(super) fn bucket(&self) -> &BucketName {
+        self.address.bucket.as_ref().expect("the operation is routed only for a bucket or an object")
+    }
+
+    pub(super) fn key(&self) -> &ObjectName {
+        self.address.key.as_ref().expect("the operation is routed only for an object")
+    }
+
+    /// Returns the value of a header, or `None` if it is absent or empty.
+    pub(super) fn header(&self, name: impl AsHeaderName) -> Option<&str> {
+        header_text(&self.headers, name)
+    }
+
+    /// Returns the value of an optional header, which must be one of `choices`.
+    pub(super) fn header_choice(&self, name: &str, choices: &[&str]) -> S3Result<Option<&str>> {
+        match self.header(name) {
+            Some(value) if !choices.contains(&value) => {
+                Err(invalid_argument(name, value, &format!("invalid {name}; use {}", choices.join(" or "))))
+            }
+            value => Ok(value),
+        }
+    }
+
+    /// Returns the URL of the request's object, in the addressing style of the request.
+    pub(super) fn object_url(&self) -> String {
+        let has_tls = self
+            .shared
+            .config
+            .s3
+            .as_ref()
+            .is_some_and(|config| matches!(config.tls, S3Tls::Node | S3Tls::Files { .. }));
+        let scheme = if has_tls || self.header("x-forwarded-proto") == Some("https") { "https" } else { "http" };
+        let (host, key) = (self.header(HOST).unwrap_or_default(), url_encode(self.key().as_str()));
+        match self.address.style {
+            AddressingStyle::VirtualHosted => format!("{scheme}://{host}/{key}"),
+            _ => format!("{scheme}://{host}/{}/{key}", self.bucket()),
+        }
+    }
+
+    pub(super) fn take_body(&self) -> BodyStream {
+        self.body.lock().unwrap_or_else(PoisonError::into_inner).take().expect("a handler reads the body only once")
+    }
+
+    /// Returns the checksums that the request declares for its body.
+    pub(super) fn checksums(&self) -> ExpectedChecksums {
+        ExpectedChecksums::from_request(&self.headers, self.trailers.clone())
+    }
+
+    /// Reads a body of up to [`DOCUMENT_BYTES_MAX`] bytes and verifies it against `expected`.
+    pub(super) async fn read_document(&self, expected: &ExpectedChecksums) -> S3Result<Vec<u8>> {
+        let check_length = |length: usize| match length {
+            ..=DOCUMENT_BYTES_MAX => Ok(()),
+            _ => Err(s3_error!(
+                MaxMessageLengthExceeded,
+                "the request body exceeds the limit of {DOCUMENT_BYTES_MAX} bytes; list fewer entries per request"
+            )),
+        };
+        check_length(self.header(CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0))?;
+        let hasher = BodyHasher::new(expected);
+        let (mut body, mut document) = (hasher.wrap(self.take_body()), Vec::new());
+        while let Some(bytes) = body.try_next().await.map_err(body_error)? {
+            check_length(document.len() + bytes.len())?;
+            document.extend_from_slice(&bytes);
+        }
+        hasher.finish(expected).map_err(body_error)?;
+        Ok(document)
+    }
+
+    /// Reads, verifies and parses an XML body whose root element is named `root`. Returns `None` if the body is empty.
+    pub(super) async fn optional_xml(&self, root: &str) -> S3Result<Option<XmlElement>> {
+        let document = self.read_document(&self.checksums()).await?;
+        (!document.is_empty()).then(|| XmlElement::parse(&document, root)).transpose()
+    }
+
+    /// Like [`Self::optional_xml`], but fails if the body is empty.
+    pub(super) async fn xml(&self, root: &str) -> S3Result<XmlElement> {
+        self.optional_xml(root).await?.ok_or_else(|| s3_error!(MissingRequestBodyError, "Request Body is empty"))
+    }
+}

@@ -1,0 +1,232 @@
+//! Strict parsing of XML request bodies, and escaping of XML responses.
+//!
+//! Object keys can contain control characters that XML 1.0 forbids. Like AWS, this module reads and writes them as
+//! character references.
+
+use std::fmt::{Display, Write as _};
+use std::str::FromStr;
+
+use quick_xml::Reader;
+use quick_xml::escape::resolve_xml_entity;
+use quick_xml::events::Event;
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
+
+use super::error_xml;
+
+/// The maximum number of elements in a document: 10,000 parts with a number, an ETag and five checksums each.
+const ELEMENTS_MAX: usize = 80_001;
+/// The maximum nesting of elements. Lifecycle rules need the most, which is six levels.
+const DEPTH_MAX: usize = 8;
+
+/// An element of a request document, without attributes or namespaces.
+///
+/// Its children can only be read through [`Self::fields`], which fails if any of them is left unread.
+#[derive(Debug, Default)]
+pub(super) struct XmlElement {
+    name: Box<str>,
+    text: String,
+    children: Vec<Self>,
+}
+
+/// The children of an [`XmlElement`] that have not been read yet.
+#[derive(Debug)]
+pub(super) struct XmlFields(XmlElement);
+
+/// Returns a `MalformedXML` error with the message of AWS, and with `reason` in its `Detail` element.
+pub(super) fn malformed(reason: impl Display) -> S3Error {
+    let summary = "The XML you provided was not well-formed or did not validate against our published schema";
+    error_xml::error(S3ErrorCode::MalformedXML, summary, &[("Detail", &reason)])
+}
+
+impl XmlElement {
+    /// Parses a UTF-8 document whose root element must be named `root`.
+    pub(super) fn parse(document: &[u8], root: &str) -> S3Result<Self> {
+        let mut reader = Reader::from_str(str::from_utf8(document).map_err(malformed)?);
+        reader.config_mut().expand_empty_elements = true;
+        let mut current = Self { name: "the document".into(), ..Self::default() };
+        let (mut ancestors, mut elements) = (Vec::<Self>::new(), 0);
+        loop {
+            match reader.read_event().map_err(malformed)? {
+                Event::Start(start) => {
+                    elements += 1;
+                    if elements > ELEMENTS_MAX || ancestors.len() == DEPTH_MAX {
+                        return Err(malformed(format!("the limit is {ELEMENTS_MAX} elements on {DEPTH_MAX} levels")));
+                    }
+                    let child = Self { name: start.local_name().into_inner().into(), ..Self::default() };
+                    ancestors.push(std::mem::replace(&mut current, child));
+                }
+                Event::End(_) => {
+                    let parent = ancestors.pop().ok_or_else(|| malformed("unexpected end tag"))?;
+                    let mut child = std::mem::replace(&mut current, parent);
+                    child.children.shrink_to_fit();
+                    current.children.push(child);
+                }
+                Event::Text(text) => current.text += &text.xml10_content(),
+                Event::CData(text) => current.text += &text.xml10_content(),
+                Event::GeneralRef(name) => match name.resolve_char_ref().map_err(malformed)? {
+                    Some(character) => current.text.push(character),
+                    None => current.text += resolve_xml_entity(&name).ok_or_else(|| malformed("unknown entity"))?,
+                },
+                Event::Decl(declaration) => {
+                    let encoding = declaration.encoding().transpose().map_err(malformed)?;
+                    if encoding.is_some_and(|name| !name.eq_ignore_ascii_case("utf-8")) && !document.is_ascii() {
+                        return Err(malformed("the encoding must be UTF-8"));
+                    }
+                }
+                Event::Comment(_) | Event::PI(_) => {}
+                Event::DocType(_) => return Err(malformed("DOCTYPE is not supported")),
+                Event::Empty(_) => unreachable!("the reader expands empty elements"),
+                Event::Eof if ancestors.is_empty() => return current.fields(|document| document.required(root)),
+                Event::Eof => return Err(malformed(format!("{} is not closed", current.name))),
+            }
+        }
+    }
+
+    /// Returns the text of an element that must have no children. Whitespace is preserved.
+    pub(super) fn text(self) -> S3Result<String> {
+        self.require_no_children()?;
+        Ok(self.text)
+    }
+
+    /// Parses the text of an element as a number, a boolean or a similar token.
+    pub(super) fn value<T: FromStr>(self) -> S3Result<T> {
+        self.require_no_children()?;
+        self.text.trim().parse().map_err(|_| malformed(format!("invalid value in {}", self.name)))
+    }
+
+    /// Passes the children to `read`. Fails if the element has text, or a child that `read` does not take.
+    pub(super) fn fields<T>(self, read: impl FnOnce(&mut XmlFields) -> S3Result<T>) -> S3Result<T> {
+        if !self.text.trim_ascii().is_empty() {
+            return Err(malformed(format!("unexpected text in {}", self.name)));
+        }
+        let mut fields = XmlFields(self);
+        let value = read(&mut fields)?;
+        fields.0.require_no_children()?;
+        Ok(value)
+    }
+
+    fn require_no_children(&self) -> S3Result<()> {
+        match self.children.first() {
+            Some(child) => Err(malformed(format!("unexpected element {:.64} in {}", child.name, self.name))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl XmlFields {
+    /// Takes all children with this name, in document order.
+    pub(super) fn all(&mut self, name: &str) -> Vec<XmlElement> {
+        self.0.children.extract_if(.., |child| *child.name == *name).collect()
+    }
+
+    /// Takes a child that may occur at most once.
+    pub(super) fn optional(&mut self, name: &str) -> S3Result<Option<XmlElement>> {
+        let mut all = self.all(name);
+        if all.len() > 1 { Err(malformed(format!("{name} is repeated in {}", self.0.name))) } else { Ok(all.pop()) }
+    }
+
+    /// Takes a child that must occur exactly once.
+    pub(super) fn required(&mut self, name: &str) -> S3Result<XmlElement> {
+        self.optional(name)?.ok_or_else(|| malformed(format!("{name} is missing in {}", self.0.name)))
+    }
+
+    /// Takes the [text](XmlElement::text) of an optional child.
+    pub(super) fn text(&mut self, name: &str) -> S3Result<Option<String>> {
+        self.optional(name)?.map(XmlElement::text).transpose()
+    }
+
+    /// Takes the [value](XmlElement::value) of an optional child.
+    pub(super) fn value<T: FromStr>(&mut self, name: &str) -> S3Result<Option<T>> {
+        self.optional(name)?.map(XmlElement::value).transpose()
+    }
+
+    /// Fails with `NotImplemented` if a child has one of these names, which are valid at AWS.
+    pub(super) fn refuse(&self, names: &[&str]) -> S3Result<()> {
+        match self.0.children.iter().find(|child| names.contains(&&*child.name)) {
+            Some(child) => Err(s3_error!(
+                NotImplemented,
+                "{} in {} is not supported; nothing was changed",
+                child.name,
+                self.0.name
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns whether an XML parser would reject this character, or could normalize it as whitespace or a line end.
+pub(super) fn needs_reference(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}' | '\u{fffe}' | '\u{ffff}')
+}
+
+/// Serializes a response document.
+pub(super) fn serialize(document: &impl s3s::xml::Serialize) -> String {
+    let mut bytes = Vec::new();
+    let mut serializer = s3s::xml::Serializer::new(&mut bytes);
+    serializer.decl().and_then(|()| document.serialize(&mut serializer)).expect("writing to a Vec cannot fail");
+    escape_controls(String::from_utf8(bytes).expect("a document consists of strings"))
+}
+
+/// Replaces control characters by references. They occur only in text, because documents are not indented.
+fn escape_controls(document: String) -> String {
+    if !document.contains(needs_reference) {
+        return document;
+    }
+    let mut escaped = String::with_capacity(document.len());
+    for character in document.chars() {
+        match needs_reference(character) {
+            true => write!(escaped, "&#x{:x};", u32::from(character)).expect("writing to a String cannot fail"),
+            false => escaped.push(character),
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use s3s::dto::CreateMultipartUploadOutput;
+
+    use super::*;
+
+    fn key(document: &str, root: &str) -> S3Result<String> {
+        XmlElement::parse(document.as_bytes(), root)?.fields(|fields| fields.required("Key")?.text())
+    }
+
+    #[test]
+    fn every_character_of_a_key_survives_a_round_trip() {
+        let all: String = " \r\n]]>".chars().chain('\u{1}'..='\u{1ffff}').chain([char::MAX, ' ']).collect();
+        let document = serialize(&CreateMultipartUploadOutput { key: Some(all.clone()), ..Default::default() });
+        assert!(!document.contains(char::is_control));
+        assert!(key(&document, "InitiateMultipartUploadResult").unwrap() == all);
+    }
+
+    #[test]
+    fn text_includes_cdata_and_references() {
+        let document =
+            "\u{feff}<s:A xmlns:s='x'>\n <Key> a<![CDATA[<&amp;>]]><!-- b -->&lt;&#x1F600;&#1;</Key></s:A>\n";
+        assert_eq!(key(document, "A").unwrap(), " a<&amp;><\u{1f600}\u{1}");
+    }
+
+    #[test]
+    fn content_that_is_not_read_is_rejected() {
+        let wide = format!("<A>{}</A>", "<B/>".repeat(ELEMENTS_MAX));
+        let deep = "<A>".repeat(DEPTH_MAX + 1) + &"</A>".repeat(DEPTH_MAX + 1);
+        assert!(XmlElement::parse(wide.as_bytes(), "A").is_err() && XmlElement::parse(deep.as_bytes(), "A").is_err());
+        for document in [
+            "",
+            "<B><Key/></B>",
+            "<A><Key/>",
+            "<A><Key/></A><A/>",
+            "<A><Key/></A>x",
+            "<A><Key/><Key/></A>",
+            "<A><Key/><Other/></A>",
+            "<A>x<Key/></A>",
+            "<A><Key>a<B/></Key></A>",
+            "<A><Key>&x;</Key></A>",
+            "<!DOCTYPE A><A><Key/></A>",
+            "<?xml version='1.0' encoding='latin1'?><A><Key>\u{e4}</Key></A>",
+        ] {
+            assert_eq!(key(document, "A").expect_err(document).code(), &S3ErrorCode::MalformedXML);
+        }
+    }
+}

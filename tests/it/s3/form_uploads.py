@@ -1,0 +1,65 @@
+"""Uploads files with presigned POST forms of both signature versions, and violates their policies."""
+
+import os
+
+import urllib3
+from client import client, endpoint
+
+s3, http = client(), urllib3.PoolManager(retries=False)
+for bucket in ("forms", "forms-other"):
+    s3.create_bucket(Bucket=bucket)
+
+
+def post(fields, status, text="", data=b"other", path="/forms", headers=(), cut=None):
+    fields = list(fields.items()) if isinstance(fields, dict) else fields
+    body, content_type = urllib3.encode_multipart_formdata(fields + [("file", ("dir/a b.png", data)), ("submit", "x")])
+    headers = {"content-type": content_type, **dict(headers)}
+    response = http.request("POST", endpoint + path, body[:cut], headers=headers)
+    assert response.status == status and text.encode() in response.data, (response.status, response.data)
+    return response
+
+
+for version in ("s3", "s3v4"):
+    signer = client(signature_version=version)
+
+    def form(fields=(), conditions=(), expires=600):
+        conditions = [{name: value} for name, value in dict(fields).items()] + list(conditions)
+        return signer.generate_presigned_post("forms", "in/${filename}", dict(fields), conditions, expires)["fields"]
+
+    post(form({"success_action_status": "201"}), 201, "<Key>in/a b.png</Key>", data=b"")
+    location = post(form({"success_action_redirect": "https://app.test/?a=1#b"}), 303).headers["location"]
+    assert location.startswith("https://app.test/?a=1&bucket=forms&key=in/a%20b.png&etag=%22"), location
+    assert location.endswith("%22#b"), location
+
+    data = os.urandom(3 << 20)
+    limits = [["starts-with", "$Content-Type", "image/"], ["content-length-range", 2, len(data)]]
+    image = form({"x-amz-meta-owner": "ann"}, limits) | {"Content-Type": "image/png", "x-ignore-token": "1"}
+    stored = post(image, 204, data=data)
+    assert stored.headers["location"] == f"{endpoint}/forms/in/a%20b.png"
+
+    post(image, 400, "EntityTooLarge", data=data + b"x")
+    post(image, 400, "EntityTooSmall", data=b"x")
+    post(image, 400, "MalformedPOSTRequest", data=data, cut=2 << 20)
+    post(image, 400, "MalformedPOSTRequest", cut=100)
+    post(image, 403, "$bucket", path="/forms-other")
+    post(image | {"bucket": "forms"}, 400, "bucket", path="/forms-other")
+    post(image | {"key": "out/x"}, 403, "$key")
+    post([*image.items(), ("KEY", "out/x")], 400, "repeated")
+    post(image | {"Content-Type": "image/png,text/html"}, 403, "$content-type")
+    post(image | {"Cache-Control": "public"}, 403, "Extra input fields: cache-control")
+    post(image | {"policy": form()["policy"]}, 403, "SignatureDoesNotMatch")
+    post(image | {"x-ignore-token": "x" * 30_000}, 400, "MaxPostPreDataLengthExceeded")
+    post(image, 400, "x-amz-meta-a", headers={"x-amz-meta-a": "1"})
+    post(image, 400, "redirect", path="/forms?redirect=https://evil.test")
+    post({"key": "in/x"}, 403, "must be signed")
+    post(form(expires=-60), 403, "expired")
+    post(form({"x-amz-checksum-crc32": "AAAAAA=="}), 400, "BadDigest")
+    post(form({"x-amz-object-lock-mode": "COMPLIANCE"}), 501, "x-amz-object-lock-mode")
+    post(form({"x-amz-copy-source": "forms/x"}), 501, "x-amz-copy-source")
+    post(form({"acl": "public-read-write"}), 501, "acl")
+
+    found = s3.get_object(Bucket="forms", Key="in/a b.png")
+    assert found["Body"].read() == data and found["ETag"] == stored.headers["etag"]
+    assert (found["ContentType"], found["Metadata"]) == ("image/png", {"owner": "ann"})
+    assert [s3.list_objects_v2(Bucket=bucket)["KeyCount"] for bucket in ("forms", "forms-other")] == [1, 0]
+print("done")
