@@ -90,7 +90,8 @@ impl Default for HttpTimeouts {
             header: Duration::from_secs(30),
             // A slower connection is broken or abandoned. With this value, 1 MiB may take 26 s in total.
             body: Duration::from_secs(10),
-            write_stall: Duration::from_secs(30),
+            // A reader reopens its TCP window in steps of about 100 KiB, so this allows for 3 KB/s.
+            write_stall: Duration::from_secs(60),
             // Less than the 15 s that most supervisors wait before they kill a process.
             shutdown: Duration::from_secs(10),
         }

@@ -28,7 +28,7 @@ impl HttpPeer {
         &self.identity
     }
 
-    /// Records that a request had valid credentials, which protects its connection from a flood of new connections.
+    /// Records that the current request has valid credentials, which protects its connection from anonymous ones.
     pub fn set_authenticated(&self) {
         self.activity.set_authenticated();
     }

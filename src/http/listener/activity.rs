@@ -1,12 +1,6 @@
-//! Tracks whether a connection is waiting for its client or for the node, so that idle ones can be evicted.
+//! Tracks the phase of a connection, from which [`super::connection_limit`] decides which connection to evict.
 //!
-//! ```text
-//!   reading headers and body     the node waits for the client     can be evicted
-//!   processing the request       the client waits for the node     cannot be evicted
-//!   writing the response         the node waits for the client     can be evicted
-//! ```
-//!
-//! hyper does not expose these phases, so they are derived from the requests, bodies and responses that pass through.
+//! hyper does not expose the phases, so they are derived from the requests, bodies and responses that pass through.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,13 +8,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::body::HttpBody;
+use axum::body::{Body, HttpBody};
 use axum::http::HeaderValue;
 use axum::http::header::CONNECTION;
 use axum::response::Response;
+use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::Notify;
 use tokio::time::sleep;
+
+/// The classes of connections that eviction distinguishes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConnectionClass {
+    /// Waits for a request or its body, and the latest request, if any, had no valid credentials.
+    AnonymousIdle,
+    /// Processes a request without valid credentials, or sends its response.
+    AnonymousActive,
+    /// Waits for the next request after one with valid credentials.
+    AuthenticatedIdle,
+    /// Receives or processes a request with valid credentials, or sends its response.
+    AuthenticatedActive,
+}
 
 /// The activity state of one HTTP connection, which the listener uses to choose idle connections to evict.
 #[derive(Debug)]
@@ -32,7 +40,11 @@ pub(crate) struct ConnectionActivity {
     is_busy: AtomicBool,
     /// Whether the connection has delivered the headers of at least one request.
     has_request: AtomicBool,
-    /// Whether at least one request of this connection had valid credentials.
+    /// Whether a response body has more data to produce.
+    is_streaming: AtomicBool,
+    /// Whether response data waits for room in the socket.
+    is_write_pending: AtomicBool,
+    /// Whether the latest request had valid credentials. A proxy sends the requests of many users over one connection.
     is_authenticated: AtomicBool,
     /// The number of header bytes received so far for the current HTTP request. Once the headers are complete, it holds
     /// [`HEADER_COMPLETE`] until the response.
@@ -47,6 +59,8 @@ pub(crate) struct ConnectionActivity {
 
 /// The value of `header_bytes` once the request headers are complete and further bytes belong to the body.
 const HEADER_COMPLETE: usize = usize::MAX;
+/// The size up to which a response body is sent at once, so that tracking it is not worth an allocation.
+const UNTRACKED_BYTES_MAX: u64 = 16 * 1024;
 
 impl ConnectionActivity {
     /// Creates the state of a new connection. `changed` is notified whenever the connection becomes idle.
@@ -56,6 +70,8 @@ impl ConnectionActivity {
             clock,
             is_busy: AtomicBool::new(false),
             has_request: AtomicBool::new(false),
+            is_streaming: AtomicBool::new(false),
+            is_write_pending: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
             header_bytes: AtomicUsize::new(0),
             close_after_response: AtomicBool::new(false),
@@ -66,9 +82,24 @@ impl ConnectionActivity {
         activity
     }
 
-    /// Returns the logical time of the connection's last I/O, or `None` while the node is processing its request.
-    pub(crate) fn idle_since(&self) -> Option<u64> {
-        (!self.is_busy.load(Ordering::Relaxed)).then(|| self.last_active.load(Ordering::Relaxed))
+    /// Returns the connection's class and the logical time of its last I/O, or `None` while the node is processing an
+    /// authenticated request, which is never interrupted.
+    pub(crate) fn eviction_state(&self) -> Option<(ConnectionClass, u64)> {
+        let is_set = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
+        let is_sending = is_set(&self.is_streaming) || is_set(&self.is_write_pending);
+        let has_headers = self.header_bytes.load(Ordering::Relaxed) == HEADER_COMPLETE;
+        let class = match self.is_authenticated() {
+            true if is_set(&self.is_busy) => return None,
+            true if is_sending || has_headers => ConnectionClass::AuthenticatedActive,
+            true => ConnectionClass::AuthenticatedIdle,
+            false if is_sending || is_set(&self.is_busy) => ConnectionClass::AnonymousActive,
+            false => ConnectionClass::AnonymousIdle,
+        };
+        Some((class, self.last_active.load(Ordering::Relaxed)))
+    }
+
+    pub(crate) fn set_write_pending(&self, is_pending: bool) {
+        self.is_write_pending.store(is_pending, Ordering::Relaxed);
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
@@ -84,15 +115,18 @@ impl ConnectionActivity {
         self.last_active.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Records a read of `bytes` bytes. Returns the size of the incomplete request headers so far, or 0 if they are
-    /// complete.
-    pub(crate) fn on_read(&self, bytes: usize) -> usize {
-        let header_bytes = self.header_bytes.load(Ordering::Relaxed);
-        if header_bytes == HEADER_COMPLETE {
-            return 0;
+    /// Records a read of `bytes` bytes.
+    pub(crate) fn on_read(&self, bytes: usize) {
+        // Saturation preserves `HEADER_COMPLETE`.
+        self.header_bytes.store(self.header_bytes.load(Ordering::Relaxed).saturating_add(bytes), Ordering::Relaxed);
+    }
+
+    /// Returns the size of the request headers so far, or 0 if they are complete.
+    pub(crate) fn incomplete_header_bytes(&self) -> usize {
+        match self.header_bytes.load(Ordering::Relaxed) {
+            HEADER_COMPLETE => 0,
+            bytes => bytes,
         }
-        self.header_bytes.store(header_bytes + bytes, Ordering::Relaxed);
-        header_bytes + bytes
     }
 
     /// Marks the connection to be closed after its next response.
@@ -123,14 +157,14 @@ impl ConnectionActivity {
         }
     }
 
-    /// Records that the request has arrived completely, which protects the connection from eviction until the response.
+    /// Records that the request has arrived completely.
     pub(crate) fn on_request_complete(&self) {
         self.is_busy.store(true, Ordering::Relaxed);
     }
 
     /// Records that the response is ready, which makes the connection evictable again. Adds `Connection: close` if the
     /// connection is marked for closing, or if the request body was not read to its end.
-    pub(crate) fn on_response(&self, mut response: Response) -> Response {
+    pub(crate) fn on_response(self: &Arc<Self>, mut response: Response) -> Response {
         self.header_bytes.store(0, Ordering::Relaxed);
         // hyper gives up on an unread body only after it has sent the response, too late to announce the close.
         if !self.is_busy.load(Ordering::Relaxed) {
@@ -142,7 +176,40 @@ impl ConnectionActivity {
         self.touch();
         self.is_busy.store(false, Ordering::Relaxed);
         self.changed.notify_one();
-        response
+        if response.body().size_hint().exact().is_some_and(|bytes| bytes <= UNTRACKED_BYTES_MAX) {
+            return response;
+        }
+        self.is_streaming.store(true, Ordering::Relaxed);
+        response.map(|body| Body::new(TrackedResponseBody { body, activity: self.clone() }))
+    }
+}
+
+/// A response body that keeps its connection active until the body is dropped.
+struct TrackedResponseBody {
+    body: Body,
+    activity: Arc<ConnectionActivity>,
+}
+
+impl HttpBody for TrackedResponseBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for TrackedResponseBody {
+    fn drop(&mut self) {
+        self.activity.is_streaming.store(false, Ordering::Relaxed);
     }
 }
 
@@ -156,6 +223,7 @@ pub(crate) struct TrackedRequestBody<B> {
 
 impl<B: HttpBody> TrackedRequestBody<B> {
     pub(crate) fn new(body: B, activity: Arc<ConnectionActivity>) -> Self {
+        activity.is_authenticated.store(false, Ordering::Relaxed);
         activity.has_request.store(true, Ordering::Relaxed);
         activity.header_bytes.store(HEADER_COMPLETE, Ordering::Relaxed);
         if body.is_end_stream() {

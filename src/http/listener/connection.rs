@@ -6,7 +6,7 @@
 //!   shutdown:        close listeners and idle connections -> wait up to HttpTimeouts::shutdown -> abort the rest
 //! ```
 //!
-//! At the connection limit, the longest-idle connection is evicted in favor of the new one
+//! At the connection limit, another connection is evicted in favor of the new one
 //! ([`super::connection_limit`]), so idle connections cannot lock other clients out.
 //!
 //! # Unread request bodies
@@ -71,6 +71,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) const LINGER: Duration = Duration::from_secs(2);
 /// The most data that a closing connection discards: the 5 GiB that S3 clients send in one request, and their framing.
 const LINGER_BYTES_MAX: u64 = 6 << 30;
+/// The most unsent data in a socket; data in flight does not count. By default, Linux accepts megabytes and reports the
+/// socket as writable only after a third of them is sent, so a slow reader would look stalled.
+const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 
 impl Listeners {
     /// Serves connections on the current tokio runtime until `stop` becomes true or its sender is dropped.
@@ -303,8 +306,7 @@ where
     async fn handle_connection(self, stream: AcceptedStream, activity: Arc<ConnectionActivity>) {
         match stream {
             AcceptedStream::Tcp(stream, remote) => {
-                // Responses are written in one piece, so Nagle's algorithm would only delay them.
-                drop(stream.set_nodelay(true));
+                configure_socket(&stream);
                 self.serve_http(stream, (ClientIdentity::from_ip(remote), activity), ConnectionLifetime::Unbounded)
                     .await;
             }
@@ -320,7 +322,7 @@ where
                 Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
             AcceptedStream::Tls(stream, remote, acceptor, reloads) => {
-                drop(stream.set_nodelay(true));
+                configure_socket(&stream);
                 let handshake =
                     timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, self.format)).await;
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -408,6 +410,13 @@ where
         let linger = ended_by_itself || activity.closes_after_response();
         close_stream(stream, rejection, self.format, linger).await;
     }
+}
+
+/// Sets the options of an accepted socket. That fails only if the connection is already closed.
+fn configure_socket(stream: &tokio::net::TcpStream) {
+    // Responses are written in large pieces, so Nagle's algorithm would only delay them.
+    drop(stream.set_nodelay(true));
+    drop(socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX));
 }
 
 /// Performs the server side of the TLS handshake. A client that sends plain HTTP gets an HTTP error response, because a

@@ -1,15 +1,17 @@
-//! Limits the connections of a listener, and evicts idle ones in favor of new ones.
+//! Limits the connections of a listener, and evicts old ones in favor of new ones.
 //!
-//! - If a permit is free, the new connection takes it.
-//! - Otherwise, the connection that has been idle the longest is evicted immediately.
-//! - If none is idle, the new connection waits. Request deadlines bound that wait.
+//! A new connection must be accepted before its credentials are known. At the limit, it replaces the connection that
+//! has gone longest without I/O in the first of these groups that applies (see [`ConnectionClass`]):
 //!
-//! A connection is *idle* whenever it waits for its client: for a handshake, a request, the rest of a body, or for the
-//! response to be read. Connections that send little or nothing therefore cannot lock others out, because a new
-//! connection is the last to be evicted. A client whose keep-alive connection was evicted reconnects.
+//! 1. Active anonymous connections, while they hold more than half of the permits.
+//! 2. Idle connections, while they hold more than an eighth. Only anonymous ones, if they are the majority of those.
+//!    New connections are idle too, and without that eighth they would evict each other before their first request.
+//! 3. Active anonymous connections.
+//! 4. All connections, except those whose authenticated request is being processed.
 //!
-//! While connections that never presented valid credentials hold more than half of the permits, they are evicted first.
-//! Always evicting them first would make new connections evict each other on a listener that is full of idle clients.
+//! If there is none, the new connection waits. Request deadlines bound that wait.
+//!
+//! Addresses play no part, because an attacker can have many and the users behind a proxy have only one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -17,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
-use super::activity::ConnectionActivity;
+use super::activity::{ConnectionActivity, ConnectionClass};
 use crate::log_limit::RateLimitedLog;
 
 /// The limit on open connections of one listener, enforced by evicting idle ones. Clones share their state.
@@ -87,15 +89,25 @@ impl ConnectionLimit {
         Some(ConnectionPermit { id, activity, limit: self.clone() })
     }
 
-    /// Evicts the connection that has been idle the longest. Returns `false` if none is idle.
+    /// Evicts one connection, as the module comment describes. Returns `false` if none can be evicted.
     pub(crate) fn evict_idlest(&self) -> bool {
+        use ConnectionClass::{AnonymousActive, AnonymousIdle, AuthenticatedActive, AuthenticatedIdle};
         let mut table = self.lock();
-        let is_flooded = table.entries.values().filter(|activity| !activity.is_authenticated()).count() > self.max / 2;
-        let idle = table.entries.iter().filter_map(|(id, activity)| {
-            let is_protected = is_flooded && activity.is_authenticated();
-            Some((is_protected, activity.idle_since()?, *id))
-        });
-        let Some((.., id)) = idle.min() else { return false };
+        let states: Vec<_> =
+            table.entries.iter().filter_map(|(id, activity)| Some((activity.eviction_state()?, *id))).collect();
+        let [anonymous_active, anonymous_idle, authenticated_idle] =
+            [AnonymousActive, AnonymousIdle, AuthenticatedIdle]
+                .map(|wanted| states.iter().filter(|((class, _), _)| *class == wanted).count());
+        let has_spare_idle = anonymous_idle + authenticated_idle > self.max / 8;
+        let group: &[_] = match has_spare_idle {
+            _ if anonymous_active > self.max / 2 => &[AnonymousActive],
+            true if anonymous_idle > authenticated_idle => &[AnonymousIdle],
+            true => &[AnonymousIdle, AuthenticatedIdle],
+            false if anonymous_active > 0 => &[AnonymousActive],
+            false => &[AnonymousIdle, AuthenticatedIdle, AuthenticatedActive],
+        };
+        let candidates = states.into_iter().filter(|((class, _), _)| group.contains(class));
+        let Some((_, id)) = candidates.min_by_key(|((_, last_active), _)| *last_active) else { return false };
         if let Some(activity) = table.entries.remove(&id) {
             activity.evict();
         }
@@ -129,10 +141,12 @@ impl Drop for ConnectionPermit {
 mod tests {
     use std::time::Duration;
 
+    use axum::body::Body;
     use axum::response::Response;
     use tokio::time::timeout;
 
     use super::*;
+    use crate::listener::activity::TrackedRequestBody;
 
     const SOON: Duration = Duration::from_millis(10);
 
@@ -145,6 +159,7 @@ mod tests {
         let limit = ConnectionLimit::new(3);
         let permits = [limit.acquire().await, limit.acquire().await, limit.acquire().await];
         // The first is busy and the second was just active, so the third has been idle the longest.
+        permits[0].activity.set_authenticated();
         permits[0].activity.on_request_complete();
         permits[1].activity.touch();
         let new_permit = limit.acquire().await;
@@ -165,11 +180,53 @@ mod tests {
         assert_eq!(limit.lock().entries.keys().copied().collect::<Vec<_>>(), [3, 4, 47, 48, 49]);
     }
 
+    /// Opens a connection that is processing an anonymous request after an authenticated one, as that of a proxy can.
+    async fn anonymous_request(limit: &ConnectionLimit) -> ConnectionPermit {
+        let permit = timeout(SOON * 1000, limit.acquire()).await.expect("the connection was kept out");
+        permit.activity.set_authenticated();
+        TrackedRequestBody::new(Body::empty(), permit.activity());
+        permit
+    }
+
+    #[tokio::test]
+    async fn anonymous_requests_evict_neither_authenticated_transfers_nor_a_new_connection() {
+        let (limit, mut kept, mut flood) = (ConnectionLimit::new(16), Vec::new(), Vec::new());
+        for number in 0..12 {
+            let permit = limit.acquire().await;
+            match number % 2 {
+                0 => drop(TrackedRequestBody::new(Body::from("upload"), permit.activity())),
+                _ => permit.activity.set_write_pending(true),
+            }
+            permit.activity.set_authenticated();
+            kept.push(permit);
+        }
+        kept.push(limit.acquire().await);
+        for _ in 0..50 {
+            flood.push(anonymous_request(&limit).await);
+        }
+        assert!(kept.iter().all(|permit| limit.lock().entries.contains_key(&permit.id)));
+    }
+
+    #[tokio::test]
+    async fn idle_flood_spares_an_anonymous_download_until_it_ends() {
+        let (limit, mut flood) = (ConnectionLimit::new(16), Vec::new());
+        let download = anonymous_request(&limit).await;
+        let response = download.activity.on_response(Response::new(vec![0; 1 << 20].into()));
+        for _ in 0..50 {
+            flood.push(limit.acquire().await);
+        }
+        assert!(!is_evicted(&download).await);
+        drop(response);
+        flood.push(limit.acquire().await);
+        assert!(is_evicted(&download).await);
+    }
+
     #[tokio::test]
     async fn new_connection_waits_until_a_busy_one_becomes_idle() {
         let limit = ConnectionLimit::new(2);
         let permits = [limit.acquire().await, limit.acquire().await];
         for permit in &permits {
+            permit.activity.set_authenticated();
             permit.activity.on_request_complete();
         }
         assert!(timeout(SOON, limit.acquire()).await.is_err());

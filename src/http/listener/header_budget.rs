@@ -80,13 +80,16 @@ impl<T> HeaderBudgetStream<T> {
 
 impl<T: AsyncRead + Unpin> AsyncRead for HeaderBudgetStream<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // A read can include the start of the body. Its bytes are known to be headers only if hyper asks for more.
+        let header_bytes = self.activity.incomplete_header_bytes();
+        self.charge_header(header_bytes)?;
         let max = buffer.remaining().min(READ_BYTES_MAX);
         let mut part = ReadBuf::new(buffer.initialize_unfilled_to(max));
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
         let read = part.filled().len();
         buffer.advance(read);
-        let header_bytes = self.activity.on_read(read);
-        Poll::Ready(self.charge_header(header_bytes))
+        self.activity.on_read(read);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -31,6 +31,7 @@ impl<T> WriteTimeoutStream<T> {
 
     /// Passes `result` through, but fails with `TimedOut` once writes have been pending for too long.
     fn poll_timeout<R>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<R>>) -> Poll<io::Result<R>> {
+        self.activity.set_write_pending(result.is_pending());
         if result.is_ready() {
             self.timer = None;
             self.activity.touch();

@@ -172,6 +172,42 @@ fn reader_that_stops_reading_is_dropped() {
     server.send(&get("/healthz")).assert_status(200);
 }
 
+/// The reader takes 640 KiB per timeout, which is less than the third of a 4 MiB send buffer that Linux waits for.
+#[test]
+fn steady_slow_reader_is_not_dropped() {
+    let server = TestServer::with(&with_timeouts(|timeouts| timeouts.write_stall = SHORT * 5));
+    let value = vec![7; super::fake_node::VALUE_BYTES_MAX];
+    for _ in 0..64 {
+        server.send(&put("/v1/kv/t/k?sibling=true", &value)).assert_status(200);
+    }
+    let mut stream = connect(server.address);
+    socket2::SockRef::from(&stream).set_recv_buffer_size(64 << 10).unwrap();
+    stream.write_all(&get("/v1/kv/t/k").to_bytes()).unwrap();
+    let mut received = vec![0; 1 << 20];
+    for piece in received.chunks_mut(32 << 10) {
+        stream.read_exact(piece).unwrap();
+        // The pace is the behavior under test.
+        std::thread::sleep(SHORT / 4);
+    }
+    stream.read_to_end(&mut received).unwrap();
+    assert!(received.len() > 64 * value.len() * 4 / 3, "cut off after {} bytes", received.len());
+}
+
+/// A proxy sends headers and body together. Charging them would close its connection, or reject the request while
+/// other users of the proxy send large headers.
+#[test]
+fn body_that_arrives_with_the_headers_is_not_charged_as_headers() {
+    let server = TestServer::open();
+    let mut stream = connect(server.address);
+    let request = put("/v1/kv/t/k", vec![7; 60_000]).header("Connection", "keep-alive").to_bytes();
+    for _ in 0..4 {
+        stream.write_all(&request).unwrap();
+        let mut response = [0; 4096];
+        let length = stream.read(&mut response).unwrap();
+        assert_ne!(TestResponse::parse(&response[..length]).assert_status(200).header("connection"), Some("close"));
+    }
+}
+
 #[test]
 fn shutdown_closes_idle_connections_immediately() {
     let server = TestServer::open();
