@@ -32,6 +32,7 @@ use crate::clock::Clock;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::limits::admission::{Admission, AdmissionPermit, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
+use crate::limits::transfers::TransferBudget;
 use crate::metrics::objects::ObjectCounters;
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
@@ -65,6 +66,8 @@ pub(crate) struct NodeShared {
     pub(crate) readiness: Readiness,
     /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
+    /// The memory budget of S3 transfers.
+    pub(crate) transfers: TransferBudget,
     /// The access policy in effect.
     pub(crate) access: Arc<AccessControl>,
     /// The number of other members whose access policy this node has merged, counted until it is synchronized.
@@ -116,6 +119,8 @@ impl NodeShared {
     ) -> Self {
         let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
+        let http = HttpCounters::default();
+        let transfer_bytes = config.s3.as_ref().map_or(0, |s3| s3.transfer_memory.as_bytes());
         Self {
             commit,
             config,
@@ -145,7 +150,11 @@ impl NodeShared {
             audit: AuditLog::default(),
             backups: BackupCache::default(),
             process: ProcessSampler::default(),
-            http: HttpCounters::default(),
+            transfers: TransferBudget::new(
+                usize::try_from(transfer_bytes).unwrap_or(usize::MAX),
+                http.rejected().clone(),
+            ),
+            http,
             objects: ObjectCounters::default(),
             view: RwLock::new(None),
             metadata: RwLock::new(None),

@@ -26,7 +26,7 @@ const OPEN_FILES_LIMIT: u32 = 1_024;
 const PUT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raises this process's open file limit, so that it can hold thousands of connections.
-fn raise_open_files_limit() {
+pub(crate) fn raise_open_files_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     raised.expect("raise the soft limit to the hard limit");

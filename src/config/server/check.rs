@@ -38,7 +38,7 @@ const MEMORY_MIN: ByteSize = ByteSize::new(128 << 20);
 /// The highest default of `write_buffers`. More would lengthen recovery, and could exceed the disk reserve.
 const WRITE_BUFFERS_DEFAULT_MAX: ByteSize = ByteSize::new(256 << 20);
 const ITEM_CACHE_MIN: ByteSize = ByteSize::new(1 << 20);
-/// The lowest `s3.transfer_memory`. Anonymous requests, which have the smallest quota, still get several chunks.
+/// The lowest `s3.transfer_memory`. One principal can still run ten uploads, as the AWS CLI does.
 const TRANSFER_MEMORY_MIN: ByteSize = ByteSize::new(32 << 20);
 /// The highest default of `s3.transfer_memory`. It lets one principal run hundreds of transfers.
 const TRANSFER_MEMORY_DEFAULT_MAX: ByteSize = ByteSize::new(768 << 20);

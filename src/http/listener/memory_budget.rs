@@ -66,10 +66,15 @@ impl HttpMemoryBudget {
 
     /// Charges `bytes` to `client`, or returns `None` if the client's quota is exhausted. Does not count a rejection,
     /// so the caller can retry.
-    #[must_use]
-    pub fn try_charge(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
-        let client_used = self.0.clients.get_or_create(client);
+    pub(crate) fn try_charge(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
         let limit = if bytes <= SMALL_BYTES { self.0.total + self.0.total / MARGIN_DIVISOR } else { self.0.total };
+        self.try_charge_within(client, bytes, limit)
+    }
+
+    /// Like [`Self::try_charge`], but as if the budget had `limit` bytes. A lower limit means a lower priority.
+    #[must_use]
+    pub fn try_charge_within(&self, client: &ClientIdentity, bytes: usize, limit: usize) -> Option<MemoryCharge> {
+        let client_used = self.0.clients.get_or_create(client);
         let within_quota =
             within_fair_share(client_used.load(Ordering::Relaxed), self.0.used.load(Ordering::Relaxed), limit);
         if !within_quota && bytes > 0 {
@@ -116,13 +121,19 @@ impl HttpMemoryBudget {
 }
 
 impl MemoryCharge {
+    /// Returns the size of this reservation.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the total number of bytes that this reservation's client has reserved from the same memory budget.
     pub(crate) fn client_usage(&self) -> usize {
         self.client_used.load(Ordering::Relaxed)
     }
 
     /// Reduces this memory reservation to at most `bytes` and releases the rest.
-    pub(crate) fn shrink(&mut self, bytes: usize) {
+    pub fn shrink(&mut self, bytes: usize) {
         let excess = self.bytes.saturating_sub(bytes);
         self.bytes -= excess;
         self.release(excess);
@@ -135,7 +146,8 @@ impl MemoryCharge {
     }
 
     /// Wraps `bytes` so that this memory reservation lasts until the last reference to them is dropped.
-    pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
+    #[must_use]
+    pub fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(ChargedBytes { bytes, _charge: self })
     }
 

@@ -39,13 +39,27 @@ pub struct Extent {
 
 /// The part of one stored chunk that is needed to read a byte range of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ChunkSlice {
+pub struct ChunkSlice {
     pub(super) extent: u128,
     pub(super) number: u32,
     /// The byte range, relative to the start of the chunk.
     pub(super) bytes: Range<usize>,
     /// The expected length of the entire chunk in bytes.
     pub(super) chunk_len: usize,
+}
+
+impl ChunkSlice {
+    /// Returns the number of bytes in the slice.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    /// Returns the size of the entire chunk, which stays in memory as long as the bytes of the slice.
+    #[must_use]
+    pub const fn chunk_len(&self) -> usize {
+        self.chunk_len
+    }
 }
 
 impl Extent {
@@ -76,7 +90,10 @@ impl Extent {
 
 /// Returns the chunk slices that cover a byte range of an object, in order. The iterator is lazy because an object can
 /// have five million chunks.
-pub(super) fn slices(extents: Vec<Extent>, range: Range<u64>) -> impl Iterator<Item = ChunkSlice> + Send {
+pub(super) fn slices(
+    extents: impl IntoIterator<Item = Extent, IntoIter: Send>,
+    range: Range<u64>,
+) -> impl Iterator<Item = ChunkSlice> + Send {
     let with_offsets = extents.into_iter().scan(0_u64, |end, extent| {
         let start = *end;
         *end = start.saturating_add(extent.size);

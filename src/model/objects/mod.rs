@@ -47,7 +47,7 @@ pub use buckets::{BUCKETS_TABLE, ListedBucket};
 pub use chunking::ByteSource;
 pub use commit::ObjectCondition;
 pub use error::ObjectError;
-pub use extent::{CHUNK_BYTES, Extent, OBJECT_BYTES_MAX};
+pub use extent::{CHUNK_BYTES, ChunkSlice, Extent, OBJECT_BYTES_MAX};
 pub use gc::{GcCursor, GcStats};
 pub use listing::{ListOptions, ObjectListing};
 pub use manifest::{HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, PARTS_MAX};

@@ -228,8 +228,17 @@ impl<I: RegisterStore> Object<I> {
         stream::iter(inline.map(Ok)).chain(Box::pin(chunks.fuse()))
     }
 
+    /// Returns the first chunk slice of a byte range, or `None` if the range is empty or the object is stored inline.
+    ///
+    /// A reader that schedules its own reads uses this, [`Self::fetch`] and [`Self::retain_chunks`].
+    #[must_use]
+    pub fn first_slice(&self, range: Range<u64>) -> Option<ChunkSlice> {
+        let ObjectData::Extents { parts, .. } = &self.data else { return None };
+        slices(parts.extents.iter().copied(), range).next()
+    }
+
     /// Renews the read lease if a check is due and finds that this version was replaced or deleted.
-    async fn retain_chunks(&mut self) {
+    pub async fn retain_chunks(&mut self) {
         let ObjectData::Extents { upload, .. } = self.data else { return };
         let elapsed = self.objects.items.now().as_millis().abs_diff(self.checked_at.as_millis());
         if elapsed < self.objects.grace.readers_ms / CHECKS_PER_GRACE_PERIOD {
@@ -242,7 +251,8 @@ impl<I: RegisterStore> Object<I> {
         self.checked_at = self.objects.items.now();
     }
 
-    async fn fetch(self, slice: ChunkSlice) -> Result<Bytes, StoreError<I>> {
+    /// Reads a slice of this object.
+    pub async fn fetch(self, slice: ChunkSlice) -> Result<Bytes, StoreError<I>> {
         let missing = match self.objects.read_slice(&slice).await? {
             Ok(bytes) => return Ok(bytes),
             Err(found) => found,

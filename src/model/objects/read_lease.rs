@@ -6,8 +6,8 @@
 //!
 //! # Limitations
 //!
-//! A download checks only while its consumer takes bytes. If it pauses for most of the grace period, or the clocks of
-//! the nodes differ by that much, it can fail with `ObjectError::Replaced`. It never returns wrong bytes.
+//! `Object::read` checks only while its consumer takes bytes. If it pauses for most of the grace period, or the clocks
+//! of the nodes differ by that much, it can fail with `ObjectError::Replaced`. It never returns wrong bytes.
 
 use std::time::Duration;
 

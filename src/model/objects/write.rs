@@ -1,7 +1,7 @@
 //! Writing objects.
 //!
 //! 1. Write an upload record.
-//! 2. Write the chunks, four at a time.
+//! 2. Write the chunks, up to four at a time.
 //! 3. [Commit](super::commit) the manifest. If another writer wins, write a GC record for the chunks instead.
 //! 4. Delete the upload record.
 //!
@@ -14,7 +14,7 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc};
 
@@ -170,7 +170,12 @@ impl<I: RegisterStore> ObjectStore<I> {
             while in_flight.len() >= WRITE_CONCURRENCY {
                 in_flight.next().await.transpose()?;
             }
-            in_flight.push(self.write(chunk_address(lease.extent, number), chunk));
+            let reservation = self.items.try_reserve_write(chunk.len());
+            let (must_wait, write) = (reservation.is_none(), self.write(chunk_address(lease.extent, number), chunk));
+            in_flight.push(write.inspect(|_| drop(reservation)));
+            while must_wait && let Some(written) = in_flight.next().await {
+                written?;
+            }
             number += 1;
             // Keep polling the writes in flight while waiting for the next chunk.
             next = loop {

@@ -46,6 +46,12 @@ pub trait RegisterStore: ItemStore {
 
     /// Converts a failure that was detected before or between requests.
     fn local_error(failure: Failure) -> Self::Error;
+
+    /// Reserves memory for one more concurrent write of `bytes` until the guard is dropped. Returns `None` if memory is
+    /// scarce, in which case the caller finishes its writes first. By default, there is no limit.
+    fn try_reserve_write(&self, _bytes: usize) -> Option<impl Send> {
+        Some(())
+    }
 }
 
 /// The state that all writers of linearizable items in one client or node share.

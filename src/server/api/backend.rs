@@ -137,7 +137,7 @@ impl NodeBackend {
             disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
             quic: QuicStats { round_trips: self.round_trips(view.as_deref()), ..self.stats.snapshot() },
             http: self.shared.http.stats(),
-            objects: self.shared.objects.stats(),
+            objects: self.shared.objects.stats(self.shared.transfers.used()),
             process: self.shared.process.stats(),
             certificates: vec![
                 ("node", credentials.not_after().as_unix()),

@@ -16,6 +16,7 @@ use quorate_protocol::wire::{
 use tokio::time::Instant;
 
 use crate::entropy::random;
+use crate::limits::transfers::BufferUse;
 use crate::state::NodeShared;
 
 /// Time limit of one item request including retries, as in the Rust client. It is generous because a single object
@@ -74,6 +75,7 @@ impl NodeItemStore {
         decode: impl Fn(Bytes) -> Result<T, WireError> + Send + Sync,
     ) -> Result<T, Failure> {
         let admission = self.shared.admission.for_http_client(&self.client);
+        let _slot = admission.anonymous_slot().await?;
         // Time in the admission queue does not count against the deadline.
         let mut permit = match body.len() {
             ..=SMALL_REQUEST_BYTES => None,
@@ -169,6 +171,10 @@ impl RegisterStore for NodeItemStore {
 
     fn session(&self) -> &RegisterSession {
         &self.shared.register_session
+    }
+
+    fn try_reserve_write(&self, bytes: usize) -> Option<impl Send> {
+        self.shared.transfers.try_reserve(&self.client, bytes, BufferUse::Concurrency)
     }
 
     fn local_error(failure: Failure) -> Failure {

@@ -1,9 +1,7 @@
 //! Counters of S3 traffic and object garbage collection.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_http::HttpMemoryBudget;
 use quorate_model::objects::GcStats;
 
 use crate::metrics::ObjectStats;
@@ -13,7 +11,6 @@ use crate::metrics::ObjectStats;
 pub(crate) struct ObjectCounters {
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    transfers: OnceLock<HttpMemoryBudget>,
     gc_chunks: AtomicU64,
     abandoned_uploads: AtomicU64,
     gc_failures: AtomicU64,
@@ -30,11 +27,6 @@ impl ObjectCounters {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Registers the memory budget of S3 transfers so that its usage is reported. Only the first call has an effect.
-    pub(crate) fn set_transfer_budget(&self, transfers: HttpMemoryBudget) {
-        self.transfers.get_or_init(|| transfers);
-    }
-
     /// Records the result of a garbage collection pass over a bucket.
     pub(crate) fn record_gc(&self, stats: &GcStats) {
         self.gc_chunks.fetch_add(stats.chunks, Ordering::Relaxed);
@@ -47,12 +39,12 @@ impl ObjectCounters {
     }
 
     /// Returns a snapshot of the counters.
-    pub(crate) fn stats(&self) -> ObjectStats {
+    pub(crate) fn stats(&self, transfer_bytes: usize) -> ObjectStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ObjectStats {
             received_bytes: read(&self.received_bytes),
             sent_bytes: read(&self.sent_bytes),
-            transfer_bytes: self.transfers.get().map_or(0, HttpMemoryBudget::used) as u64,
+            transfer_bytes: transfer_bytes as u64,
             gc_chunks: read(&self.gc_chunks),
             abandoned_uploads: read(&self.abandoned_uploads),
             gc_failures: read(&self.gc_failures),

@@ -23,7 +23,7 @@ use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
 /// The maximum size of an XML or JSON request body in bytes, enough to list 10,000 parts with checksums.
-const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+pub(super) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 
 /// The bytes of a request or response body. An error can wrap the `S3Error` to report; see [`body_error`].
 pub(super) type BodyStream = BoxStream<'static, io::Result<Bytes>>;

@@ -19,7 +19,7 @@ use super::operations::Operation;
 use super::query::Query;
 use super::request::S3Request;
 use super::response::{self, set_header};
-use super::transfer::{self, TransferBudget};
+use super::transfer;
 use crate::state::NodeShared;
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
@@ -31,7 +31,6 @@ struct S3Service {
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     verifier: SignatureVerifier,
     host_names: HostNameGuard,
-    transfers: TransferBudget,
     /// The next `x-amz-request-id`. It is seeded from the start time, so that IDs do not repeat after a restart.
     next_request_id: AtomicU64,
 }
@@ -49,7 +48,6 @@ pub(crate) fn router(shared: &Arc<NodeShared>, is_ready: impl Fn() -> bool + Sen
         is_ready: Box::new(is_ready),
         verifier: SignatureVerifier::new(shared),
         host_names: HostNameGuard::default(),
-        transfers: TransferBudget::new(shared),
         next_request_id: AtomicU64::new(shared.clock.now().wall_time.as_millis() << 20),
     }))
 }
@@ -99,7 +97,7 @@ impl S3Service {
             Ok(Operation { name: "PostObject", .. }) => {
                 Box::pin(auth::verify_form(&self.shared, request, &mut address, &mut query)).await?
             }
-            _ => self.verifier.verify(request, &address, &mut query).await?,
+            _ => self.verifier.verify(request, &address, &mut query)?,
         };
         // Anonymous requests must not cause status 501, which counts as a server error.
         let operation = operation.map_err(|error| if signed.key_id.is_some() { error } else { auth::unsigned() })?;
@@ -110,9 +108,9 @@ impl S3Service {
         let (shared, headers, trailers) = (self.shared.clone(), signed.headers, signed.trailers);
         let request = S3Request { shared, caller, address, query, headers, trailers, body };
         self.host_names.check(&request).await?;
-        let charge = self.transfers.reserve(&request.caller, body_bytes).await?;
+        let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
         let response = (operation.handler)(&request).await?;
-        self.transfers.charge_response(&request, &method, charge, response).await
+        transfer::charge_response(&request, &method, charge, response).await
     }
 
     fn health(&self) -> S3Result<Response> {

@@ -1,89 +1,74 @@
 //! Limits on the memory and time that the bodies of S3 requests and responses can hold.
 //!
-//! A transfer buffers only a few 1 MiB chunks regardless of the object's size, so each reserves a fixed amount from a
-//! memory budget. If the budget is exhausted, the request fails with `SlowDown`, which SDKs retry.
+//! A request reserves the memory without which it cannot finish, or fails with `SlowDown`. Concurrent chunk writes and
+//! downloads reserve their own memory as they go. See [`crate::limits::transfers`].
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::http::Method;
-use axum::http::header::CONTENT_LENGTH;
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use hyper::body::{Frame, SizeHint};
-use quorate_http::{HttpMemoryBudget, MemoryCharge};
-use s3s::{S3Result, s3_error};
+use quorate_http::MemoryCharge;
+use quorate_model::objects::CHUNK_BYTES;
+use s3s::{S3Error, S3Result, s3_error};
 
-use super::auth::S3Caller;
-use super::request::{BodyStream, S3Request, header_text};
+use super::auth::{S3Caller, decoder_bytes_max};
+use super::operations::Operation;
+use super::request::{BodyStream, DOCUMENT_BYTES_MAX, S3Request};
+use crate::limits::transfers::BufferUse;
 use crate::state::NodeShared;
 
-/// The bytes of memory reserved per S3 upload or download. They cover six chunks of object data: four in flight, one
-/// being received and one being split off. At this size, a single client can run 64 transfers concurrently.
-const TRANSFER_BYTES: usize = 6 << 20;
-/// The memory budget of all S3 transfers on a node, in bytes.
-const TRANSFER_BYTES_TOTAL_MAX: usize = 768 << 20;
-const _: () = assert!(TRANSFER_BYTES_TOTAL_MAX / 2 >= 64 * TRANSFER_BYTES);
-/// The size up to which an S3 body reserves only its actual length in memory, instead of [`TRANSFER_BYTES`].
-const SMALL_BODY_BYTES: u64 = 64 * 1024;
-/// Maximum time that a transfer waits for memory before it fails with `SlowDown`.
-const RESERVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which a waiting transfer retries its memory reservation.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time without new body bytes after which an upload fails.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The memory budget of a node's S3 transfers.
-pub(super) struct TransferBudget(HttpMemoryBudget);
+/// Returns the error for a transfer that gets no memory.
+pub(super) fn slow_down() -> S3Error {
+    s3_error!(SlowDown, "too many concurrent transfers for this principal's share of s3.transfer_memory; retry later")
+}
 
-impl TransferBudget {
-    pub(super) fn new(shared: &NodeShared) -> Self {
-        let memory = HttpMemoryBudget::new(TRANSFER_BYTES_TOTAL_MAX, shared.http.rejected().clone());
-        shared.objects.set_transfer_budget(memory.clone());
-        Self(memory)
-    }
+/// Reserves the memory for a request whose body has `size` bytes, or an unknown size.
+pub(super) async fn reserve_request(
+    request: &S3Request,
+    operation: &Operation,
+    size: Option<u64>,
+) -> S3Result<Option<MemoryCharge>> {
+    let size = size.unwrap_or(u64::MAX);
+    let buffer = match operation.name {
+        "PutObject" | "PostObject" | "UploadPart" => size.min(CHUNK_BYTES as u64),
+        "CopyObject" | "UploadPartCopy" => CHUNK_BYTES as u64,
+        _ => size.min(DOCUMENT_BYTES_MAX as u64),
+    };
+    reserve(request, buffer + size.min(decoder_bytes_max(&request.headers))).await
+}
 
-    /// Reserves memory for a body of `size` bytes, or of unknown size. Waits for up to [`RESERVE_TIMEOUT`].
-    pub(super) async fn reserve(&self, caller: &S3Caller, size: Option<u64>) -> S3Result<MemoryCharge> {
-        let small = size.filter(|size| *size <= SMALL_BODY_BYTES).and_then(|size| usize::try_from(size).ok());
-        let deadline = Instant::now() + RESERVE_TIMEOUT;
-        loop {
-            if let Some(charge) = self.0.try_charge(&caller.identity(), small.unwrap_or(TRANSFER_BYTES)) {
-                return Ok(charge);
-            }
-            if Instant::now() >= deadline {
-                self.0.record_rejected();
-                return Err(s3_error!(
-                    SlowDown,
-                    "too many concurrent transfers on this node or from this principal; retry later"
-                ));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+async fn reserve(request: &S3Request, bytes: u64) -> S3Result<Option<MemoryCharge>> {
+    if bytes == 0 {
+        return Ok(None);
     }
+    let (client, bytes) = (request.caller.identity(), usize::try_from(bytes).map_err(S3Error::internal_error)?);
+    request.shared.transfers.reserve(&client, bytes, BufferUse::Body).await.map(Some).ok_or_else(slow_down)
+}
 
-    /// Attaches a reservation to the body of a response. A write keeps the `charge` of its request, so that it cannot
-    /// fail for lack of memory after it was applied.
-    pub(super) async fn charge_response(
-        &self,
-        request: &S3Request,
-        method: &Method,
-        mut charge: MemoryCharge,
-        response: Response,
-    ) -> S3Result<Response> {
-        if method == Method::GET {
-            let size = response.body().size_hint().exact();
-            let size = size.or_else(|| header_text(response.headers(), CONTENT_LENGTH)?.parse().ok());
-            charge = self.reserve(&request.caller, size).await?;
-        }
-        Ok(response
-            .map(|body| Body::new(ChargedResponseBody { body, shared: request.shared.clone(), _charge: charge })))
+/// Attaches a reservation to a response document. A write keeps the `charge` of its request, so that it cannot fail for
+/// lack of memory after it was applied.
+pub(super) async fn charge_response(
+    request: &S3Request,
+    method: &Method,
+    mut charge: Option<MemoryCharge>,
+    response: Response,
+) -> S3Result<Response> {
+    if method == Method::GET {
+        // The stream of a download reports no size.
+        charge = reserve(request, response.body().size_hint().lower()).await?;
     }
+    Ok(response.map(|body| Body::new(ChargedResponseBody { body, shared: request.shared.clone(), charge })))
 }
 
 /// Wraps a request body so that it counts received bytes, and fails when its sender stalls or loses access.
@@ -102,11 +87,11 @@ pub(super) fn request_body(shared: &Arc<NodeShared>, caller: &S3Caller, body: Bo
     }))
 }
 
-/// An S3 response body that counts sent bytes and holds the request's memory reservations until it is dropped.
+/// An S3 response body that counts sent bytes and passes its reservation on to them.
 struct ChargedResponseBody {
     body: Body,
     shared: Arc<NodeShared>,
-    _charge: MemoryCharge,
+    charge: Option<MemoryCharge>,
 }
 
 impl HttpBody for ChargedResponseBody {
@@ -117,11 +102,16 @@ impl HttpBody for ChargedResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
-        if let Poll::Ready(Some(Ok(frame))) = &polled {
-            self.shared.objects.record_sent(frame.data_ref().map_or(0, Bytes::len));
-        }
-        polled
+        let polled = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let send = |bytes: Bytes| {
+            self.shared.objects.record_sent(bytes.len());
+            // A document is one frame, which hyper keeps after it has dropped the body.
+            match self.charge.take() {
+                Some(charge) => charge.attach(bytes),
+                None => bytes,
+            }
+        };
+        Poll::Ready(polled.map(|frame| frame.map(|frame| frame.map_data(send))))
     }
 
     fn is_end_stream(&self) -> bool {

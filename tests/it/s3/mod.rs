@@ -1,5 +1,7 @@
 //! Tests of the S3 API with real clients: boto3, the AWS CLI, restic and rclone.
 
+mod transfers;
+
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, TryStreamExt as _, stream};
 use memory::{MemoryError, MemoryStore};
+use proptest::prelude::*;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 
 use super::gc_record::GcGracePeriods;

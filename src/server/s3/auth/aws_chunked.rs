@@ -10,12 +10,22 @@
 use std::collections::VecDeque;
 
 use axum::body::Body;
+use axum::http::HeaderMap;
 use bytes::{Buf as _, Bytes};
 use futures_util::{TryStreamExt as _, stream};
 use s3s::StdError;
 
+use super::signature::CONTENT_SHA256;
+use crate::s3::request::header_text;
+
 /// Maximum size of a signed chunk in bytes. SDKs use 64 KiB to 1 MiB.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
+
+/// Returns the most bytes that `s3s` buffers to verify the body of a request with these headers.
+pub(in crate::s3) fn decoder_bytes_max(headers: &HeaderMap) -> u64 {
+    let hash = header_text(headers, CONTENT_SHA256).unwrap_or_default();
+    if hash.starts_with("STREAMING-AWS4") { SIGNED_CHUNK_BYTES_MAX } else { 0 }
+}
 
 /// Converts a request body for `s3s`. Limits its chunks if `content_sha256` declares the `aws-chunked` encoding.
 pub(super) fn limit_chunks(content_sha256: &str, body: Body) -> s3s::Body {

@@ -16,12 +16,14 @@ use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
+pub(super) use self::aws_chunked::decoder_bytes_max;
 pub(super) use self::form::verify_form;
 pub(super) use self::signature::{SignatureVerifier, VerifiedRequest, copy_query_headers, join_repeated_headers};
 use super::address::S3Address;
 use super::objects::{COPY_SOURCE, CopySource};
 use super::operations::{AccessRule, Operation};
 use crate::audit::{Action, AuditOutcome, PendingActions};
+use crate::limits::transfers::DownloadQuota;
 use crate::state::NodeShared;
 
 /// Returns the error for an anonymous request that needs a signature.
@@ -90,6 +92,11 @@ impl S3Caller {
     /// Starts an administrative action of this sender, for the audit log.
     pub(super) fn start_action(&self, name: &'static str, bucket: &str) -> PendingActions {
         PendingActions::start(&self.shared, &self.principal, self.source.to_string(), vec![Action::new(name, bucket)])
+    }
+
+    /// Registers a download with the node's transfer budget.
+    pub(super) fn start_download(&self) -> DownloadQuota {
+        self.shared.transfers.start_download(self.identity())
     }
 
     /// Returns the identity toward whose quotas the request counts.

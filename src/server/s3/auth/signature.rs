@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use axum::extract::Request;
 use axum::http::header::AUTHORIZATION;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Uri};
-use futures_util::TryStreamExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::route::S3Route;
 use s3s::service::{S3Service, S3ServiceBuilder};
@@ -125,7 +125,7 @@ impl SignatureVerifier {
     }
 
     /// Verifies the signature of a request, if it has one, and removes its parameters from `query`.
-    pub(in crate::s3) async fn verify(
+    pub(in crate::s3) fn verify(
         &self,
         request: Request,
         address: &S3Address,
@@ -143,7 +143,7 @@ impl SignatureVerifier {
             }
             (true, false, false) | (false, true, false) => {
                 check_signed_headers(query, request.headers())?;
-                self.verify_version4(request).await?
+                self.verify_version4(request)?
             }
             _ => {
                 return Err(s3_error!(
@@ -156,14 +156,16 @@ impl SignatureVerifier {
         Ok(verified)
     }
 
-    async fn verify_version4(&self, request: Request) -> S3Result<VerifiedRequest> {
+    fn verify_version4(&self, request: Request) -> S3Result<VerifiedRequest> {
         // `s3s` would buffer such a body and look for the signature in it.
         if request.method() == Method::POST && form::has_form(request.headers()) {
             return Err(s3_error!(InvalidRequest, "Content-Type multipart/form-data is supported only in PostObject"));
         }
         let (parts, body) = request.into_parts();
         let body = aws_chunked::limit_chunks(header_text(&parts.headers, CONTENT_SHA256).unwrap_or_default(), body);
-        let response = self.version4.call(Request::from_parts(parts, body)).await;
+        // `s3s` waits only to hash a body, which it does without a time limit for a sender that is not authenticated.
+        let response = self.version4.call(Request::from_parts(parts, body)).now_or_never();
+        let response = response.ok_or_else(|| s3_error!(InvalidRequest, "missing header {CONTENT_SHA256}"))?;
         let mut response =
             response.map_err(|error| s3_error!(InternalError, "failed to verify a signature: {error:?}"))?;
         let returned = response.extensions_mut().remove::<ReturnedRequest>();

@@ -3,6 +3,7 @@
 mod conditions;
 mod copy;
 mod delete;
+mod download;
 mod labels;
 mod put;
 mod ranges;

@@ -95,8 +95,7 @@ fn override_headers(request: &S3Request, headers: &mut HeaderMap) -> S3Result<()
 /// its access.
 pub(in crate::s3) fn body_stream(caller: S3Caller, object: Object<NodeItemStore>, range: Range<u64>) -> BodyStream {
     Box::pin(
-        object.read(range).map(move |chunk| {
-            caller.authorize().and_then(|()| chunk.map_err(to_s3_error)).map_err(std::io::Error::other)
-        }),
+        super::download::stream(&caller, object, range)
+            .map(move |chunk| caller.authorize().and(chunk).map_err(std::io::Error::other)),
     )
 }
