@@ -32,6 +32,9 @@ x-environment: &environment
   QUORATE_HTTP_EXPOSE: "true"
   QUORATE_HTTP_HOSTS: n1,n2,n3
   QUORATE_HTTP_DATA_LISTEN: 0.0.0.0:7443
+  QUORATE_S3_LISTEN: 0.0.0.0:7490
+  QUORATE_S3_TLS: "off"
+  QUORATE_S3_DOMAIN: localhost
   QUORATE_LOG_FORMAT: text
 
 services:
@@ -50,7 +53,7 @@ services:
       QUORATE_TLS_CERTIFICATE: /etc/quorate/certs/n1.crt
       QUORATE_TLS_KEY: /etc/quorate/certs/n1.key
     volumes: ["n1:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
-    ports: ["127.0.0.1:7400:7400/udp", "127.0.0.1:7443:7443", "127.0.0.1:7480:7480"]
+    ports: ["127.0.0.1:7400:7400/udp", "127.0.0.1:7443:7443", "127.0.0.1:7480:7480", "127.0.0.1:7490:7490"]
 
   n2:
     <<: *node

@@ -241,6 +241,7 @@ def compose_services_keep_their_data_across_down_and_up(engine):
         node.stop()
     nodes = up()
     assert request(nodes["n1"], "/v1/kv/default/greeting", 7443, "localhost", "certs/ca.crt", token) == (200, "hello")
+    assert request(nodes["n1"], "/_health", 7490)[0] == 200
 
     # The images of Prometheus and Grafana would have to be downloaded, so only their files are checked.
     for name in ("prometheus", "grafana"):
