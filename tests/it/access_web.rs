@@ -18,7 +18,7 @@ use crate::wait_for;
 /// The routes that need no grant.
 const OPEN_ROUTES: [&str; 5] = ["/healthz", "/readyz", "/metrics", "/v1/cluster/status", "/v1/openapi.json"];
 /// A request for each S3 operation on a bucket: its name, its method and the part of its target after the bucket.
-const S3_REQUESTS: [(&str, &str, &str); 21] = [
+const S3_REQUESTS: [(&str, &str, &str); 24] = [
     ("CreateBucket", "PUT", ""),
     ("HeadBucket", "HEAD", ""),
     ("DeleteBucket", "DELETE", ""),
@@ -28,6 +28,9 @@ const S3_REQUESTS: [(&str, &str, &str); 21] = [
     ("GetObject", "GET", "/k"),
     ("HeadObject", "HEAD", "/k"),
     ("GetObjectTagging", "GET", "/k?tagging="),
+    ("PutObjectTagging", "PUT", "/k?tagging="),
+    ("DeleteObjectTagging", "DELETE", "/k?tagging="),
+    ("GetObjectAttributes", "GET", "/k?attributes="),
     ("DeleteObject", "DELETE", "/k"),
     ("DeleteObjects", "POST", "?delete="),
     ("CopyObject", "PUT", "/k"),
@@ -321,7 +324,8 @@ fn no_reply_leaks_key_names() {
 
     // The ID of an upload is useless in another bucket. The error for a wrong size would contain the right one.
     let target = format!("/own/k?uploadId={id}");
-    let parts = b"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>";
+    let parts = b"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber>\
+                  <ETag>5ebe2294ecd0e0f08eab7690d2a6ee69</ETag></Part></CompleteMultipartUpload>";
     s3.request_with("POST", &target, Some(("x-amz-mp-object-size", "1")), parts).expect(404);
     for method in ["GET", "POST", "DELETE"] {
         s3.request(method, &target, None, parts).expect(404);

@@ -143,6 +143,22 @@ fn one_bucket_or_object_is_restored_into_a_live_cluster() {
 }
 
 #[test]
+fn change_of_only_tags_is_backed_up_and_rolled_back() {
+    let (site, repository) = (Site::small(), Repository::local());
+    site.put_object("photos/a", &random_bytes(0, LARGE_OBJECT_BYTES));
+    site.create(&repository);
+    site.tag_object("photos/a", "saved");
+    assert_counts(&site.create(&repository), &[("changed", 1)]);
+    assert_eq!(repository.files(".blob").len(), 1, "the bytes are not uploaded again");
+    let saved = site.objects("photos");
+    site.tag_object("photos/a", "later");
+    assert_counts(&site.restore(&repository, "latest --bucket photos --existing skip"), &[("skipped", 1)]);
+    site.restore(&repository, "latest --bucket photos --existing replace");
+    assert_eq!(site.objects("photos"), saved);
+    assert!(site.run("object stat photos/a").text().contains("tag state=saved"));
+}
+
+#[test]
 fn expired_values_are_skipped_and_counted() {
     let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
     wait_for("a backup holds values that are about to expire", || {

@@ -29,6 +29,8 @@ use crate::registers::RegisterStore;
 const ROW_BUDGET: usize = 32 * RANGE_ROWS_MAX;
 /// The number of rows charged for a point read, which takes about as long.
 const POINT_READ_ROWS: usize = 128;
+/// The memory for labels at which a page ends. Only a page whose objects average over 4 KiB of labels reaches it.
+const LABEL_BUDGET_BYTES: usize = 4 << 20;
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -99,7 +101,7 @@ impl<I: RegisterStore> ListingReader<'_, I> {
     async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
         let wanted =
             |page: &ObjectListing| options.limit.saturating_sub(page.objects.len() + page.common_prefixes.len());
-        let mut after = Bytes::from(options.after.clone());
+        let (mut after, mut label_bytes) = (Bytes::from(options.after.clone()), 0);
         loop {
             let from = if self.is_group(&after) { Some(end_of_prefix(&after)) } else { successor(&after) };
             let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? else { return Ok(None) };
@@ -113,7 +115,11 @@ impl<I: RegisterStore> ListingReader<'_, I> {
             for (sort, item) in reply.items {
                 let object = self.resolve(&sort, item).await?;
                 let Some(group) = self.group_of(&sort) else {
+                    label_bytes += object.as_ref().map_or(0, |object| object.labels.memory_bytes());
                     self.page.objects.extend(object);
+                    if label_bytes >= LABEL_BUDGET_BYTES {
+                        return Ok(self.page.objects.last().map(|object| object.name.clone()));
+                    }
                     continue;
                 };
                 let search = if object.is_some() { GroupSearch::Found } else { self.search(&group, sort).await? };

@@ -122,6 +122,12 @@ impl ObjectLabels {
         Self { headers: [("content-type".to_owned(), content_type.to_owned())].into(), ..Self::default() }
     }
 
+    /// Estimates the memory that the labels occupy.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let entries = self.headers.iter().chain(&self.metadata).chain(&self.tags);
+        entries.map(|(name, value)| size_of::<[String; 2]>() + name.len() + value.len()).sum()
+    }
+
     /// Checks the size and number of the headers and metadata entries, and validates the tags.
     ///
     /// # Errors

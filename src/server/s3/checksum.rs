@@ -3,51 +3,222 @@
 //! Recent SDKs send the checksum in a trailer, which `s3s` extracts from the body. Checksums are verified before the
 //! object's manifest is written.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use crc_fast::CrcAlgorithm;
 use futures_util::TryStreamExt as _;
-use quorate_model::objects::{ByteSource, ObjectDigest};
-use s3s::TrailingHeaders;
+use quorate_model::objects::{ByteSource, ChecksumType, ObjectDigest, ObjectLabels};
 use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
+use s3s::{S3Error, S3ErrorCode, S3Result, TrailingHeaders, dto, s3_error};
 
-use super::request::BodyStream;
+use super::request::{BodyStream, header_text};
+use super::response::set_header;
 
-/// An upload whose body does not match its declared length or checksum. The stored object is
-/// unchanged, and a retry is safe.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ChecksumError {
-    /// The body does not match a checksum that the client sent.
-    #[error(
-        "{name} mismatch: expected {expected}, computed {found}; the body may have been corrupted in transit; \
-         retry the upload"
-    )]
-    Mismatch {
-        /// The name of the checksum header.
-        name: String,
-        /// The checksum that the client sent.
-        expected: String,
-        /// The checksum of the received bytes.
-        found: String,
-    },
-    /// A declared checksum is missing or is not valid base64.
-    #[error("cannot verify {name}: the checksum is missing or is not valid base64")]
-    Invalid {
-        /// The name of the checksum header.
-        name: String,
-    },
-    /// The length of the body differs from the declared length.
-    #[error("body length mismatch: the request declared a length of {expected}, but the actual length is {found}")]
-    LengthMismatch {
-        /// The number of bytes received.
-        found: u64,
-        /// The number of bytes that the client declared.
-        expected: u64,
-    },
+pub(super) const ALGORITHM_HEADER: &str = "x-amz-checksum-algorithm";
+pub(super) const TYPE_HEADER: &str = "x-amz-checksum-type";
+const SDK_ALGORITHM: &str = "x-amz-sdk-checksum-algorithm";
+const MD5: &str = "content-md5";
+const TRAILER: &str = "x-amz-trailer";
+const LENGTH: &str = "x-amz-decoded-content-length";
+const PREFIX: &str = "x-amz-checksum-";
+/// The name and the header of each supported checksum algorithm.
+pub(super) const ALGORITHMS: [(&str, &str); 5] = [
+    ("crc32", "x-amz-checksum-crc32"),
+    ("crc32c", "x-amz-checksum-crc32c"),
+    ("crc64nvme", "x-amz-checksum-crc64nvme"),
+    ("sha1", "x-amz-checksum-sha1"),
+    ("sha256", "x-amz-checksum-sha256"),
+];
+/// The algorithms for which the checksums of parts can be combined into a full-object checksum.
+pub(super) const CRC_ALGORITHMS: [(&str, CrcAlgorithm); 3] = [
+    ("crc32", CrcAlgorithm::Crc32IsoHdlc),
+    ("crc32c", CrcAlgorithm::Crc32Iscsi),
+    ("crc64nvme", CrcAlgorithm::Crc64Nvme),
+];
+
+/// Returns the header name of a supported algorithm.
+pub(super) fn checksum_header(algorithm: &str) -> Option<&'static str> {
+    ALGORITHMS.iter().find(|(name, _)| *name == algorithm).map(|(_, header)| *header)
+}
+
+/// Returns the algorithm of a supported checksum header, or `None` for any other header.
+pub(super) fn checksum_name(header: &str) -> Option<&'static str> {
+    ALGORITHMS.iter().find(|(_, known)| known.eq_ignore_ascii_case(header)).map(|(name, _)| *name)
+}
+
+/// Returns the algorithm of the checksum that a request asks the server to compute.
+pub(super) fn parse_algorithm(headers: &HeaderMap) -> S3Result<Option<&'static str>> {
+    let parse = |text| checksum_name(&format!("{PREFIX}{text}")).ok_or_else(|| unsupported(text));
+    header_text(headers, ALGORITHM_HEADER).map(parse).transpose()
+}
+
+fn unsupported(name: &str) -> S3Error {
+    s3_error!(NotImplemented, "{name}: checksum algorithm not supported; use CRC32, CRC32C, CRC64NVME, SHA1 or SHA256")
+}
+
+pub(super) const fn type_name(checksum_type: ChecksumType) -> &'static str {
+    match checksum_type {
+        ChecksumType::Composite => dto::ChecksumType::COMPOSITE,
+        ChecksumType::FullObject => dto::ChecksumType::FULL_OBJECT,
+    }
+}
+
+pub(super) fn parse_type(headers: &HeaderMap) -> S3Result<Option<ChecksumType>> {
+    match header_text(headers, TYPE_HEADER).map(str::to_ascii_uppercase).as_deref() {
+        None => Ok(None),
+        Some(dto::ChecksumType::COMPOSITE) => Ok(Some(ChecksumType::Composite)),
+        Some(dto::ChecksumType::FULL_OBJECT) => Ok(Some(ChecksumType::FullObject)),
+        Some(_) => Err(s3_error!(InvalidRequest, "invalid {TYPE_HEADER}; use COMPOSITE or FULL_OBJECT")),
+    }
+}
+
+/// Returns the names of a request's checksum headers, and of its announced trailers.
+fn declared_names(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let names = headers.iter().filter(|(_, value)| !value.is_empty()).map(|(name, _)| name.as_str());
+    let names = names.filter(|name| !matches!(name.strip_prefix(PREFIX), None | Some("algorithm" | "mode" | "type")));
+    names.chain(header_text(headers, TRAILER).into_iter().flat_map(|names| names.split(',').map(str::trim)))
+}
+
+/// Checks that a request declares at most one checksum, and that its algorithm is supported.
+pub(super) fn validate_checksum_headers(headers: &HeaderMap) -> S3Result<()> {
+    let mut declared = None;
+    for name in declared_names(headers) {
+        checksum_name(name).ok_or_else(|| unsupported(name))?;
+        if let Some(other) = declared.replace(name) {
+            return Err(s3_error!(InvalidRequest, "the request has both {other} and {name}; send only one checksum"));
+        }
+    }
+    if declared.is_none() && header_text(headers, SDK_ALGORITHM).is_some() {
+        return Err(s3_error!(InvalidRequest, "{SDK_ALGORITHM} needs an {PREFIX}* header or trailer"));
+    }
+    Ok(())
+}
+
+/// The checksum of an object or a part.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Checksum<'a> {
+    pub(super) algorithm: &'static str,
+    /// The value in base64. That of a composite checksum ends with a hyphen and the number of parts.
+    pub(super) value: &'a str,
+}
+
+impl<'a> Checksum<'a> {
+    /// Returns the checksum that is stored with an object.
+    pub(super) fn of(labels: &'a ObjectLabels) -> Option<Self> {
+        Self::all(&labels.headers).next()
+    }
+
+    /// Returns the checksum with this algorithm among stored headers.
+    pub(super) fn find(headers: &'a BTreeMap<String, String>, algorithm: &str) -> Option<Self> {
+        Self::all(headers).find(|checksum| checksum.algorithm == algorithm)
+    }
+
+    fn all(headers: &'a BTreeMap<String, String>) -> impl Iterator<Item = Self> {
+        headers.iter().filter_map(|(name, value)| Some(Self { algorithm: checksum_name(name)?, value }))
+    }
+
+    /// Returns the type of an object's checksum.
+    pub(super) fn type_element(self) -> dto::ChecksumType {
+        let checksum_type = if self.value.contains('-') { ChecksumType::Composite } else { ChecksumType::FullObject };
+        dto::ChecksumType::from_static(type_name(checksum_type))
+    }
+
+    pub(super) fn set_header(self, headers: &mut HeaderMap) {
+        set_header(headers, checksum_header(self.algorithm).expect("the algorithm is supported"), self.value);
+    }
+}
+
+/// Returns an `s3s` document with an optional [`Checksum`] in the field for its algorithm.
+macro_rules! with_checksum {
+    ($document:expr, $checksum:expr) => {{
+        let (mut document, checksum) = ($document, $checksum);
+        let value = |name| checksum.filter(|it| it.algorithm == name).map(|it| it.value.to_owned());
+        document.checksum_crc32 = value("crc32");
+        document.checksum_crc32c = value("crc32c");
+        document.checksum_crc64nvme = value("crc64nvme");
+        document.checksum_sha1 = value("sha1");
+        document.checksum_sha256 = value("sha256");
+        document
+    }};
+}
+pub(super) use with_checksum;
+
+/// The checksums and length that a request declares for its body. The default declares nothing.
+#[derive(Default)]
+pub(super) struct ExpectedChecksums {
+    length: Option<u64>,
+    md5: Option<String>,
+    algorithm: Option<&'static str>,
+    /// The checksum with `algorithm`, unless it is in `trailers`.
+    value: Option<String>,
+    trailers: Option<TrailingHeaders>,
+}
+
+impl ExpectedChecksums {
+    /// Reads headers that have passed [`validate_checksum_headers`].
+    pub(super) fn from_request(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
+        let algorithm = declared_names(headers).find_map(checksum_name);
+        Self {
+            length: header_text(headers, LENGTH).and_then(|length| length.parse().ok()),
+            md5: headers.get(MD5).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()),
+            algorithm,
+            value: algorithm.and_then(|algorithm| declared_value(headers, algorithm)),
+            trailers,
+        }
+    }
+
+    pub(super) const fn algorithm(&self) -> Option<&'static str> {
+        self.algorithm
+    }
+
+    /// Removes the checksum if it was sent as a header, and returns its algorithm and value.
+    pub(super) fn take_header(&mut self) -> Option<(&'static str, String)> {
+        let value = self.value.take()?;
+        Some((self.algorithm.take()?, value))
+    }
+
+    fn verify(&self, length: u64, md5: &[u8], computed: &BTreeMap<String, String>) -> S3Result<()> {
+        if let Some(expected) = self.length.filter(|expected| *expected != length) {
+            return Err(s3_error!(
+                IncompleteBody,
+                "the request declared a body length of {expected}, but the actual length is {length}"
+            ));
+        }
+        if let Some(expected) = &self.md5 {
+            compare(MD5, expected.trim(), &STANDARD.encode(md5))?;
+        }
+        let Some(algorithm) = self.algorithm else { return Ok(()) };
+        let trailer = || self.trailers.as_ref()?.read(|trailers| declared_value(trailers, algorithm))?;
+        let found = computed.iter().find(|(name, _)| checksum_name(name) == Some(algorithm));
+        let (name, found) = found.expect("the hasher computes the declared checksum");
+        compare(name, &self.value.clone().or_else(trailer).unwrap_or_default(), found)
+    }
+}
+
+fn declared_value(headers: &HeaderMap, algorithm: &str) -> Option<String> {
+    Some(header_text(headers, checksum_header(algorithm)?)?.trim().to_owned())
+}
+
+fn compare(name: &str, expected: &str, found: &str) -> S3Result<()> {
+    if expected == found {
+        return Ok(());
+    }
+    if expected.len() != found.len() || STANDARD.decode(expected).is_err() {
+        let code = if name == MD5 { S3ErrorCode::InvalidDigest } else { S3ErrorCode::InvalidRequest };
+        let message = format!("{name} is missing or is not valid base64 of {} characters", found.len());
+        return Err(S3Error::with_message(code, message));
+    }
+    Err(s3_error!(
+        BadDigest,
+        "{name} mismatch: expected {expected}, computed {found}; the body may have been corrupted in transit; retry \
+         the upload"
+    ))
 }
 
 /// A shared handle that computes the MD5 and other checksums of a streaming body.
@@ -61,78 +232,15 @@ struct HasherState {
     bytes: u64,
 }
 
-/// The checksums and length that a request declares for its body, in headers or trailers.
-pub(super) struct ExpectedChecksums {
-    headers: HeaderMap,
-    trailers: Option<TrailingHeaders>,
-    /// Header names of checksums to compute without verifying, for a copied object.
-    compute_only: Vec<String>,
-}
-
-const MD5: &str = "content-md5";
-const TRAILER: &str = "x-amz-trailer";
-const LENGTH: &str = "x-amz-decoded-content-length";
-const PREFIX: &str = "x-amz-checksum-";
-/// The supported checksum algorithms, as suffixes of `x-amz-checksum-` headers.
-const ALGORITHMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
-
-/// Returns the header name for a checksum algorithm, such as `x-amz-checksum-crc32`.
-pub(super) fn checksum_header(algorithm: &str) -> String {
-    format!("{PREFIX}{algorithm}")
-}
-
-/// Returns the algorithm of a supported checksum header, or `None` for any other header.
-pub(super) fn checksum_name(header: &str) -> Option<&str> {
-    header.strip_prefix(PREFIX).filter(|algorithm| ALGORITHMS.contains(algorithm))
-}
-
-/// Returns the name of the first checksum header or trailer that uses an unsupported algorithm.
-pub(super) fn unknown_checksum(headers: &HeaderMap) -> Option<&str> {
-    let trailers = headers.get_all(TRAILER).iter().filter_map(|names| names.to_str().ok());
-    let mut names = headers.keys().map(HeaderName::as_str).chain(trailers.flat_map(|names| names.split(',')));
-    let is_known =
-        |algorithm: &str| ALGORITHMS.contains(&algorithm) || ["algorithm", "mode", "type"].contains(&algorithm);
-    names.find(|name| name.trim().strip_prefix(PREFIX).is_some_and(|algorithm| !is_known(algorithm)))
-}
-
-impl ExpectedChecksums {
-    pub(super) fn from_request(headers: &HeaderMap, trailers: Option<TrailingHeaders>) -> Self {
-        Self { headers: headers.clone(), trailers, compute_only: Vec::new() }
-    }
-
-    /// Creates the settings for a server-side copy, which verifies nothing and computes the named checksum headers.
-    pub(super) fn for_copy(compute_only: impl IntoIterator<Item = String>) -> Self {
-        Self { headers: HeaderMap::new(), trailers: None, compute_only: compute_only.into_iter().collect() }
-    }
-
-    /// Returns the client's checksums, to be echoed in the response after the body is verified.
-    pub(super) fn response_headers(&self) -> HeaderMap {
-        let names = ALGORITHMS.iter().map(|algorithm| checksum_header(algorithm));
-        let header = |name: String| {
-            let value = HeaderValue::try_from(self.checksum(&name)?).ok()?;
-            Some((HeaderName::try_from(name).ok()?, value))
-        };
-        names.filter_map(header).collect()
-    }
-
-    /// Returns the value of the checksum `name` from the request's headers or trailers.
-    fn checksum(&self, name: &str) -> Option<String> {
-        let text = |headers: &HeaderMap| headers.get(name)?.to_str().ok().map(|value| value.trim().to_owned());
-        text(&self.headers).or_else(|| self.trailers.as_ref().and_then(|trailers| trailers.read(text).flatten()))
-    }
-
-    fn has(&self, name: &str) -> bool {
-        let trailer = self.headers.get_all(TRAILER).iter().filter_map(|value| value.to_str().ok());
-        self.headers.contains_key(name)
-            || self.compute_only.iter().any(|candidate| candidate == name)
-            || trailer.flat_map(|names| names.split(',')).any(|found| found.trim() == name)
-    }
-}
-
 impl BodyHasher {
-    /// Creates a hasher for MD5 and all checksum algorithms that the request declares.
+    /// Creates a hasher for MD5 and the checksum that the request declares.
     pub(super) fn new(declared: &ExpectedChecksums) -> Self {
-        let has = |name: &str| declared.has(&checksum_header(name));
+        Self::with_algorithms(declared, &[])
+    }
+
+    /// Like [`Self::new`], but also computes `algorithms`.
+    pub(super) fn with_algorithms(declared: &ExpectedChecksums, algorithms: &[&str]) -> Self {
+        let has = |name: &str| declared.algorithm == Some(name) || algorithms.contains(&name);
         let checksums = ChecksumHasher {
             crc32: has("crc32").then(Crc32::new),
             crc32c: has("crc32c").then(Crc32c::new),
@@ -160,41 +268,13 @@ impl BodyHasher {
     pub(super) fn finish(&self, declared: &ExpectedChecksums) -> io::Result<ObjectDigest> {
         let empty = HasherState { md5: Md5::new(), checksums: ChecksumHasher::default(), bytes: 0 };
         let state = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), empty);
-        let length = declared.headers.get(LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        if let Some(expected) = length.filter(|expected| *expected != state.bytes) {
-            return Err(io::Error::other(ChecksumError::LengthMismatch { found: state.bytes, expected }));
-        }
-        let md5 = state.md5.finalize();
-        let checksums = state.checksums.finalize();
-        let of_md5 = declared.has(MD5).then(|| STANDARD.encode(md5));
-        let found = [
-            (MD5.to_owned(), of_md5),
-            (checksum_header("crc32"), checksums.checksum_crc32),
-            (checksum_header("crc32c"), checksums.checksum_crc32c),
-            (checksum_header("sha1"), checksums.checksum_sha1),
-            (checksum_header("sha256"), checksums.checksum_sha256),
-            (checksum_header("crc64nvme"), checksums.checksum_crc64nvme),
-        ];
-        let mut object_digest = ObjectDigest::from(hex(&md5));
-        for (name, found) in found {
-            let Some(found) = found else { continue };
-            if name != MD5 {
-                object_digest.headers.insert(name.clone(), found.clone());
-            }
-            if declared.compute_only.contains(&name) {
-                continue;
-            }
-            let Some(expected) = declared.checksum(&name) else {
-                return Err(io::Error::other(ChecksumError::Invalid { name }));
-            };
-            if STANDARD.decode(&expected).is_err() {
-                return Err(io::Error::other(ChecksumError::Invalid { name }));
-            }
-            if expected != found {
-                return Err(io::Error::other(ChecksumError::Mismatch { name, expected, found }));
-            }
-        }
-        Ok(object_digest)
+        let (md5, all) = (state.md5.finalize(), state.checksums.finalize());
+        let values =
+            [all.checksum_crc32, all.checksum_crc32c, all.checksum_crc64nvme, all.checksum_sha1, all.checksum_sha256];
+        let computed = ALGORITHMS.into_iter().zip(values);
+        let headers = computed.filter_map(|((_, header), value)| value.map(|it| (header.to_owned(), it))).collect();
+        declared.verify(state.bytes, &md5, &headers).map_err(io::Error::other)?;
+        Ok(ObjectDigest { headers, ..hex(&md5).into() })
     }
 }
 
@@ -223,13 +303,10 @@ pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn declared(headers: &[(&'static str, &str)]) -> ExpectedChecksums {
-        let headers = headers.iter().map(|(name, value)| ((*name).try_into().unwrap(), value.parse().unwrap()));
-        ExpectedChecksums::from_request(&headers.collect(), None)
-    }
-
     fn verify(headers: &[(&'static str, &str)]) -> Result<String, String> {
-        let declared = declared(headers);
+        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        validate_checksum_headers(&headers).map_err(|error| error.to_string())?;
+        let declared = ExpectedChecksums::from_request(&headers, None);
         let hasher = BodyHasher::new(&declared);
         hasher.update(b"hel");
         hasher.update(b"lo");
@@ -244,11 +321,9 @@ mod tests {
             verify(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkg=="), ("x-amz-checksum-crc32", "NhCmhg==")]).unwrap(),
             HELLO
         );
-        let (copied, checksum) =
-            (ExpectedChecksums::for_copy(Some("x-amz-checksum-crc32".to_owned())), "NhCmhg==".to_owned());
-        let hasher = BodyHasher::new(&copied);
-        hasher.update(b"hello");
-        assert_eq!(hasher.finish(&copied).unwrap().headers, [("x-amz-checksum-crc32".to_owned(), checksum)].into());
+        let two = [("x-amz-checksum-crc32", "NhCmhg=="), (TRAILER, "X-Amz-Checksum-Sha1")];
+        assert!(verify(&two).unwrap_err().contains("only one checksum"));
+        assert!(verify(&[(SDK_ALGORITHM, "CRC32")]).unwrap_err().contains("header or trailer"));
         assert!(verify(&[("content-md5", "XUFAKrxLKna5cZ2REBfFkA==")]).unwrap_err().contains("content-md5 mismatch"));
         assert!(
             verify(&[("x-amz-checksum-crc32", "NhCmhw==")])

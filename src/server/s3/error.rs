@@ -2,11 +2,10 @@
 
 use std::fmt::Display;
 
-use quorate_model::objects::{NameError, ObjectCondition, ObjectError};
+use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError, TagError};
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
 
-use super::checksum::ChecksumError;
 use super::error_xml;
 
 /// Converts an object store error to the corresponding S3 error code and message.
@@ -44,7 +43,15 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,
         ObjectError::Name(_) | ObjectError::InvalidSnapshot(_) => Code::InvalidArgument,
-        ObjectError::Labels(_) => Code::MetadataTooLarge,
+        ObjectError::Labels(LabelError::Tags(TagError::TooMany(_))) => {
+            return S3Error::with_message(Code::Custom("BadRequest".into()), "Object tags cannot be greater than 10");
+        }
+        ObjectError::Labels(LabelError::Tags(TagError::ReservedKey)) => {
+            return S3Error::with_message(Code::InvalidTag, "Your TagKey cannot be prefixed with aws:");
+        }
+        ObjectError::Labels(LabelError::Tags(_)) => Code::InvalidTag,
+        ObjectError::Labels(LabelError::Headers(_) | LabelError::Entries(_)) => Code::RequestHeaderSectionTooLarge,
+        ObjectError::Labels(LabelError::Metadata(_)) => Code::MetadataTooLarge,
         ObjectError::NoSuchUpload | ObjectError::UploadAbandoned => Code::NoSuchUpload,
         ObjectError::NoSuchPart(_) => Code::InvalidPart,
         ObjectError::InvalidPartOrder => Code::InvalidPartOrder,
@@ -65,14 +72,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
 
 /// Converts the error of a body stream or of its verification.
 pub(super) fn body_error(error: std::io::Error) -> S3Error {
-    error.downcast().unwrap_or_else(|error| {
-        let code = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(ChecksumError::Mismatch { .. }) => S3ErrorCode::BadDigest,
-            Some(ChecksumError::Invalid { .. }) => S3ErrorCode::InvalidDigest,
-            Some(ChecksumError::LengthMismatch { .. }) | None => S3ErrorCode::IncompleteBody,
-        };
-        S3Error::with_message(code, error.to_string())
-    })
+    error.downcast().unwrap_or_else(|error| S3Error::with_message(S3ErrorCode::IncompleteBody, error.to_string()))
 }
 
 /// Returns an `InvalidArgument` error that names the header or parameter and its value.

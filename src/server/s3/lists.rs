@@ -3,18 +3,18 @@
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_model::objects::{ListOptions, ObjectInfo, ObjectLabels, ObjectListing};
+use quorate_model::objects::{ListOptions, ObjectInfo, ObjectListing};
 use s3s::S3Result;
 use s3s::dto::{
-    ChecksumAlgorithm, CommonPrefix, ETag, EncodingType, ListObjectVersionsOutput, ListObjectsOutput,
-    ListObjectsV2Output, Object, ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
+    CommonPrefix, ETag, EncodingType, ListObjectVersionsOutput, ListObjectsOutput, ListObjectsV2Output, Object,
+    ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
 };
 
 use super::buckets::owner;
-use super::checksum::checksum_name;
+use super::checksum::Checksum;
 use super::error::{invalid_argument, to_s3_error};
 use super::objects::{NULL_VERSION, check_version_id};
-use super::query::Query;
+use super::query::{Query, parse_integer};
 use super::request::S3Request;
 use super::response::{self, to_i64, to_timestamp, url_encode};
 
@@ -58,10 +58,12 @@ impl KeyEncoding {
     }
 
     fn object(self, info: &ObjectInfo, owner: Option<Owner>) -> Object {
+        let checksum = Checksum::of(&info.labels);
         Object {
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             owner,
-            checksum_algorithm: checksum_algorithms(&info.labels),
+            checksum_algorithm: checksum.map(|checksum| vec![checksum.algorithm.to_uppercase().into()]),
+            checksum_type: checksum.map(Checksum::type_element),
             key: Some(self.encode(&info.name)),
             size: to_i64(info.size),
             e_tag: Some(ETag::Strong(info.etag.clone())),
@@ -76,11 +78,15 @@ impl KeyEncoding {
     }
 }
 
-/// Returns the AWS names of the checksum algorithms stored with an object, or `None` if there are none.
-fn checksum_algorithms(labels: &ObjectLabels) -> Option<Vec<ChecksumAlgorithm>> {
-    let names = labels.headers.keys().filter_map(|name| checksum_name(name));
-    let names: Vec<_> = names.map(|name| ChecksumAlgorithm::from(name.to_uppercase())).collect();
-    (!names.is_empty()).then_some(names)
+/// Parses the value of the optional parameter or header `name`, which must be a non-negative integer.
+pub(super) fn parse_count(name: &str, text: Option<&str>) -> S3Result<Option<i32>> {
+    let Some(text) = text else { return Ok(None) };
+    match parse_integer(name, text)? {
+        count @ 0.. => Ok(Some(count)),
+        _ => {
+            Err(invalid_argument(name, text, &format!("Argument {name} must be an integer between 0 and {}", i32::MAX)))
+        }
+    }
 }
 
 /// The size of a page of a listing.
@@ -95,11 +101,12 @@ pub(super) struct PageSize {
 impl PageSize {
     /// Parses the optional parameter `name`.
     pub(super) fn parse(query: &Query, name: &str) -> S3Result<Self> {
-        let requested = query.integer(name)?.unwrap_or(PAGE_SIZE_MAX);
-        let limit = usize::try_from(requested.min(PAGE_SIZE_MAX)).map_err(|_| {
-            invalid_argument(name, requested, &format!("Argument {name} must be an integer between 0 and {}", i32::MAX))
-        })?;
-        Ok(Self { requested, limit })
+        parse_count(name, query.get(name)).map(Self::new)
+    }
+
+    pub(super) fn new(requested: Option<i32>) -> Self {
+        let requested = requested.unwrap_or(PAGE_SIZE_MAX);
+        Self { requested, limit: usize::try_from(requested.min(PAGE_SIZE_MAX)).unwrap_or(0) }
     }
 }
 

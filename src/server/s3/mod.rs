@@ -23,7 +23,6 @@ mod address;
 mod auth;
 mod buckets;
 mod checksum;
-mod complete_multipart;
 mod error;
 mod error_xml;
 mod lists;

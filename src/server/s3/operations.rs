@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::address::{ADDRESSING_HINT, S3Address};
-use super::checksum::unknown_checksum;
+use super::checksum::validate_checksum_headers;
 use super::error::invalid_argument;
 use super::objects::COPY_SOURCE;
 use super::query::Query;
@@ -80,11 +80,15 @@ operations! {
     HeadObject: HEAD Object "", Read, objects::head, READ_PARAMETERS, [];
     PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, CONDITIONS];
     PostObject: POST Bucket "", Write, objects::post,
-        ["redirect", "success_action_redirect", "success_action_status"], [BODY, NEW_OBJECT];
+        ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT];
     CopyObject: PUT Copy "", Write, objects::copy, [], [SOURCE, NEW_OBJECT, CONDITIONS, COPY_OPTIONS];
     DeleteObject: DELETE Object "", Write, objects::delete, ["versionId"], [CONDITIONS];
     DeleteObjects: POST Bucket "delete", Write, objects::delete_many, [], [BODY];
-    GetObjectTagging: GET Object "tagging", Read, objects::tags, ["versionId"], [];
+    GetObjectTagging: GET Object "tagging", Read, objects::get_tags, ["versionId"], [];
+    PutObjectTagging: PUT Object "tagging", Write, objects::put_tags, ["versionId"], [BODY];
+    DeleteObjectTagging: DELETE Object "tagging", Write, objects::delete_tags, ["versionId"], [];
+    GetObjectAttributes: GET Object "attributes", Read, objects::attributes,
+        ["versionId"], [&["x-amz-max-parts", "x-amz-object-attributes", "x-amz-part-number-marker"]];
 
     ListObjects: GET Bucket "", Read, lists::objects,
         ["delimiter", "encoding-type", "marker", "max-keys", "prefix"], [];
@@ -125,7 +129,7 @@ const READ_PARAMETERS: [&str; 8] = [
 ];
 
 const BODY: &[&str] = &["x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-amz-trailer"];
-const NEW_OBJECT: &[&str] = &["x-amz-meta-"];
+const NEW_OBJECT: &[&str] = &["x-amz-meta-", "x-amz-tagging"];
 const CONDITIONS: &[&str] = &["if-match", "if-none-match"];
 const SOURCE: &[&str] = &[
     COPY_SOURCE,
@@ -223,12 +227,7 @@ impl Operation {
             let value = value.map_err(|_| invalid_argument(name, "", "the value of the header is not valid UTF-8"))?;
             self.validate_header(name, value)?;
         }
-        match unknown_checksum(headers) {
-            Some(name) => {
-                Err(s3_error!(NotImplemented, "{name}: checksum algorithm not supported; use CRC32 or SHA256"))
-            }
-            None => Ok(()),
-        }
+        validate_checksum_headers(headers)
     }
 
     fn accepts_parameter(&self, name: &str) -> bool {

@@ -55,14 +55,18 @@ impl Query {
 
     /// Parses the value of an optional integer parameter.
     pub(super) fn integer<T: FromStr>(&self, name: &str) -> S3Result<Option<T>> {
-        let invalid =
-            |text| invalid_argument(name, text, &format!("Provided {name} not an integer or within integer range"));
-        self.get(name).map(|text| text.parse().map_err(|_| invalid(text))).transpose()
+        self.get(name).map(|text| parse_integer(name, text)).transpose()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
+}
+
+/// Parses the value of the integer parameter or header `name`.
+pub(super) fn parse_integer<T: FromStr>(name: &str, text: &str) -> S3Result<T> {
+    text.parse()
+        .map_err(|_| invalid_argument(name, text, &format!("Provided {name} not an integer or within integer range")))
 }
 
 /// Decodes the percent escapes of a URL component.

@@ -79,7 +79,9 @@ impl S3Cluster {
 
 #[test]
 fn boto3_supported_operations_succeed_and_unsupported_ones_fail() {
-    S3Cluster::start(ClusterOptions::SMALL).run_script("operations.py");
+    let s3 = S3Cluster::start(ClusterOptions::SMALL);
+    s3.run_script("operations.py");
+    s3.run_script("tags_and_checksums.py");
 }
 
 #[test]

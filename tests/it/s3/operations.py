@@ -1,12 +1,10 @@
 """Tests the supported S3 operations with boto3. Usage: python3 operations.py ENDPOINT ACCESS_KEY SECRET_KEY"""
 
-import base64
 import hashlib
 import os
 import tempfile
 import urllib.error
 import urllib.request
-import zlib
 
 from botocore.exceptions import ClientError
 from client import client
@@ -100,22 +98,6 @@ assert [found["Key"] for found in s3.list_multipart_uploads(Bucket="photos")["Up
 assert [found["Size"] for found in s3.list_parts(Bucket="photos", Key="aborted", UploadId=upload)["Parts"]] == [1]
 s3.abort_multipart_upload(Bucket="photos", Key="aborted", UploadId=upload)
 expect_error("NoSuchUpload", s3.upload_part, Bucket="photos", Key="aborted", UploadId=upload, PartNumber=1, Body=b"x")
-
-# Completing an upload verifies the object's checksum: either a CRC of all bytes or a CRC of the parts' CRCs.
-crc = lambda data: zlib.crc32(data).to_bytes(4, "big")
-text = lambda data: base64.b64encode(data).decode()
-bodies = [os.urandom(5 << 20), b"end"]
-for checksum in (text(crc(b"".join(bodies))), text(crc(b"".join(map(crc, bodies)))) + "-2"):
-    at = {"Bucket": "photos", "Key": "summed"}
-    at["UploadId"] = s3.create_multipart_upload(**at, ChecksumAlgorithm="CRC32")["UploadId"]
-    parts = [{"PartNumber": number, "ChecksumCRC32": text(crc(data))} for number, data in enumerate(bodies, 1)]
-    parts = [part | {"ETag": s3.upload_part(**at, **part, Body=data)["ETag"]} for part, data in zip(parts, bodies)]
-    complete = lambda parts=parts, **args: s3.complete_multipart_upload(**at, MultipartUpload={"Parts": parts}, **args)
-    expect_error("BadDigest", complete, parts=parts[:1], ChecksumCRC32=checksum)
-    expect_error("BadDigest", complete, parts=[parts[0], parts[1] | {"ChecksumCRC32": "AAAAAA=="}])
-    expect_error("IncompleteBody", complete, MpuObjectSize=7)
-    complete(ChecksumCRC32=checksum, MpuObjectSize=(5 << 20) + 3)
-    s3.delete_object(Bucket="photos", Key="summed")
 
 # Pagination and common prefixes in both versions of ListObjects.
 names = sorted(f"list/{group}/{number}" for group in ("a", "b+c") for number in range(7)) + ["list/z &<"]

@@ -125,15 +125,26 @@ impl Site {
         }
         self.s3.request("PUT", "/photos/copy", Some("/photos/large"), &[]).expect(200);
         self.s3.request("POST", "/photos/unfinished?uploads=", None, &[]).expect(200);
-        let upload = self.s3.request("POST", "/photos/multipart?uploads=", None, &[]).expect(200);
+        self.s3.request("PUT", "/photos/part", None, &pattern(5 << 20)).expect(200);
+        let algorithm = Some(("x-amz-checksum-algorithm", "SHA256"));
+        let upload = self.s3.request_with("POST", "/photos/multipart?uploads=", algorithm, &[]).expect(200);
         let upload = elements(&upload.body, "UploadId").concat();
-        let parts = [(1, 5 << 20), (3, 1000)].map(|(part, bytes)| {
+        let parts = [(1, "/photos/part"), (2, "/photos/tiny")].map(|(part, source)| {
             let target = format!("/photos/multipart?partNumber={part}&uploadId={upload}");
-            self.s3.request("PUT", &target, None, &pattern(bytes)).expect(200);
-            format!("<Part><PartNumber>{part}</PartNumber></Part>")
+            let copied = self.s3.request("PUT", &target, Some(source), &[]).expect(200).body;
+            let fields = ["ETag", "ChecksumSHA256"].map(|tag| format!("<{tag}>{}</{tag}>", elements(&copied, tag)[0]));
+            format!("<Part><PartNumber>{part}</PartNumber>{}</Part>", fields.concat())
         });
+        self.run("object rm photos/part");
         let parts = format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", parts.concat());
         self.s3.request("POST", &format!("/photos/multipart?uploadId={upload}"), None, parts.as_bytes()).expect(200);
+        self.tag_object("photos/multipart", "kept");
+    }
+
+    /// Sets the only tag of the object `BUCKET/NAME`.
+    pub(crate) fn tag_object(&self, path: &str, value: &str) {
+        let tags = format!("<Tagging><TagSet><Tag><Key>state</Key><Value>{value}</Value></Tag></TagSet></Tagging>");
+        self.s3.request("PUT", &format!("/{path}?tagging="), None, tags.as_bytes()).expect(200);
     }
 
     /// Returns sorted lines that describe all table settings, versions of items, buckets and objects.
@@ -148,7 +159,7 @@ impl Site {
         lines
     }
 
-    /// Returns a line for each object of a bucket, with its entry in the S3 listing, its headers and its hash.
+    /// Returns a line for each object of a bucket, with its entry in the S3 listing, its labels and its hash.
     pub(crate) fn objects(&self, bucket: &str) -> Vec<String> {
         let listing = self.s3.request("GET", &format!("/{bucket}"), None, &[]).expect(200).body;
         assert_eq!(elements(&listing, "IsTruncated"), ["false"]);
@@ -158,6 +169,16 @@ impl Site {
             let mut line = format!("{} {:x}", fields.join(" "), xxh3_64(&object.body));
             for name in ["etag", "last-modified", "content-type", "x-amz-meta-camera"] {
                 write!(line, " {}", object.header(name).unwrap_or("-")).expect("a string grows");
+            }
+            if object.header("x-amz-tagging-count").is_some() {
+                let tags = self.s3.request("GET", &format!("/{bucket}/{}?tagging=", fields[0]), None, &[]).expect(200);
+                line.extend(elements(&tags.body, "Tag"));
+            }
+            if entry.contains("<ChecksumType>") {
+                let target = format!("/{bucket}/{}?attributes=", fields[0]);
+                let names = Some(("x-amz-object-attributes", "Checksum,ObjectParts"));
+                let attributes = self.s3.request_with("GET", &target, names, &[]).expect(200).body;
+                line.extend(["Checksum", "Part"].map(|tag| elements(&attributes, tag).concat()));
             }
             line
         };

@@ -126,3 +126,18 @@ async fn many_concurrent_tag_changes_all_succeed() {
     fixture.memory.interleave(0);
     assert_eq!(fixture.tags().len(), 1);
 }
+
+#[test]
+fn page_of_objects_with_large_tags_ends_early() {
+    let fixture = Fixture::new();
+    for name in (0..400).map(|n| n.to_string()) {
+        fixture.put(&name, &Bytes::new()).unwrap();
+        poll_once(fixture.objects.set_tags((&fixture.bucket, &object_name(&name)), largest_tags())).unwrap();
+    }
+    let list = |after| {
+        let options = ListOptions { after, limit: 1_000, ..ListOptions::default() };
+        poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap()
+    };
+    let first = list(String::new());
+    assert_eq!((first.objects.len(), list(first.next.unwrap()).objects.len()), (350, 50));
+}

@@ -7,10 +7,10 @@ use s3s::dto::{CopyObjectResult, ETag};
 use s3s::{S3Result, s3_error};
 
 use super::conditions::check_copy_source;
-use super::{body_stream, check_version_id, parse_labels, write_condition};
+use super::{body_stream, check_version_id, parse_labels, parse_tags, write_condition};
 use crate::api::item_store::NodeItemStore;
 use crate::s3::address::{bucket_name, object_name};
-use crate::s3::checksum::{BodyHasher, ExpectedChecksums, checksum_header, checksum_name};
+use crate::s3::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm, with_checksum};
 use crate::s3::error::{invalid_argument, to_s3_error};
 use crate::s3::query::percent_decode;
 use crate::s3::request::{S3Request, header_text};
@@ -64,12 +64,15 @@ pub(in crate::s3) async fn copy(request: &S3Request) -> S3Result<Response> {
         ));
     }
     let mut labels = if replaces { parse_labels(&request.headers)? } else { source.info().labels.clone() };
+    labels.tags = match request.header_choice("x-amz-tagging-directive", &["COPY", "REPLACE"])? {
+        Some("REPLACE") => parse_tags(request)?,
+        _ => source.info().labels.tags.clone(),
+    };
     // Recompute the checksums, because the bytes could be corrupted during the copy.
     labels.headers.retain(|name, _| checksum_name(name).is_none());
-    let source_checksum = source.info().labels.headers.keys().find(|name| checksum_name(name).is_some()).cloned();
-    let requested = request.header("x-amz-checksum-algorithm").map(|name| checksum_header(&name.to_lowercase()));
-    let expected = ExpectedChecksums::for_copy(requested.or(source_checksum));
-    let (hasher, size) = (BodyHasher::new(&expected), source.info().size);
+    let inherited = Checksum::of(&source.info().labels).map(|checksum| checksum.algorithm);
+    let (algorithm, expected) = (parse_algorithm(&request.headers)?.or(inherited), ExpectedChecksums::default());
+    let (hasher, size) = (BodyHasher::with_algorithms(&expected, algorithm.as_slice()), source.info().size);
     let condition = write_condition(&request.headers)?;
     // A copy onto itself must not bring back the bytes that a concurrent put has replaced.
     let is_guarded = is_same_object && matches!(condition, ObjectCondition::None | ObjectCondition::Present);
@@ -80,15 +83,12 @@ pub(in crate::s3) async fn copy(request: &S3Request) -> S3Result<Response> {
         other => other,
     };
     let stored = stored.map_err(to_s3_error)?;
-    let checksum = |name: &str| stored.labels.headers.get(&checksum_header(name)).cloned();
-    Ok(response::xml(&CopyObjectResult {
-        checksum_crc32: checksum("crc32"),
-        checksum_crc32c: checksum("crc32c"),
-        checksum_crc64nvme: checksum("crc64nvme"),
-        checksum_sha1: checksum("sha1"),
-        checksum_sha256: checksum("sha256"),
+    let checksum = Checksum::of(&stored.labels);
+    let result = CopyObjectResult {
+        checksum_type: checksum.map(Checksum::type_element),
         e_tag: Some(ETag::Strong(stored.etag)),
         last_modified: Some(to_timestamp(stored.modified)),
         ..Default::default()
-    }))
+    };
+    Ok(response::xml(&with_checksum!(result, checksum)))
 }

@@ -46,10 +46,9 @@ pub(in crate::s3) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels>
     Ok(labels)
 }
 
-/// Returns an object's stored headers and metadata as response headers. Checksums cover the entire object and clients
-/// verify them, so `with_checksums` must be `false` for a range.
-pub(super) fn response_headers(labels: &ObjectLabels, with_checksums: bool) -> HeaderMap {
-    let stored = labels.headers.iter().filter(|(name, _)| with_checksums || checksum_name(name).is_none());
+/// Returns an object's stored headers and metadata as response headers. Omits its checksum.
+pub(super) fn response_headers(labels: &ObjectLabels) -> HeaderMap {
+    let stored = labels.headers.iter().filter(|(name, _)| checksum_name(name).is_none());
     let stored = stored.map(|(name, value)| (name.clone(), Cow::from(value)));
     let metadata =
         labels.metadata.iter().map(|(name, value)| (format!("{METADATA_PREFIX}{name}"), encode_metadata_value(value)));
@@ -78,11 +77,10 @@ mod tests {
         let labels = parse_labels(&headers.into_iter().collect()).unwrap();
         assert_eq!(labels.headers, [("content-encoding".to_owned(), "gzip".to_owned())].into());
         assert_eq!(labels.metadata, [("who".to_owned(), "Tom".to_owned())].into());
-        assert_eq!(response_headers(&labels, false).len(), 3);
+        assert_eq!(response_headers(&labels).len(), 3);
         assert_eq!((&*encode_metadata_value("Tom"), &*encode_metadata_value("\u{e4}")), ("Tom", "=?UTF-8?B?w6Q=?="));
         let checksum = ("x-amz-checksum-crc32".to_owned(), "NhCmhg==".to_owned());
         let labels = ObjectLabels { headers: [checksum].into(), ..ObjectLabels::default() };
-        assert_eq!(response_headers(&labels, false).keys().collect::<Vec<_>>(), [CONTENT_TYPE]);
-        assert_eq!(response_headers(&labels, true).len(), 2);
+        assert_eq!(response_headers(&labels).keys().collect::<Vec<_>>(), [CONTENT_TYPE]);
     }
 }

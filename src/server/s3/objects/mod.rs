@@ -1,5 +1,6 @@
 //! S3 operations on objects.
 
+mod attributes;
 mod conditions;
 mod copy;
 mod delete;
@@ -8,13 +9,16 @@ mod labels;
 mod put;
 mod ranges;
 mod read;
+mod tags;
 
+pub(super) use attributes::attributes;
 pub(super) use conditions::write_condition;
 pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source};
 pub(super) use delete::{delete, delete_many};
 pub(super) use labels::{STORED_HEADERS, parse_labels};
-pub(super) use put::{post, put};
-pub(super) use read::{body_stream, get, head, tags};
+pub(super) use put::{post, put, require_length};
+pub(super) use read::{body_stream, get, head};
+pub(super) use tags::{delete_tags, get_tags, parse_tags, put_tags};
 
 use super::error::invalid_argument;
 

@@ -6,16 +6,22 @@ use axum::response::Response;
 use s3s::xml::{SerResult, Serialize, Serializer};
 use s3s::{S3Result, s3_error};
 
-use super::{parse_labels, write_condition};
-use crate::s3::checksum::BodyHasher;
+use super::{parse_labels, parse_tags, write_condition};
+use crate::s3::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
 use crate::s3::error::{invalid_argument, to_s3_error};
 use crate::s3::request::{S3Request, header_text};
 use crate::s3::response::{self, set_etag, set_header, url_encode};
 
-pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+/// Refuses an upload without a declared body, which HTTP would treat as empty.
+pub(in crate::s3) fn require_length(request: &S3Request) -> S3Result<()> {
     if !request.headers.contains_key(CONTENT_LENGTH) && !request.headers.contains_key(TRANSFER_ENCODING) {
         return Err(s3_error!(MissingContentLength, "You must provide the Content-Length HTTP header."));
     }
+    Ok(())
+}
+
+pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+    require_length(request)?;
     let mut response = response::empty(StatusCode::OK);
     *response.headers_mut() = store(request).await?;
     Ok(response)
@@ -59,13 +65,20 @@ pub(in crate::s3) async fn post(request: &S3Request) -> S3Result<Response> {
 
 /// Stores the body as an object, and returns the response headers that describe it.
 async fn store(request: &S3Request) -> S3Result<HeaderMap> {
-    let (labels, condition) = (parse_labels(&request.headers)?, write_condition(&request.headers)?);
+    let (mut labels, condition) = (parse_labels(&request.headers)?, write_condition(&request.headers)?);
+    labels.tags = parse_tags(request)?;
+    request.header_choice(TYPE_HEADER, &["FULL_OBJECT"])?;
     let expected = request.checksums();
-    let hasher = BodyHasher::new(&expected);
+    let hasher =
+        BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
     let (target, body) = ((request.bucket(), request.key()), hasher.wrap(request.take_body()));
     let stored = request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await;
-    let mut headers = expected.response_headers();
-    set_etag(&mut headers, &stored.map_err(to_s3_error)?.etag);
+    let (stored, mut headers) = (stored.map_err(to_s3_error)?, HeaderMap::new());
+    set_etag(&mut headers, &stored.etag);
+    if let Some(checksum) = Checksum::of(&stored.labels) {
+        checksum.set_header(&mut headers);
+        set_header(&mut headers, TYPE_HEADER, checksum.type_element().as_str());
+    }
     Ok(headers)
 }
 

@@ -9,13 +9,13 @@ use axum::response::Response;
 use futures_util::StreamExt as _;
 use quorate_model::objects::Object;
 use s3s::S3Result;
-use s3s::dto::GetObjectTaggingOutput;
 
 use super::conditions::{ReadCondition, evaluate_read};
 use super::labels::response_headers;
 use super::ranges::ObjectRange;
 use crate::api::item_store::NodeItemStore;
 use crate::s3::auth::S3Caller;
+use crate::s3::checksum::{Checksum, TYPE_HEADER};
 use crate::s3::error::{invalid_argument, precondition_failed, to_s3_error};
 use crate::s3::request::{BodyStream, S3Request};
 use crate::s3::response::{self, set_etag, set_header, to_system_time};
@@ -32,13 +32,7 @@ pub(in crate::s3) async fn head(request: &S3Request) -> S3Result<Response> {
     Ok(describe(request, &open(request).await?)?.map(|_| Body::empty()))
 }
 
-/// Returns an empty tag set. Tags are not supported, but clients request them before a multipart copy.
-pub(in crate::s3) async fn tags(request: &S3Request) -> S3Result<Response> {
-    open(request).await?;
-    Ok(response::xml(&GetObjectTaggingOutput::default()))
-}
-
-async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
+pub(super) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)
 }
 
@@ -52,8 +46,7 @@ fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
             Some(ObjectRange::resolve(request.query.integer("partNumber")?, &request.headers, info, object.parts())?)
         }
     };
-    let is_complete = range.as_ref().is_some_and(|range| range.content_range.is_none());
-    let mut headers = response_headers(&info.labels, is_complete && request.header("x-amz-checksum-mode").is_some());
+    let mut headers = response_headers(&info.labels);
     override_headers(request, &mut headers)?;
     set_etag(&mut headers, &info.etag);
     set_header(&mut headers, LAST_MODIFIED, httpdate::fmt_http_date(to_system_time(info.modified)));
@@ -67,6 +60,12 @@ fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
     };
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers.insert(CONTENT_LENGTH, (range.bytes.end - range.bytes.start).into());
+    if request.header("x-amz-checksum-mode").is_some() {
+        add_checksum(&mut headers, object, request.query.integer("partNumber")?, &range.bytes);
+    }
+    if !info.labels.tags.is_empty() {
+        headers.insert("x-amz-tagging-count", info.labels.tags.len().into());
+    }
     if let Some(count) = range.parts_count {
         headers.insert("x-amz-mp-parts-count", count.into());
     }
@@ -77,6 +76,17 @@ fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
     }
     *response.headers_mut() = headers;
     Ok(response)
+}
+
+/// Adds the checksum that covers exactly the selected bytes, if one is stored. Clients verify the body against it.
+fn add_checksum(headers: &mut HeaderMap, object: &Object<NodeItemStore>, part: Option<usize>, bytes: &Range<u64>) {
+    let Some(checksum) = Checksum::of(&object.info().labels) else { return };
+    match part.and_then(|number| object.part_checksums().get(number.checked_sub(1)?)) {
+        Some(value) => Checksum { value, ..checksum }.set_header(headers),
+        None if *bytes == (0..object.info().size) => checksum.set_header(headers),
+        None => return,
+    }
+    set_header(headers, TYPE_HEADER, checksum.type_element().as_str());
 }
 
 /// Applies the `response-*` parameters, whose names the operation table has validated.

@@ -1,0 +1,163 @@
+//! S3 multipart upload operations.
+
+mod complete;
+mod lists;
+
+use std::ops::Range;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+pub(super) use complete::complete;
+pub(super) use lists::{list_parts, list_uploads};
+use quorate_model::objects::{ChecksumMode, ChecksumType, ObjectDigest, ObjectError, PARTS_MAX, Upload};
+use s3s::dto::{CopyPartResult, CreateMultipartUploadOutput, ETag};
+use s3s::{S3Result, s3_error};
+
+use super::checksum::{
+    ALGORITHM_HEADER, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, parse_algorithm,
+    parse_type, type_name, with_checksum,
+};
+use super::error::{invalid_argument, no_such_upload, to_s3_error, to_upload_error};
+use super::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length};
+use super::request::{BodyStream, S3Request};
+use super::response::{self, set_etag, set_header, to_timestamp};
+
+const COPY_RANGE: &str = "x-amz-copy-source-range";
+
+fn format_id(id: u128) -> String {
+    format!("{id:032x}")
+}
+
+fn parse_id(text: &str) -> Option<u128> {
+    u128::from_str_radix(text, 16).ok()
+}
+
+fn requested_id(request: &S3Request) -> &str {
+    request.query.get("uploadId").unwrap_or_default()
+}
+
+/// Returns the upload that the request names, or `None` if it is not in progress. Fails if the bucket does not exist.
+async fn find_upload(request: &S3Request) -> S3Result<Option<Upload>> {
+    let objects = request.objects();
+    if let Some(id) = parse_id(requested_id(request)) {
+        match objects.find_upload(request.bucket(), request.key(), id).await {
+            Err(ObjectError::NoSuchUpload) => {}
+            found => return found.map(Some).map_err(to_s3_error),
+        }
+    }
+    objects.find_bucket(request.bucket()).await.map(|_| None).map_err(to_s3_error)
+}
+
+async fn require_upload(request: &S3Request) -> S3Result<Upload> {
+    find_upload(request).await?.ok_or_else(|| no_such_upload(requested_id(request)))
+}
+
+fn part_number(text: &str) -> S3Result<u16> {
+    text.parse().ok().filter(|number| (1..=PARTS_MAX).contains(number)).ok_or_else(|| {
+        let message = format!("Part number must be an integer between 1 and {PARTS_MAX}, inclusive");
+        invalid_argument("partNumber", text, &message)
+    })
+}
+
+pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
+    let (mut labels, mode) = (parse_labels(&request.headers)?, parse_mode(request)?);
+    labels.tags = parse_tags(request)?;
+    let target = (request.bucket(), request.key());
+    let id = request.objects().create_upload_with_checksum(target, labels, mode.clone()).await.map_err(to_s3_error)?;
+    let mut response = response::xml(&CreateMultipartUploadOutput {
+        bucket: Some(request.bucket().to_string()),
+        key: Some(request.key().to_string()),
+        upload_id: Some(format_id(id)),
+        ..Default::default()
+    });
+    if let Some(mode) = mode {
+        set_header(response.headers_mut(), ALGORITHM_HEADER, mode.algorithm.to_uppercase());
+        set_header(response.headers_mut(), TYPE_HEADER, type_name(mode.checksum_type));
+    }
+    Ok(response)
+}
+
+fn parse_mode(request: &S3Request) -> S3Result<Option<ChecksumMode>> {
+    let requested = parse_type(&request.headers)?;
+    let Some(algorithm) = parse_algorithm(&request.headers)? else {
+        return requested
+            .map_or(Ok(None), |_| Err(s3_error!(InvalidRequest, "{TYPE_HEADER} needs {ALGORITHM_HEADER}")));
+    };
+    let default = if algorithm == "crc64nvme" { ChecksumType::FullObject } else { ChecksumType::Composite };
+    let checksum_type = requested.unwrap_or(default);
+    if checksum_type != default && !matches!(algorithm, "crc32" | "crc32c") {
+        return Err(s3_error!(InvalidRequest, "{TYPE_HEADER} must be {} for {algorithm}", type_name(default)));
+    }
+    Ok(Some(ChecksumMode { algorithm: algorithm.to_owned(), checksum_type }))
+}
+
+pub(super) async fn put_part(request: &S3Request) -> S3Result<Response> {
+    require_length(request)?;
+    let number = part_number(request.query.get("partNumber").unwrap_or_default())?;
+    let (upload, expected) = (require_upload(request).await?, request.checksums());
+    let declared = expected.algorithm();
+    if let Some(ChecksumMode { algorithm, checksum_type }) = &upload.checksum
+        && declared.map_or(*checksum_type == ChecksumType::Composite, |declared| declared != algorithm)
+    {
+        let found = declared.unwrap_or("none");
+        return Err(s3_error!(InvalidRequest, "the upload needs a {algorithm} checksum, but the part has {found}"));
+    }
+    let digest = store_part(request, &upload, number, request.take_body(), expected).await?;
+    let mut response = response::empty(StatusCode::OK);
+    set_etag(response.headers_mut(), &digest.etag);
+    if let Some(checksum) = declared.and_then(|algorithm| Checksum::find(&digest.headers, algorithm)) {
+        checksum.set_header(response.headers_mut());
+    }
+    Ok(response)
+}
+
+pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
+    let number = part_number(request.query.get("partNumber").unwrap_or_default())?;
+    let (upload, source) = (require_upload(request).await?, open_copy_source(request).await?);
+    let size = source.info().size;
+    let range = request.header(COPY_RANGE).map_or(Ok(0..size), |header| parse_copy_range(header, size))?;
+    let body = body_stream(request.caller.clone(), source, range);
+    let digest = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
+    let result = CopyPartResult {
+        e_tag: Some(ETag::Strong(digest.etag)),
+        last_modified: Some(to_timestamp(request.shared.clock.now().wall_time)),
+        ..Default::default()
+    };
+    let checksum = upload.checksum.and_then(|mode| Checksum::find(&digest.headers, &mode.algorithm));
+    Ok(response::xml(&with_checksum!(result, checksum)))
+}
+
+/// Parses the range of a copy. Unlike that of a read, it needs both ends and must lie within the source.
+fn parse_copy_range(header: &str, size: u64) -> S3Result<Range<u64>> {
+    let ends = header.strip_prefix("bytes=").and_then(|range| range.split_once('-'));
+    let message = match ends.and_then(|(first, last)| first.parse::<u64>().ok().zip(last.parse::<u64>().ok())) {
+        Some((_, last)) if last >= size => format!("Range specified is not valid for source object of size: {size}"),
+        Some((first, last)) if first <= last => return Ok(first..last + 1),
+        _ => format!("invalid {COPY_RANGE}; use bytes=FIRST-LAST with zero-based offsets"),
+    };
+    Err(invalid_argument(COPY_RANGE, header, &message))
+}
+
+/// Stores a part with the checksums that the completion can need.
+async fn store_part(
+    request: &S3Request,
+    upload: &Upload,
+    number: u16,
+    body: BodyStream,
+    expected: ExpectedChecksums,
+) -> S3Result<ObjectDigest> {
+    let hasher = match &upload.checksum {
+        Some(mode) => BodyHasher::with_algorithms(&expected, &[&mode.algorithm]),
+        None => BodyHasher::with_algorithms(&expected, &CRC_ALGORITHMS.map(|(name, _)| name)),
+    };
+    let (target, mut digest) = ((request.bucket(), request.key(), upload.id), ObjectDigest::default());
+    let finish = || hasher.finish(&expected).inspect(|computed| digest.clone_from(computed));
+    let stored = request.objects().put_part(target, number, hasher.wrap(body), finish).await;
+    stored.map(|_| digest).map_err(to_upload_error(requested_id(request)))
+}
+
+pub(super) async fn abort(request: &S3Request) -> S3Result<Response> {
+    let id = require_upload(request).await?.id;
+    let aborted = request.objects().abort(request.bucket(), request.key(), id).await;
+    aborted.map(|()| response::empty(StatusCode::NO_CONTENT)).map_err(to_upload_error(requested_id(request)))
+}

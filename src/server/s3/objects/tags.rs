@@ -1,0 +1,59 @@
+//! The operations on an object's tags, and the tags of a new object.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use s3s::dto::{GetObjectTaggingOutput, Tag};
+use s3s::{S3Result, s3_error};
+
+use super::read::open;
+use crate::s3::error::{invalid_argument, to_s3_error};
+use crate::s3::query::Query;
+use crate::s3::request::S3Request;
+use crate::s3::response;
+use crate::s3::xml::XmlElement;
+
+const TAGGING: &str = "x-amz-tagging";
+
+pub(in crate::s3) async fn get_tags(request: &S3Request) -> S3Result<Response> {
+    let tags = open(request).await?.info().labels.tags.clone();
+    let tag_set = tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
+    Ok(response::xml(&GetObjectTaggingOutput { tag_set, ..Default::default() }))
+}
+
+pub(in crate::s3) async fn put_tags(request: &S3Request) -> S3Result<Response> {
+    let tags = parse_document(request.xml("Tagging").await?)?;
+    request.objects().set_tags((request.bucket(), request.key()), tags).await.map_err(to_s3_error)?;
+    Ok(response::empty(StatusCode::OK))
+}
+
+pub(in crate::s3) async fn delete_tags(request: &S3Request) -> S3Result<Response> {
+    request.objects().set_tags((request.bucket(), request.key()), BTreeMap::new()).await.map_err(to_s3_error)?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+/// Parses the tags of a new object from the header or the form field. The object store validates them.
+pub(in crate::s3) fn parse_tags(request: &S3Request) -> S3Result<BTreeMap<String, String>> {
+    match (request.header(TAGGING), request.query.get("tagging")) {
+        (None, None) => Ok(BTreeMap::new()),
+        (None, Some(field)) => parse_document(XmlElement::parse(field.as_bytes(), "Tagging")?),
+        (Some(header), None) => {
+            let message = "invalid x-amz-tagging; use URL-encoded UTF-8 such as a=1&b=2, with up to 10 distinct keys";
+            let pairs = Query::parse(header).map_err(|_| invalid_argument(TAGGING, header, message))?;
+            Ok(pairs.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+        }
+        (Some(header), Some(_)) => Err(invalid_argument(TAGGING, header, "use either tagging or x-amz-tagging")),
+    }
+}
+
+fn parse_document(tagging: XmlElement) -> S3Result<BTreeMap<String, String>> {
+    let mut tags = BTreeMap::new();
+    for tag in tagging.fields(|tagging| tagging.required("TagSet"))?.fields(|set| Ok(set.all("Tag")))? {
+        let (key, value) = tag.fields(|tag| Ok((tag.required("Key")?.text()?, tag.required("Value")?.text()?)))?;
+        if tags.insert(key, value).is_some() {
+            return Err(s3_error!(InvalidTag, "Cannot provide multiple Tags with the same key"));
+        }
+    }
+    Ok(tags)
+}
