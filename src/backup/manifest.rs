@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::AddAssign;
 
+use quorate_model::objects::BucketConfig;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::WallTime;
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,8 @@ pub(crate) struct TableSummary {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BucketSummary {
     pub(crate) created: WallTime,
+    /// `None` if the bucket has the default configuration.
+    pub(crate) config: Option<BucketConfig>,
     pub(crate) counts: ItemCounts,
 }
 

@@ -22,8 +22,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, Cursor, Scan, Versions};
-use quorate_model::objects::BUCKETS_TABLE;
-use quorate_protocol::types::{Address, TableName, TableOwner, plural};
+use quorate_protocol::types::{Address, BUCKETS_TABLE, TableName, TableOwner, plural};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

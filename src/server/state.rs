@@ -11,6 +11,7 @@ use quorate_config::ServerConfig;
 use quorate_config::server::S3Config;
 use quorate_http::{ClientIdentity, HttpCounters};
 use quorate_model::item_store::Attempt;
+use quorate_model::objects::BucketName;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{ClusterMetadata, KeyHash, ReplicaRole, partition_of};
@@ -23,7 +24,7 @@ use quorate_protocol::wire::{
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::access::AccessControl;
 use crate::audit::AuditLog;
@@ -96,6 +97,8 @@ pub(crate) struct NodeShared {
     pub(crate) http: HttpCounters,
     /// Counters of object transfers and object garbage collection.
     pub(crate) objects: ObjectCounters,
+    /// The bucket whose lifecycle rules were last changed through this node.
+    pub(crate) lifecycle_changed: watch::Sender<Option<BucketName>>,
     view: RwLock<Option<Arc<View>>>,
     /// The full cluster metadata from which `view` is derived.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
@@ -156,6 +159,7 @@ impl NodeShared {
             ),
             http,
             objects: ObjectCounters::default(),
+            lifecycle_changed: watch::Sender::new(None),
             view: RwLock::new(None),
             metadata: RwLock::new(None),
             verification: Mutex::new(Verification::Verified),

@@ -88,13 +88,15 @@ pub enum SimBug {
     HideRecoveredPeers,
     /// Object GC deletes chunks without bumping the manifest's revision, so a delayed manifest can still apply.
     SkipRevisionBump,
+    /// Violates I21 (lifecycle rules spare later writes): a rule deletes a manifest regardless of its revision.
+    ExpireAnyRevision,
     /// A process announces its address only once, even if the members know a higher generation that its disk lacks.
     AnnounceAddressOnce,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 33] = [
+    const HARNESS_BUGS: [Self; 34] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -127,6 +129,7 @@ impl SimBug {
         Self::RepeatGossip,
         Self::HideRecoveredPeers,
         Self::SkipRevisionBump,
+        Self::ExpireAnyRevision,
         Self::AnnounceAddressOnce,
     ];
 

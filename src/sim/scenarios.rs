@@ -34,7 +34,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
         // Faults are rare, so that object GC can overtake a stalled writer.
-        SimBug::SkipRevisionBump => {
+        SimBug::SkipRevisionBump | SimBug::ExpireAnyRevision => {
             with_faults(options, &[Fault::Partition], options.durability);
             (options.n, options.r, options.w) = (3, 2, 2);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 1_000);

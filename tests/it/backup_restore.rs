@@ -1,8 +1,10 @@
 //! `quorate backup restore`, into empty and into live clusters.
 
+use quorate_model::objects::{BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule};
+
 use crate::clock_skew::set_clock;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::wait_for;
 
 #[test]
@@ -22,6 +24,30 @@ fn restore_shows_the_same_records_cells_and_object_times() {
     // The times also survive a backup of the restored cluster.
     target.create(&repository);
     repository.assert_restores(&source);
+}
+
+#[test]
+fn restored_bucket_is_public_and_expires_objects_only_on_request() {
+    let (site, repository, runtime) = (Site::small(), Repository::local(), runtime());
+    let (objects, bucket) = (site.cluster.client(&runtime).objects(), BucketName::new("photos").unwrap());
+    let config = || runtime.block_on(objects.bucket_config(&bucket)).unwrap().1;
+    let rule = LifecycleRule { is_enabled: true, expiration: Some(Expiration::Days(9)), ..LifecycleRule::default() };
+    let (cors, lifecycle) = (vec![CorsRule::default()], vec![rule]);
+    let saved = BucketConfig { acl: BucketAcl::PublicRead, policy: None, cors, lifecycle };
+    site.put_object("photos/a", b"a");
+    runtime.block_on(objects.configure_bucket(&bucket, |config| config.clone_from(&saved))).unwrap();
+    assert!(site.cluster.nodes[0].log().contains(r#""bucket.configure","target":"photos acl=public-read"#));
+    site.create(&repository);
+    site.run("object rm photos/a");
+    site.run("object rm photos");
+
+    let restore = |flags: &str| site.backup(&repository, &format!("restore latest --yes {flags}")).run().expect_code(0);
+    restore("--bucket photos").expect_stderr(&["--exact-bucket-config"]);
+    assert_eq!(config().to_string(), "acl=private cors-rules=1 enabled-lifecycle-rules=0");
+    for flags in ["--resume --exact-bucket-config", "--existing replace"] {
+        restore(flags).expect_stderr(&["may publish or expire"]);
+        assert_eq!(config(), saved);
+    }
 }
 
 #[test]

@@ -8,11 +8,12 @@
 //! No existing file is changed or deleted, so an interruption cannot harm an earlier backup.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::wall_clock_now;
-use quorate_model::objects::object_at;
+use quorate_model::objects::{ObjectError, object_at};
 use quorate_protocol::ring::Tables;
 use quorate_protocol::types::{TableOwner, plural};
 use xxhash_rust::xxh3::xxh3_64;
@@ -142,6 +143,13 @@ impl<'a> BackupJob<'a> {
         let (cluster, client) = (self.cluster, self.cluster.client);
         let tables = cluster.retry(async || Ok(client.tables().all().await?)).await?;
         let buckets = cluster.retry(async || Ok(client.objects().buckets().await?)).await?;
+        let mut configs = BTreeMap::new();
+        for bucket in cluster.retry(async || Ok(client.objects().configured_buckets().await?)).await? {
+            match cluster.retry(async || Ok(client.objects().bucket_config(&bucket).await?)).await {
+                Err(BackupError::Object(ObjectError::NoSuchBucket(_))) => {}
+                found => drop(configs.insert(bucket, found?.1)),
+            }
+        }
         let mut manifest = self.manifest.borrow_mut();
         for (name, _, settings) in tables.iter() {
             if TableOwner::of(name.as_bytes()) == TableOwner::Application {
@@ -150,7 +158,8 @@ impl<'a> BackupJob<'a> {
         }
         for bucket in buckets {
             let counts = manifest.buckets.get(bucket.name.as_str()).map(|it| it.counts).unwrap_or_default();
-            manifest.buckets.insert(bucket.name.to_string(), BucketSummary { created: bucket.created, counts });
+            let config = configs.remove(&bucket.name);
+            manifest.buckets.insert(bucket.name.to_string(), BucketSummary { created: bucket.created, config, counts });
         }
         Ok(tables)
     }
@@ -209,7 +218,7 @@ impl<'a> BackupJob<'a> {
         if let Some(summary) = manifest.tables.get_mut(table) {
             summary.counts += entry.counts();
         } else if let Some((bucket, _)) = object_at(&entry.address) {
-            let unlisted = BucketSummary { created: manifest.started, counts: ItemCounts::default() };
+            let unlisted = BucketSummary { created: manifest.started, config: None, counts: ItemCounts::default() };
             manifest.buckets.entry(bucket.to_string()).or_insert(unlisted).counts += entry.counts();
         } else {
             manifest.tables.insert(table.to_owned(), TableSummary { settings: None, counts: entry.counts() });

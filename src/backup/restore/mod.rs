@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{ScanEntry, wall_clock_now};
+use quorate_model::objects::BucketConfig;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{Address, TableName, WallTime};
@@ -24,6 +25,7 @@ use crate::memory::RecordSizes;
 use crate::repository::{PartitionDirectory, Repository};
 use crate::segment::{IndexEntry, Segment};
 
+mod bucket_config;
 mod delete;
 mod plan;
 mod selection;
@@ -64,6 +66,8 @@ pub struct RestoreOptions {
     pub delete_others: bool,
     /// Whether to restore the intact part of a backup that is known to be incomplete.
     pub partial: bool,
+    /// Whether buckets get their saved configuration, including public access and enabled lifecycle rules.
+    pub exact_bucket_config: bool,
 }
 
 /// The plan for one table or bucket of the cluster.
@@ -75,6 +79,8 @@ pub struct RestoreTarget {
     pub existing: u64,
     /// The settings that the table gets, unless it keeps its own.
     pub new_settings: Option<TableSettings>,
+    /// The configuration that the bucket gets, unless it keeps its own.
+    pub new_config: Option<BucketConfig>,
     /// The creation time of a bucket.
     created: WallTime,
     /// Whether the cluster has any record, including tombstones. If not, writes need no causal context.
@@ -140,6 +146,7 @@ impl RestorePlan<'_> {
         if self.options.delete_others {
             self.delete_others(expected.items).await?;
         }
+        self.restore_bucket_configs().await?;
         self.restore_access().await?;
         Ok((self.stats.into_inner(), self.defects.into_inner()))
     }

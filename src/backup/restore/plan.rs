@@ -40,6 +40,7 @@ impl<'a> RestorePlan<'a> {
         plan.check_backup().await?;
         plan.check_existing().await?;
         plan.check_settings().await?;
+        plan.check_bucket_configs().await?;
         if let hints @ 1.. = plan.manifest.pending_hints {
             let hints = plural(hints, "hint");
             cluster.progress.warn(format!("fallback nodes held {hints} during the backup; it may lack those writes"));
@@ -183,7 +184,12 @@ fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result
         ))
     });
     let buckets = manifest.buckets.iter().map(|(name, bucket)| {
-        let target = RestoreTarget { counts: bucket.counts, created: bucket.created, ..RestoreTarget::default() };
+        let target = RestoreTarget {
+            counts: bucket.counts,
+            created: bucket.created,
+            new_config: bucket.config.clone(),
+            ..RestoreTarget::default()
+        };
         Some((Collection::Bucket(BucketName::new(name).ok()?), target))
     });
     let mut all: BTreeMap<_, _> =

@@ -57,6 +57,12 @@ pub(super) struct RestoreArgs {
     /// Restore the intact part of a backup that has unusable files. The command still fails.
     #[arg(long, conflicts_with = "delete_others")]
     partial: bool,
+    /// Give buckets exactly their saved configuration, including public access and enabled lifecycle rules.
+    ///
+    /// By default, a bucket that has a configuration keeps it. Any other stays private, and gets the saved CORS rules
+    /// and a disabled copy of the saved lifecycle rules.
+    #[arg(long, conflicts_with_all = ["table", "key", "new_name"])]
+    exact_bucket_config: bool,
     /// Show the plan, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -85,7 +91,13 @@ impl RestoreArgs {
             (Some(ExistingAction::Replace), true) => ExistingPolicy::ReplaceDifferent,
         };
         let selection = source.map(|source| self.select(source)).transpose()?;
-        Ok(RestoreOptions { selection, existing, delete_others: self.delete_others, partial: self.partial })
+        Ok(RestoreOptions {
+            selection,
+            existing,
+            delete_others: self.delete_others,
+            partial: self.partial,
+            exact_bucket_config: self.exact_bucket_config,
+        })
     }
 
     fn select(&self, source: Collection) -> Result<Selection, UsageError> {
@@ -148,8 +160,10 @@ fn describe_effect(options: &RestoreOptions) -> String {
 }
 
 fn new_settings(collection: &Collection, target: &RestoreTarget) -> Option<String> {
-    let Collection::Table(table) = collection else { return None };
-    Some(describe_settings(table, &target.new_settings?))
+    match collection {
+        Collection::Table(table) => Some(describe_settings(table, &target.new_settings?)),
+        Collection::Bucket(_) => target.new_config.as_ref().map(ToString::to_string),
+    }
 }
 
 fn plan_text(plan: &RestorePlan<'_>) -> String {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::buckets::config::BUCKET_CONFIG_BYTES_MAX;
 use super::commit::ObjectCondition;
 use super::extent::OBJECT_BYTES_MAX;
 use super::manifest::{LabelError, PARTS_MAX};
@@ -29,6 +30,9 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket to delete still contains objects. Nothing changed.
     #[error("the bucket {0} is not empty; delete its objects first")]
     BucketNotEmpty(BucketName),
+    /// The bucket's configuration would have this many bytes, which is too many. Nothing changed.
+    #[error("the bucket's configuration would have {0} bytes; the limit is {BUCKET_CONFIG_BYTES_MAX}; use fewer rules")]
+    ConfigTooLarge(usize),
     /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),

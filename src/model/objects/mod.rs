@@ -3,6 +3,7 @@
 //! ```text
 //!   table                     key           sort key           value
 //!   quorate.buckets.cas       all           bucket             creation time
+//!   quorate.bucket-config.cas all           bucket             public access, CORS rules, lifecycle rules
 //!   quorate.objects.cas       bucket        name               manifest: size, ETag, labels, location of the bytes
 //!                             bucket        00 name 00 upload  an upload in progress
 //!   quorate.object-parts.cas  upload        part extent        an uploaded part
@@ -43,7 +44,9 @@ mod upload;
 mod upload_listing;
 mod write;
 
-pub use buckets::{BUCKETS_TABLE, ListedBucket};
+pub use buckets::ListedBucket;
+pub use buckets::config::{BucketAcl, BucketConfig, BucketGeneration, CorsRule, PublicReadPolicy};
+pub use buckets::lifecycle::{Expiration, LifecycleCursor, LifecycleRule, LifecycleStats};
 pub use chunking::ByteSource;
 pub use commit::ObjectCondition;
 pub use error::ObjectError;

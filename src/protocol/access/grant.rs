@@ -39,7 +39,8 @@ pub enum AccessLevel {
     Read,
     /// Writing and deleting.
     Write,
-    /// Changing a table's settings, dropping it, and restoring items with their original write times.
+    /// Changing a table's settings, dropping it, and restoring items with their original write times. Changing a
+    /// bucket's configuration.
     Admin,
 }
 

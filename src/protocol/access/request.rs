@@ -6,7 +6,7 @@
 use bytes::Buf as _;
 
 use super::grant::{AccessLevel, Resource};
-use crate::types::TableOwner;
+use crate::types::{BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, TableOwner};
 
 /// An operation on the table that the body of a frame names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,11 +37,16 @@ impl TableOperation {
             }
             Self::Administer => postcard::take_from_bytes::<&[u8]>(rest).ok()?.0,
         };
-        // The object store preserves write times in its ordinary operations.
-        let is_restore = |has_time| has_time == Some(true) && TableOwner::of(table) != TableOwner::ObjectStore;
+        // The object store preserves write times in its ordinary operations. The exception is the write time of a
+        // bucket record, which selects the bucket's configuration.
+        let is_restore = |has_time| {
+            has_time == Some(true)
+                && (TableOwner::of(table) != TableOwner::ObjectStore || table == BUCKETS_TABLE.as_bytes())
+        };
         let level = match self {
             Self::Scan if table.is_empty() => return Some((Resource::Everything, AccessLevel::Read)),
             Self::Read | Self::Scan => AccessLevel::Read,
+            _ if table == BUCKET_CONFIGS_TABLE.as_bytes() => AccessLevel::Admin,
             Self::Put if !is_restore(put_has_preserved_time(rest)) => AccessLevel::Write,
             Self::Update => match update_restore_fields(rest) {
                 Some(fields) if fields.has_revision_floor || is_restore(Some(fields.has_preserved_time)) => {

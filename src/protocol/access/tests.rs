@@ -192,6 +192,24 @@ fn sample_bodies() -> Vec<Bytes> {
     bodies
 }
 
+#[test]
+fn only_the_admin_level_can_write_or_revive_a_bucket_configuration() {
+    let backdated =
+        Change::Put { value: "v".into(), expires_at: Expiry::NEVER, preserved_time: Some(Hlc::from_bits(1)) };
+    for (table, expected) in [
+        ("quorate.bucket-config.cas", [Admin, Admin, Admin]),
+        ("quorate.buckets.cas", [Write, Write, Admin]),
+        ("quorate.objects.cas", [Write, Write, Write]),
+    ] {
+        let levels = [Change::put("v"), Change::Delete, backdated.clone()].map(|change| {
+            let address = Address::new(table.into(), "all".into(), "photos".into()).unwrap();
+            let body = UpdateRequest::new(address, WriteId::new(1), Condition::None, change).to_body();
+            TableOperation::Update.required_access(&body).unwrap().1
+        });
+        assert_eq!(levels, expected, "{table}");
+    }
+}
+
 /// A body that the check and a handler read differently would bypass access control.
 #[test]
 fn check_agrees_with_the_decoders_on_all_one_byte_changes() {

@@ -63,13 +63,20 @@ impl TableOwner {
     pub fn of(name: &[u8]) -> Self {
         match name.strip_prefix(b"quorate.") {
             None => Self::Application,
-            Some(b"buckets.cas" | b"objects.cas" | b"object-parts.cas" | b"object-chunks" | b"object-garbage") => {
-                Self::ObjectStore
-            }
+            Some(
+                b"buckets.cas" | b"bucket-config.cas" | b"objects.cas" | b"object-parts.cas" | b"object-chunks"
+                | b"object-garbage",
+            ) => Self::ObjectStore,
             Some(_) => Self::Node,
         }
     }
 }
+
+/// The table that stores the creation time of every bucket, under a single key.
+pub const BUCKETS_TABLE: &str = "quorate.buckets.cas";
+
+/// The table of bucket configurations. Writing it requires the admin level, because it can make objects public.
+pub const BUCKET_CONFIGS_TABLE: &str = "quorate.bucket-config.cas";
 
 /// The table of the object store's GC records and read leases. Nodes accept them even on a nearly full disk.
 pub const OBJECT_GC_TABLE: &str = "quorate.object-garbage";

@@ -14,7 +14,8 @@ mod quorum;
 mod time;
 
 pub use address::{
-    AUDIT_TABLE, Address, AddressError, OBJECT_GC_TABLE, SortKey, TableKindError, TableName, TableOwner,
+    AUDIT_TABLE, Address, AddressError, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, OBJECT_GC_TABLE, SortKey, TableKindError,
+    TableName, TableOwner,
 };
 pub use durability::Durability;
 pub use expiry::{Expiry, ExpiryError};

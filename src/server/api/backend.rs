@@ -20,6 +20,7 @@ use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 use quorate_transport::{QuicStats, TransportStats};
 
+use super::lifecycle::run_lifecycle;
 use super::object_gc::run_object_gc;
 use crate::cluster::membership::Gossip;
 use crate::metrics::{NodeStats, render};
@@ -91,9 +92,9 @@ impl NodeBackend {
         self.shared.process.run().await;
     }
 
-    /// Runs object garbage collection until the node stops.
+    /// Runs object garbage collection and lifecycle rules until the node stops.
     pub(crate) async fn run_object_gc(&self) {
-        run_object_gc(self.shared.clone()).await;
+        tokio::join!(run_object_gc(self.shared.clone()), run_lifecycle(self.shared.clone()));
     }
 
     /// Replaces a denial with its cause if the node has no cluster, and therefore no access policy.

@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `backend` | The node's implementation of `quorate_http::Backend` |
 //! | `item_store` | The node's implementation of `ItemStore`, for its APIs and background tasks |
+//! | `lifecycle` | The background task that applies the lifecycle rules of buckets |
 //! | `object_gc` | Periodic garbage collection of unreferenced object chunks |
 //! | `thread` | The HTTP thread, which keeps API load off the control thread |
 
 pub(crate) mod backend;
 pub(crate) mod item_store;
+mod lifecycle;
 pub(crate) mod object_gc;
 pub(crate) mod thread;

@@ -15,7 +15,7 @@ use super::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
 /// The interval between garbage collection passes over a bucket.
-const GC_INTERVAL: Duration = Duration::from_secs(20);
+pub(super) const GC_INTERVAL: Duration = Duration::from_secs(20);
 /// The interval between garbage collection passes over deleted S3 buckets, as a multiple of the last pass's duration. A
 /// pass can be slow, because it has to skip the tombstone of every deleted object until tombstones are purged.
 const DELETED_BUCKETS_PAUSE_FACTOR: u32 = 100;
@@ -70,11 +70,11 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
 
 /// Returns whether this node may garbage collect objects, which requires it to be a member with a trustworthy clock. A
 /// fast clock would cut the grace periods short, and delete chunks that are still being written or read.
-fn can_collect(shared: &NodeShared) -> bool {
+pub(super) fn can_collect(shared: &NodeShared) -> bool {
     shared.view().is_some_and(|view| view.others().next().is_none() || shared.peer_clocks.confirm(shared.clock.now()))
 }
 
-fn is_my_turn(shared: &NodeShared, bucket: &BucketName) -> bool {
+pub(super) fn is_my_turn(shared: &NodeShared, bucket: &BucketName) -> bool {
     let Some(view) = shared.view() else { return false };
     let hash = KeyHash::of(&first_manifest_address(bucket), view.layout.parameters().hash_seed);
     let owners: Vec<_> = view.layout.owners(partition_of(hash, view.layout.partition_bits())).collect();

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate_model::objects::BUCKETS_TABLE;
+use quorate_model::objects::BucketConfig;
 use quorate_pki::Role;
 use quorate_protocol::access::{Resource, TableOperation};
 use quorate_protocol::register::Change;
-use quorate_protocol::types::AUDIT_TABLE;
+use quorate_protocol::types::{AUDIT_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE};
 use quorate_protocol::wire::{Frame, Kind, UpdateReply, UpdateRequest, decode_control};
 use quorate_transport::{FrameSender, Peer};
 use tokio::sync::oneshot;
@@ -64,6 +64,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::ChangeTable => ("table.change", describe::change_table(body)),
         Kind::ChangeAccess => ("access.change", describe::change_access(body)),
         Kind::Update if writes_to(frame, BUCKETS_TABLE) => ("bucket.change", bucket_actions(frame)),
+        Kind::Update if writes_to(frame, BUCKET_CONFIGS_TABLE) => ("bucket.configure", config_actions(frame, verdict)),
         Kind::Put | Kind::Update if is_denied && writes_to(frame, AUDIT_TABLE) => ("audit.write", None),
         Kind::CheckTableAdmin => ("table.change", describe::check_table_admin(body, verdict)),
         // These change nothing, but they are the first request of a command that would.
@@ -153,6 +154,19 @@ fn bucket_actions(frame: &Frame) -> Option<Vec<Action>> {
         Change::Resolve => return Some(Vec::new()),
     };
     Some(vec![Action::new(name, String::from_utf8_lossy(request.address.sort()))])
+}
+
+/// Describes a write to a bucket's configuration.
+fn config_actions(frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
+    let request = UpdateRequest::decode(frame.body.clone()).ok()?;
+    let config = match request.change {
+        Change::Resolve => return Some(Vec::new()),
+        Change::Put { value, .. } if verdict == Verdict::Permitted => BucketConfig::decode(&value).ok().map(|it| it.1),
+        Change::Put { .. } | Change::Add { .. } => None,
+        Change::Delete => Some(BucketConfig::default()),
+    };
+    let summary = config.map(|config| format!(" {config}")).unwrap_or_default();
+    Some(vec![Action::new("bucket.configure", format!("{}{summary}", String::from_utf8_lossy(request.address.sort())))])
 }
 
 /// Returns a channel that records the outcome in a shard's reply to an `Update`, and passes the reply on to `sender`.

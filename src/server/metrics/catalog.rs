@@ -622,12 +622,15 @@ const METRICS: &[Metric] = &[
     counter("quorate_object_gc_chunks_total", "Number of unreferenced chunks deleted by object GC.", |n| {
         n.objects.gc_chunks
     }),
-    counter("quorate_object_uploads_abandoned_total", "Number of inactive uploads aborted by object GC.", |n| {
-        n.objects.abandoned_uploads
-    }),
+    counter("quorate_object_expirations_total", "Number of objects deleted by lifecycle rules.", |n| n.objects.expired),
+    counter(
+        "quorate_object_uploads_abandoned_total",
+        "Number of uploads aborted by object GC or lifecycle rules.",
+        |n| n.objects.abandoned_uploads,
+    ),
     counter(
         "quorate_object_gc_failures_total",
-        "Number of times object GC failed to list or clean up a bucket.",
+        "Number of times object GC or a lifecycle pass failed to list or clean up a bucket.",
         |n| n.objects.gc_failures,
     ),
     // Process metrics, with the same names and meanings as in the official Prometheus clients.

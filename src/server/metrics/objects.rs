@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_model::objects::GcStats;
+use quorate_model::objects::{GcStats, LifecycleStats};
 
 use crate::metrics::ObjectStats;
 
@@ -13,6 +13,7 @@ pub(crate) struct ObjectCounters {
     sent_bytes: AtomicU64,
     gc_chunks: AtomicU64,
     abandoned_uploads: AtomicU64,
+    expired: AtomicU64,
     gc_failures: AtomicU64,
 }
 
@@ -33,6 +34,12 @@ impl ObjectCounters {
         self.abandoned_uploads.fetch_add(stats.abandoned, Ordering::Relaxed);
     }
 
+    /// Records the result of a step of a lifecycle pass.
+    pub(crate) fn record_lifecycle(&self, stats: &LifecycleStats) {
+        self.expired.fetch_add(stats.expired, Ordering::Relaxed);
+        self.abandoned_uploads.fetch_add(stats.aborted, Ordering::Relaxed);
+    }
+
     /// Counts a garbage collection pass that failed or did not finish.
     pub(crate) fn record_gc_failure(&self) {
         self.gc_failures.fetch_add(1, Ordering::Relaxed);
@@ -47,6 +54,7 @@ impl ObjectCounters {
             transfer_bytes: transfer_bytes as u64,
             gc_chunks: read(&self.gc_chunks),
             abandoned_uploads: read(&self.abandoned_uploads),
+            expired: read(&self.expired),
             gc_failures: read(&self.gc_failures),
         }
     }

@@ -141,6 +141,7 @@ pub struct ObjectStats {
     pub transfer_bytes: u64,
     pub gc_chunks: u64,
     pub abandoned_uploads: u64,
+    pub expired: u64,
     pub gc_failures: u64,
 }
 

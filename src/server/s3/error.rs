@@ -55,6 +55,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         ObjectError::NoSuchUpload | ObjectError::UploadAbandoned => Code::NoSuchUpload,
         ObjectError::NoSuchPart(_) => Code::InvalidPart,
         ObjectError::InvalidPartOrder => Code::InvalidPartOrder,
+        ObjectError::ConfigTooLarge(_) => Code::InvalidRequest,
         ObjectError::TooLarge => Code::EntityTooLarge,
         ObjectError::Source(source) => return body_error(source),
         ObjectError::Replaced | ObjectError::Incomplete { .. } => Code::ServiceUnavailable,

@@ -6,7 +6,8 @@
 //!
 //! The workload checks that every visible object has all of its chunks, and that they come from a single put. Only a
 //! chunk or part list whose every copy was destroyed, with the loss accepted by an administrator, may be missing. It
-//! also checks that at most one conditional write replaces each version of an object.
+//! also checks that at most one conditional write replaces each version of an object, and I21 (lifecycle rules spare
+//! later writes).
 //!
 //! # Limitations
 //!
@@ -19,15 +20,16 @@ use std::task::{Context, Poll, Waker};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::future::join;
 use futures_util::{TryStreamExt as _, stream};
 use quorate_model::item_store::{Attempt, ItemStore};
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
-    BucketName, ObjectCondition, ObjectError, ObjectLabels, ObjectName, ObjectStore, PartSelection,
-    first_manifest_address,
+    BucketName, Expiration, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels, ObjectName,
+    ObjectStore, PartSelection, first_manifest_address,
 };
 use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
-use quorate_protocol::register::{Condition, Revision};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
@@ -66,6 +68,8 @@ const OBJECT_NAMES: u64 = 60;
 const HOT_OBJECT_NAMES: u64 = 5;
 /// The size of every simulated object. It is too large to be stored inline in a manifest.
 const OBJECT_BYTES: usize = 5_000;
+/// The prefix of the objects to which the lifecycle rule applies.
+const EXPIRING: &str = "expiring/";
 /// The maximum pause between two tasks of a simulated object store client or garbage collector, in microseconds.
 const PAUSE_US_MAX: u64 = 300_000;
 /// The maximum number of attempts to read an object in the final audit. Running out of attempts is not a violation,
@@ -116,6 +120,10 @@ struct RequestQueue {
     replicas: u8,
     /// Whether to inject [`SimBug::SkipRevisionBump`].
     skips_revision_bump: bool,
+    /// Whether to inject [`SimBug::ExpireAnyRevision`].
+    expires_any_revision: bool,
+    /// An object that the task wrote, and that a lifecycle rule then deleted although it did not match.
+    wrongly_expired: Option<ObjectName>,
     /// The ETag that the task's conditional write has matched, once that write is acknowledged.
     matched_etag: Option<String>,
     /// Whether the current object read has requested an item of which every copy was destroyed.
@@ -212,6 +220,10 @@ impl RegisterStore for SimItemStore {
             // No item has this revision, so the write only reads the manifest.
             request.condition = Condition::Revision(Revision::new(u64::MAX));
         }
+        let is_expiration = request.change == Change::Delete && request.address.sort().starts_with(EXPIRING.as_bytes());
+        if self.queue().expires_any_revision && is_expiration {
+            request.condition = Condition::Present;
+        }
         match self.request(ItemRequest::Update(request, attempt)).await {
             ItemResponse::Update(result) => result,
             other => unreachable!("an update was answered with {other:?}"),
@@ -254,6 +266,8 @@ enum ObjectAction {
     /// A put on the condition that the object is unchanged since a read.
     PutIfUnchanged,
     PutMultipart,
+    /// A put that races with the expiration of the object that it replaces.
+    PutDuringExpiration,
     Delete,
     Read,
 }
@@ -302,6 +316,10 @@ impl ObjectWorkload {
         let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(result) = polled {
             self.check_matched_etag(sim, &session_state.store);
+            if let Some(name) = session_state.store.queue().wrongly_expired.take().filter(|_| is_within_tolerance(sim))
+            {
+                sim.report_violation(Checker::AckedWrites, format!("a lifecycle rule deleted the new object {name}"));
+            }
             (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
             match result {
                 Ok(chunks) => sim.stats.gc_chunks += chunks,
@@ -366,6 +384,8 @@ impl ObjectWorkload {
             rng: SimRng::new(self.rng.next_u64(), "names"),
             replicas: sim.options.n,
             matched_etag: None,
+            expires_any_revision: sim.options.bug == Some(SimBug::ExpireAnyRevision),
+            wrongly_expired: None,
             skips_revision_bump: session_kind == SessionKind::ObjectGc
                 && sim.options.bug == Some(SimBug::SkipRevisionBump),
             read_destroyed_item: false,
@@ -388,6 +408,7 @@ impl ObjectWorkload {
             ObjectAction::PutIfUnchanged,
             ObjectAction::PutIfUnchanged,
             ObjectAction::PutMultipart,
+            ObjectAction::PutDuringExpiration,
             ObjectAction::Delete,
             ObjectAction::Read,
         ]);
@@ -481,6 +502,7 @@ async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, conten
             Err(_) => put(&store, &object, ObjectCondition::Absent, content_id).await,
         },
         ObjectAction::PutMultipart => put_multipart(&objects, (&bucket, &object), content_id).await,
+        ObjectAction::PutDuringExpiration => put_during_expiration(&store, content_id).await,
         ObjectAction::Delete => objects.delete(&bucket, &object, &ObjectCondition::None).await.map(drop),
         ObjectAction::Read => match read(&store, name).await {
             Ok(verdict) => return verdict.map(|()| 0),
@@ -507,6 +529,30 @@ async fn put(
         store.queue().matched_etag = Some(etag);
     }
     Ok(())
+}
+
+/// Puts an empty object, which the lifecycle rule expires, and replaces it during a pass with one that must stay.
+async fn put_during_expiration(store: &SimItemStore, content_id: u64) -> Result<(), ObjectError<RequestFailed>> {
+    let (objects, bucket, name) = (store.objects(), bucket(), ObjectName::new(&format!("{EXPIRING}{content_id}"))?);
+    let rule = LifecycleRule {
+        is_enabled: true,
+        prefix: EXPIRING.to_owned(),
+        smaller_than: Some(1),
+        expiration: Some(Expiration::Date(WallTime::default())),
+        ..LifecycleRule::default()
+    };
+    objects.configure_bucket(&bucket, |config| config.lifecycle = vec![rule.clone()]).await?;
+    let put = |content: &'static str| {
+        let (source, etag) = (stream::iter([Ok(Bytes::from(content))]), || Ok(String::new()));
+        objects.put((&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), source, etag)
+    };
+    put("").await?;
+    let (expired, replaced) = join(objects.lifecycle_step(&bucket, &mut LifecycleCursor::default()), put("new")).await;
+    replaced?;
+    if !objects.delete(&bucket, &name, &ObjectCondition::None).await? {
+        store.queue().wrongly_expired = Some(name);
+    }
+    expired.map(drop)
 }
 
 async fn put_multipart(

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, OBJECT_GC_TABLE, WallTime};
+use quorate_protocol::types::{Address, BUCKETS_TABLE, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
 
 use super::error::ObjectError;
@@ -18,8 +18,9 @@ use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, malf
 use super::upload::{Upload, first_manifest_address};
 use crate::registers::RegisterStore;
 
-/// The table that stores the creation time of every bucket, under a single key.
-pub const BUCKETS_TABLE: &str = "quorate.buckets.cas";
+pub(super) mod config;
+pub(super) mod lifecycle;
+
 const BUCKETS_KEY: &str = "all";
 /// The key of the deleted buckets in the GC table. It is not a valid bucket name.
 const DELETED_KEY: &str = "_deleted";

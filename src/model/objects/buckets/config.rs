@@ -1,0 +1,220 @@
+//! The configuration of a bucket: public access, CORS rules and lifecycle rules.
+//!
+//! The configuration is one linearizable item, separate from the bucket record that every put reads. It names the
+//! [`BucketGeneration`] for which it was written, and is ignored for any other. A new bucket therefore never inherits
+//! the configuration of a deleted one, even if the cleanup was interrupted or a write was delayed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use bytes::Bytes;
+use quorate_protocol::register::Change;
+use quorate_protocol::types::{Address, BUCKET_CONFIGS_TABLE, Hlc};
+use quorate_protocol::wire::{GetReply, RangeRequest};
+use serde::{Deserialize, Serialize};
+
+use super::lifecycle::LifecycleRule;
+use super::{BUCKETS_KEY, bucket_address};
+use crate::objects::error::ObjectError;
+use crate::objects::names::BucketName;
+use crate::objects::record::{self, FormatError};
+use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
+use crate::registers::RegisterStore;
+
+/// The maximum encoded size of a configuration. It fits 1,000 typical lifecycle rules, and bounds the nodes' caches.
+pub(crate) const BUCKET_CONFIG_BYTES_MAX: usize = 128 * 1024;
+const BUCKET_CONFIG: &str = "bucket configuration";
+
+/// The write time of a bucket's record, which distinguishes the bucket from earlier ones of the same name.
+///
+/// The coordinator assigns it, so a client cannot revive an old configuration by copying an old bucket record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketGeneration(Hlc);
+
+/// The settings of a bucket. By default, a bucket is private and has no rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketConfig {
+    /// The canned ACL.
+    pub acl: BucketAcl,
+    /// The policy that makes objects public.
+    pub policy: Option<PublicReadPolicy>,
+    /// The CORS rules. The first one that matches a request applies.
+    pub cors: Vec<CorsRule>,
+    /// The lifecycle rules. All enabled ones apply.
+    pub lifecycle: Vec<LifecycleRule>,
+}
+
+/// A canned ACL of a bucket.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BucketAcl {
+    /// Listing the bucket requires a grant.
+    #[default]
+    Private,
+    /// Anyone may list the bucket. As in Amazon S3, this does not make its objects readable.
+    PublicRead,
+}
+
+/// A bucket policy that lets anyone read some objects.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublicReadPolicy {
+    /// The JSON document as it was submitted.
+    pub document: String,
+    /// The names of the public objects. A trailing `*` matches any suffix.
+    pub patterns: Vec<String>,
+}
+
+impl PublicReadPolicy {
+    /// Returns whether anyone may read the object `name`.
+    #[must_use]
+    pub fn allows(&self, name: &str) -> bool {
+        self.patterns.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == name, |it| name.starts_with(it)))
+    }
+}
+
+/// A rule that lets web pages of other origins send requests to a bucket. It grants no access by itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CorsRule {
+    /// The name of the rule.
+    pub id: Option<String>,
+    /// The allowed origins, each with at most one `*`.
+    pub origins: Vec<String>,
+    /// The allowed HTTP methods.
+    pub methods: Vec<String>,
+    /// The allowed request headers, each with at most one `*`.
+    pub headers: Vec<String>,
+    /// The response headers that scripts may read.
+    pub expose_headers: Vec<String>,
+    /// The time for which a browser may cache a preflight response.
+    pub max_age_seconds: Option<u32>,
+}
+
+impl BucketConfig {
+    /// Returns whether nothing is configured.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns a copy that neither publishes nor deletes anything: it is private, and its lifecycle rules are disabled.
+    #[must_use]
+    pub fn deactivated(&self) -> Self {
+        let lifecycle = self.lifecycle.iter().map(|rule| LifecycleRule { is_enabled: false, ..rule.clone() }).collect();
+        Self { acl: BucketAcl::Private, policy: None, cors: self.cors.clone(), lifecycle }
+    }
+
+    /// Decodes the value of a configuration item.
+    pub fn decode(value: &[u8]) -> Result<(BucketGeneration, Self), FormatError> {
+        if value.len() > BUCKET_CONFIG_BYTES_MAX {
+            return Err(FormatError::Malformed { what: BUCKET_CONFIG });
+        }
+        record::decode(BUCKET_CONFIG, value)
+    }
+
+    /// Returns the configuration that a read has found, or the default if there is none for `generation`.
+    fn of(found: &GetReply, generation: BucketGeneration) -> Result<Self, FormatError> {
+        let stored = found.versions.first().map(|version| Self::decode(&version.value)).transpose()?;
+        Ok(stored.filter(|(stored, _)| *stored == generation).map(|(_, config)| config).unwrap_or_default())
+    }
+}
+
+/// A summary for the audit log and the plan of a restore.
+impl fmt::Display for BucketConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (acl, cors) = (self.acl, self.cors.len());
+        let enabled = self.lifecycle.iter().filter(|rule| rule.is_enabled).count();
+        write!(f, "acl={acl} cors-rules={cors} enabled-lifecycle-rules={enabled}")?;
+        self.policy.as_ref().map_or(Ok(()), |policy| write!(f, " {policy}"))
+    }
+}
+
+impl fmt::Display for BucketAcl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Private => "private",
+            Self::PublicRead => "public-read",
+        })
+    }
+}
+
+impl fmt::Display for PublicReadPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The audit log truncates long entries, so the broadest patterns come first.
+        let mut patterns = self.patterns.clone();
+        patterns.sort_by_key(|pattern| (!pattern.ends_with('*'), pattern.len()));
+        write!(f, "public={}", patterns.join(","))
+    }
+}
+
+fn config_address(name: Bytes) -> Address {
+    Address::new(BUCKET_CONFIGS_TABLE.into(), BUCKETS_KEY.into(), name).expect("a bucket name fits in a sort key")
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Returns the generation of a bucket, or `None` if the bucket does not exist.
+    pub async fn bucket_generation(&self, name: &BucketName) -> Result<Option<BucketGeneration>, StoreError<I>> {
+        let found = self.read(bucket_address(name.to_key())).await?;
+        Ok(found.versions.first().map(|version| BucketGeneration(version.write_time())))
+    }
+
+    /// Returns the generation and the configuration of a bucket.
+    pub async fn bucket_config(&self, name: &BucketName) -> Result<(BucketGeneration, BucketConfig), StoreError<I>> {
+        let (found, generation) = self.read_config(name).await?;
+        let generation = generation.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
+        Ok((generation, BucketConfig::of(&found, generation)?))
+    }
+
+    /// Changes the configuration of a bucket atomically. `edit` runs again if another writer came first.
+    pub async fn configure_bucket(
+        &self,
+        name: &BucketName,
+        edit: impl Fn(&mut BucketConfig) + Send,
+    ) -> Result<(), StoreError<I>> {
+        for _ in 0..CAS_ATTEMPTS_MAX {
+            let (found, generation) = self.read_config(name).await?;
+            let generation = generation.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
+            let mut config = match BucketConfig::of(&found, generation) {
+                // Replacing a malformed item is the only way to repair it.
+                Err(FormatError::Malformed { .. }) => BucketConfig::default(),
+                config => config?,
+            };
+            edit(&mut config);
+            let value = record::encode(&(generation, &config));
+            if value.len() > BUCKET_CONFIG_BYTES_MAX {
+                return Err(ObjectError::ConfigTooLarge(value.len()));
+            }
+            // An unchanged configuration is written too, so that no earlier change with an unknown outcome can apply.
+            let change = if config.is_default() { Change::Delete } else { Change::put(value) };
+            if self.write_if(config_address(name.to_key()), if_unchanged(&found)?, change).await?.is_ok() {
+                return Ok(());
+            }
+        }
+        Err(ObjectError::Contended)
+    }
+
+    /// Returns the buckets that may have a configuration. All others have the default.
+    pub async fn configured_buckets(&self) -> Result<BTreeSet<BucketName>, StoreError<I>> {
+        let range = RangeRequest { without_values: true, ..RangeRequest::from(config_address(Bytes::new())) };
+        let items = self.read_all(range).await?;
+        Ok(items.iter().filter_map(|(address, _)| BucketName::new(str::from_utf8(address.sort()).ok()?).ok()).collect())
+    }
+
+    /// Returns the enabled lifecycle rules of a bucket. Removes the configuration if it belongs to a deleted bucket.
+    pub(super) async fn enabled_rules(
+        &self,
+        name: &BucketName,
+    ) -> Result<Option<(BucketGeneration, Vec<LifecycleRule>)>, StoreError<I>> {
+        let (found, generation) = self.read_config(name).await?;
+        let config = generation.map(|generation| BucketConfig::of(&found, generation)).transpose()?.unwrap_or_default();
+        if config.is_default() && !found.versions.is_empty() {
+            self.write_if(config_address(name.to_key()), if_unchanged(&found)?, Change::Delete).await.map(drop)?;
+        }
+        Ok(generation.zip(Some(config.lifecycle.into_iter().filter(|rule| rule.is_enabled).collect())))
+    }
+
+    /// Reads the configuration item, and then the generation. In this order, an item of another generation is always
+    /// that of a deleted bucket, and may be replaced.
+    async fn read_config(&self, name: &BucketName) -> Result<(GetReply, Option<BucketGeneration>), StoreError<I>> {
+        let found = self.read(config_address(name.to_key())).await?;
+        Ok((found, self.bucket_generation(name).await?))
+    }
+}

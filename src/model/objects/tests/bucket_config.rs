@@ -1,0 +1,164 @@
+//! Bucket configurations and lifecycle rules.
+
+use quorate_protocol::types::{BUCKET_CONFIGS_TABLE, WallTime};
+
+use super::races::REQUESTS_MAX;
+use super::*;
+
+const PAST: Expiration = Expiration::Date(WallTime::from_millis(0));
+
+fn rule(prefix: &str, expiration: Expiration) -> LifecycleRule {
+    LifecycleRule { is_enabled: true, prefix: prefix.into(), expiration: Some(expiration), ..LifecycleRule::default() }
+}
+
+impl Fixture {
+    fn config(&self) -> BucketConfig {
+        poll_once(self.objects.bucket_config(&self.bucket)).unwrap().1
+    }
+
+    async fn publish(&self) -> TestResult<()> {
+        self.objects.configure_bucket(&self.bucket, |config| config.acl = BucketAcl::PublicRead).await
+    }
+
+    fn set_rules(&self, rules: &[LifecycleRule]) {
+        poll_once(self.objects.configure_bucket(&self.bucket, |config| config.lifecycle = rules.to_vec())).unwrap();
+    }
+
+    fn recreate(&self) {
+        poll_once(self.objects.delete_bucket(&self.bucket)).unwrap();
+        poll_once(self.objects.create_bucket(&self.bucket)).unwrap();
+    }
+
+    async fn first_step(&self) -> u64 {
+        self.objects.lifecycle_step(&self.bucket, &mut LifecycleCursor::default()).await.unwrap().expired
+    }
+
+    /// Finishes a pass, and returns the numbers of expired objects and aborted uploads.
+    async fn pass(&self, cursor: &mut LifecycleCursor) -> (u64, u64) {
+        let mut total = (0, 0);
+        loop {
+            let stats = self.objects.lifecycle_step(&self.bucket, cursor).await.unwrap();
+            total = (total.0 + stats.expired, total.1 + stats.aborted);
+            if cursor.is_finished() {
+                return total;
+            }
+        }
+    }
+}
+
+/// The clock stands still, so both buckets have the same creation time.
+#[test]
+fn new_bucket_never_inherits_a_configuration() {
+    for requests in 2..=REQUESTS_MAX {
+        let fixture = Fixture::new();
+        fixture.set_rules(&[rule("", PAST)]);
+        fixture.stall(fixture.publish(), requests, || fixture.recreate()).unwrap();
+        assert!(fixture.config().is_default());
+        fixture.put("a", &bytes(9, 1)).unwrap();
+        assert_eq!((poll_once(fixture.first_step()), fixture.memory.count(BUCKET_CONFIGS_TABLE)), (0, 0));
+    }
+}
+
+#[test]
+fn cleanup_of_a_deleted_bucket_keeps_the_new_configuration() {
+    for requests in 0..=REQUESTS_MAX {
+        let fixture = Fixture::new();
+        fixture.set_rules(&[rule("", PAST)]);
+        poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
+        fixture.stall(fixture.first_step(), requests, || {
+            poll_once(fixture.objects.create_bucket(&fixture.bucket)).unwrap();
+            poll_once(fixture.publish()).unwrap();
+        });
+        poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+        assert_eq!(fixture.config(), BucketConfig { acl: BucketAcl::PublicRead, ..BucketConfig::default() });
+    }
+}
+
+#[test]
+fn concurrent_changes_are_combined_and_an_oversized_one_is_refused() {
+    for requests in 0..=REQUESTS_MAX {
+        let fixture = Fixture::new();
+        fixture.stall(fixture.publish(), requests, || fixture.set_rules(&[rule("", PAST)])).unwrap();
+        let grow = |config: &mut BucketConfig| config.lifecycle = vec![rule(&"a".repeat(1024), PAST); 128];
+        let grown = poll_once(fixture.objects.configure_bucket(&fixture.bucket, grow));
+        assert!(matches!(grown, Err(ObjectError::ConfigTooLarge(_))));
+        assert_eq!(fixture.config().to_string(), "acl=public-read cors-rules=0 enabled-lifecycle-rules=1");
+    }
+}
+
+#[tokio::test]
+async fn objects_and_uploads_expire_at_the_midnight_after_their_age() {
+    let (fixture, cursor) = (Fixture::new(), &mut LifecycleCursor::default());
+    let dated = rule("dated", Expiration::Date(WallTime::from_millis(6 * DAY)));
+    fixture.set_rules(&[LifecycleRule { abort_upload_days: Some(1), ..rule("aged", Expiration::Days(3)) }, dated]);
+    fixture.memory.advance(DAY / 2);
+    for name in ["aged", "dated", "other"] {
+        fixture.put(name, &bytes(5_000, 1)).unwrap();
+        let name = object_name(name);
+        fixture.objects.create_upload((&fixture.bucket, &name), ObjectLabels::default(), "").await.unwrap();
+    }
+    fixture.memory.advance(DAY / 2 - 1);
+    for expected in [(0, 0), (0, 1), (0, 0), (1, 0), (1, 0), (0, 0)] {
+        assert_eq!(fixture.pass(&mut LifecycleCursor::default()).await, (0, 0), "just before midnight");
+        fixture.memory.advance(1);
+        assert_eq!(fixture.pass(cursor).await, expected);
+        fixture.memory.advance(DAY - 1);
+    }
+    assert!(fixture.collect_all() == 1 && fixture.get("other").is_ok());
+}
+
+#[tokio::test]
+async fn pass_deletes_exactly_what_the_enabled_rules_select() {
+    for page_items in [7, 1_000] {
+        let (fixture, cursor) = (Fixture::new(), &mut LifecycleCursor::default());
+        fixture.memory.limit_pages(page_items);
+        let all = || ["a/", "a/b/", "a0", "c/", "d/"].into_iter().flat_map(|it| (0..150).map(move |size| (it, size)));
+        for (prefix, size) in all() {
+            fixture.put(&format!("{prefix}{size}"), &bytes(size, 1)).unwrap();
+        }
+        assert_eq!(fixture.pass(cursor).await, (0, 0));
+        let sized = LifecycleRule { larger_than: Some(3), smaller_than: Some(6), ..rule("a/", PAST) };
+        let disabled = LifecycleRule { is_enabled: false, ..rule("", PAST) };
+        fixture.set_rules(&[rule("d/", PAST), rule("a/b/", PAST), sized, disabled, rule("\0", PAST)]);
+        assert_eq!(fixture.pass(cursor).await, (302, 0));
+        for (prefix, size) in all() {
+            let is_due = matches!((prefix, size), ("d/" | "a/b/", _) | ("a/", 4 | 5));
+            assert_eq!(fixture.get(&format!("{prefix}{size}")).is_err(), is_due, "{prefix}{size}");
+        }
+        let scanned = fixture.memory.tombstones_scanned();
+        fixture.pass(cursor).await;
+        assert_eq!(fixture.memory.tombstones_scanned(), scanned, "there is one pass per day");
+    }
+}
+
+#[test]
+fn i21_identical_object_written_during_a_pass_survives() {
+    for size in [9, 5_000] {
+        let outcomes = (0..=REQUESTS_MAX).map(|requests| {
+            let fixture = Fixture::new();
+            let put = || drop(fixture.put("a", &bytes(size, 1)).unwrap());
+            put();
+            fixture.set_rules(&[rule("", Expiration::Days(1))]);
+            fixture.memory.advance(2 * DAY);
+            let expired = fixture.stall(fixture.first_step(), requests, put);
+            assert!(fixture.collect_all() == size / 5_000 && fixture.get("a").unwrap() == bytes(size, 1));
+            expired
+        });
+        assert_eq!(outcomes.collect::<BTreeSet<_>>(), [0, 1].into());
+    }
+}
+
+#[test]
+fn i21_object_written_after_the_rule_or_bucket_was_removed_survives() {
+    for requests in 0..=REQUESTS_MAX {
+        for remove in [Fixture::recreate, |fixture: &Fixture| fixture.set_rules(&[])] {
+            let fixture = Fixture::new();
+            fixture.set_rules(&[rule("", PAST)]);
+            fixture.stall(fixture.first_step(), requests, || {
+                remove(&fixture);
+                fixture.put("a", &bytes(9, 1)).unwrap();
+            });
+            fixture.get("a").unwrap();
+        }
+    }
+}
