@@ -39,6 +39,7 @@ use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::DiskSpaceMonitor;
 use crate::readiness::Readiness;
+use crate::s3::BucketConfigCache;
 use crate::shard::inbox::{Inbox, ReplyTo, ShardInput};
 use crate::shard::reachability::Reachability;
 use crate::shard::status::ShardReport;
@@ -97,6 +98,8 @@ pub(crate) struct NodeShared {
     pub(crate) http: HttpCounters,
     /// Counters of object transfers and object garbage collection.
     pub(crate) objects: ObjectCounters,
+    /// The bucket configurations that the S3 API has used recently.
+    pub(crate) bucket_configs: BucketConfigCache,
     /// The bucket whose lifecycle rules were last changed through this node.
     pub(crate) lifecycle_changed: watch::Sender<Option<BucketName>>,
     view: RwLock<Option<Arc<View>>>,
@@ -159,6 +162,7 @@ impl NodeShared {
             ),
             http,
             objects: ObjectCounters::default(),
+            bucket_configs: BucketConfigCache::default(),
             lifecycle_changed: watch::Sender::new(None),
             view: RwLock::new(None),
             metadata: RwLock::new(None),

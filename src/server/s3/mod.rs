@@ -37,6 +37,7 @@ mod tls;
 mod transfer;
 mod xml;
 
+pub(crate) use buckets::BucketConfigCache;
 pub(crate) use error_xml::encode_error;
 pub(crate) use service::router;
 pub(crate) use tls::listener;

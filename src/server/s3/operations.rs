@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::address::{ADDRESSING_HINT, S3Address};
+use super::buckets::{acl, cors, lifecycle, policy, unconfigured};
 use super::checksum::validate_checksum_headers;
 use super::error::invalid_argument;
 use super::objects::COPY_SOURCE;
@@ -22,8 +23,12 @@ use super::{buckets, lists, multipart, objects};
 pub(super) enum AccessRule {
     /// The principal needs `read` on the bucket.
     Read,
+    /// Like `Read`, unless the bucket's configuration makes the object or the listing public.
+    ReadOrPublic,
     /// The principal needs `write` on the bucket.
     Write,
+    /// The principal needs `admin` on the bucket.
+    Admin,
     /// Any principal is accepted, and the handler omits the buckets that it cannot read.
     Filtered,
 }
@@ -76,8 +81,8 @@ macro_rules! operations {
 }
 
 operations! {
-    GetObject: GET Object "", Read, objects::get, READ_PARAMETERS, [];
-    HeadObject: HEAD Object "", Read, objects::head, READ_PARAMETERS, [];
+    GetObject: GET Object "", ReadOrPublic, objects::get, READ_PARAMETERS, [];
+    HeadObject: HEAD Object "", ReadOrPublic, objects::head, READ_PARAMETERS, [];
     PutObject: PUT Object "", Write, objects::put, [], [BODY, NEW_OBJECT, CONDITIONS];
     PostObject: POST Bucket "", Write, objects::post,
         ["redirect", "success_action_redirect", "success_action_status", "tagging"], [BODY, NEW_OBJECT];
@@ -90,11 +95,11 @@ operations! {
     GetObjectAttributes: GET Object "attributes", Read, objects::attributes,
         ["versionId"], [&["x-amz-max-parts", "x-amz-object-attributes", "x-amz-part-number-marker"]];
 
-    ListObjects: GET Bucket "", Read, lists::objects,
+    ListObjects: GET Bucket "", ReadOrPublic, lists::objects,
         ["delimiter", "encoding-type", "marker", "max-keys", "prefix"], [];
-    ListObjectsV2: GET Bucket "list-type", Read, lists::objects_v2,
+    ListObjectsV2: GET Bucket "list-type", ReadOrPublic, lists::objects_v2,
         ["continuation-token", "delimiter", "encoding-type", "fetch-owner", "max-keys", "prefix", "start-after"], [];
-    ListObjectVersions: GET Bucket "versions", Read, lists::versions,
+    ListObjectVersions: GET Bucket "versions", ReadOrPublic, lists::versions,
         ["delimiter", "encoding-type", "key-marker", "max-keys", "prefix", "version-id-marker"], [];
 
     CreateMultipartUpload: POST Object "uploads", Write, multipart::create,
@@ -110,11 +115,45 @@ operations! {
         ["delimiter", "encoding-type", "key-marker", "max-uploads", "prefix", "upload-id-marker"], [];
 
     ListBuckets: GET Service "", Filtered, buckets::list, ["continuation-token", "max-buckets", "prefix"], [];
-    CreateBucket: PUT Bucket "", Write, buckets::create, [], [BODY];
-    HeadBucket: HEAD Bucket "", Read, buckets::head, [], [];
+    CreateBucket: PUT Bucket "", Write, buckets::create, [], [BODY, ACL];
+    HeadBucket: HEAD Bucket "", ReadOrPublic, buckets::head, [], [];
     DeleteBucket: DELETE Bucket "", Write, buckets::delete, [], [];
     GetBucketLocation: GET Bucket "location", Read, buckets::location, [], [];
     GetBucketVersioning: GET Bucket "versioning", Read, buckets::versioning, [], [];
+
+    GetBucketAcl: GET Bucket "acl", Read, acl::get, [], [];
+    PutBucketAcl: PUT Bucket "acl", Admin, acl::put, [], [BODY, ACL];
+    GetBucketCors: GET Bucket "cors", Read, cors::get, [], [];
+    PutBucketCors: PUT Bucket "cors", Admin, cors::put, [], [BODY];
+    DeleteBucketCors: DELETE Bucket "cors", Admin, cors::delete, [], [];
+    GetBucketPolicy: GET Bucket "policy", Read, policy::get, [], [];
+    PutBucketPolicy: PUT Bucket "policy", Admin, policy::put, [], [BODY];
+    DeleteBucketPolicy: DELETE Bucket "policy", Admin, policy::delete, [], [];
+    GetBucketLifecycleConfiguration: GET Bucket "lifecycle", Read, lifecycle::get, [], [];
+    PutBucketLifecycleConfiguration: PUT Bucket "lifecycle", Admin, lifecycle::put, [], [BODY];
+    DeleteBucketLifecycle: DELETE Bucket "lifecycle", Admin, lifecycle::delete, [], [];
+    GetBucketPolicyStatus: GET Bucket "policyStatus", Read, policy::status, [], [];
+    GetObjectAcl: GET Object "acl", Read, acl::get_for_object, ["versionId"], [];
+    PutObjectAcl: PUT Object "acl", Write, acl::put_for_object, ["versionId"], [BODY, ACL];
+
+    GetBucketAbac: GET Bucket "abac", Read, unconfigured::get, [], [];
+    GetBucketAccelerateConfiguration: GET Bucket "accelerate", Read, unconfigured::get, [], [];
+    GetBucketEncryption: GET Bucket "encryption", Read, unconfigured::get, [], [];
+    GetBucketLogging: GET Bucket "logging", Read, unconfigured::get, [], [];
+    GetBucketNotificationConfiguration: GET Bucket "notification", Read, unconfigured::get, [], [];
+    GetBucketOwnershipControls: GET Bucket "ownershipControls", Read, unconfigured::get, [], [];
+    GetBucketReplication: GET Bucket "replication", Read, unconfigured::get, [], [];
+    GetBucketRequestPayment: GET Bucket "requestPayment", Read, unconfigured::get, [], [];
+    GetBucketTagging: GET Bucket "tagging", Read, unconfigured::get, [], [];
+    GetBucketWebsite: GET Bucket "website", Read, unconfigured::get, [], [];
+    GetObjectLockConfiguration: GET Bucket "object-lock", Read, unconfigured::get, [], [];
+    GetPublicAccessBlock: GET Bucket "publicAccessBlock", Read, unconfigured::get, [], [];
+    ListBucketAnalyticsConfigurations: GET Bucket "analytics", Read, unconfigured::get, ["id"], [];
+    ListBucketIntelligentTieringConfigurations: GET Bucket "intelligent-tiering", Read, unconfigured::get, ["id"], [];
+    ListBucketInventoryConfigurations: GET Bucket "inventory", Read, unconfigured::get, ["id"], [];
+    ListBucketMetricsConfigurations: GET Bucket "metrics", Read, unconfigured::get, ["id"], [];
+    GetObjectLegalHold: GET Object "legal-hold", Read, unconfigured::object_lock, ["versionId"], [];
+    GetObjectRetention: GET Object "retention", Read, unconfigured::object_lock, ["versionId"], [];
 }
 
 const READ_PARAMETERS: [&str; 8] = [
@@ -129,6 +168,7 @@ const READ_PARAMETERS: [&str; 8] = [
 ];
 
 const BODY: &[&str] = &["x-amz-checksum-", "x-amz-sdk-checksum-algorithm", "x-amz-trailer"];
+const ACL: &[&str] = &["x-amz-acl"];
 const NEW_OBJECT: &[&str] = &["x-amz-meta-", "x-amz-tagging"];
 const CONDITIONS: &[&str] = &["if-match", "if-none-match"];
 const SOURCE: &[&str] = &[
@@ -151,13 +191,16 @@ const COMMON_HEADERS: &[&str] = &[
     "x-amz-user-agent",
 ];
 /// The header values that every operation accepts, because they ask for what the server does anyway.
-const DEFAULT_VALUES: [(&str, &[&str]); 6] = [
+const DEFAULT_VALUES: [(&str, &[&str]); 9] = [
     ("x-amz-acl", &["private", "bucket-owner-full-control", "bucket-owner-read"]),
     ("x-amz-bucket-object-lock-enabled", &["false"]),
     ("x-amz-bypass-governance-retention", &["false"]),
     ("x-amz-checksum-mode", &["ENABLED"]),
+    ("x-amz-confirm-remove-self-bucket-access", &["false"]),
+    ("x-amz-object-ownership", &["ObjectWriter", "BucketOwnerPreferred"]),
     ("x-amz-request-payer", &["requester"]),
     ("x-amz-storage-class", &["STANDARD"]),
+    (lifecycle::TRANSITION_SIZE, &[lifecycle::TRANSITION_SIZE_DEFAULT]),
 ];
 
 /// The query parameters that select an operation at AWS.

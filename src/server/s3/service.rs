@@ -14,6 +14,7 @@ use s3s::{S3Result, s3_error};
 
 use super::address::{HostNameGuard, S3Address};
 use super::auth::{self, S3Caller, SignatureVerifier};
+use super::buckets::cors::{self, CorsRequest};
 use super::error_xml::error_response;
 use super::operations::Operation;
 use super::query::Query;
@@ -39,6 +40,7 @@ struct S3Service {
 struct RequestContext {
     /// The `route` label in metrics.
     route: &'static str,
+    cors: Option<CorsRequest>,
 }
 
 /// Returns the HTTP router that serves the S3 API. `is_ready` decides the status of the health path.
@@ -60,7 +62,7 @@ async fn serve(
     let (started, uri) = (Instant::now(), request.uri().clone());
     // SDKs log the request ID, which lets operators find the failure in the server log.
     let id = format!("{:016X}", service.next_request_id.fetch_add(1, Ordering::Relaxed));
-    let mut context = RequestContext { route: "s3 (other)" };
+    let mut context = RequestContext { route: "s3 (other)", cors: None };
     let mut response = service.handle(&peer, request, &mut context).await.unwrap_or_else(|error| {
         if error.status_code() == Some(StatusCode::INTERNAL_SERVER_ERROR) {
             let (path, error) = (uri.path(), error.message());
@@ -68,6 +70,10 @@ async fn serve(
         }
         error_response(&error, uri.path(), &id)
     });
+    if let Some(cors) = context.cors {
+        cors.add_headers(&service.shared, response.headers_mut()).await;
+    }
+    cors::add_vary(response.headers_mut());
     set_header(response.headers_mut(), "x-amz-request-id", id);
     service.shared.http.record_route(context.route, response.status(), started.elapsed());
     response
@@ -85,6 +91,13 @@ impl S3Service {
             }
             address => address?,
         };
+        if let Some(bucket) = &address.bucket {
+            if method == Method::OPTIONS {
+                context.route = "s3 (preflight)";
+                return cors::preflight(&self.shared, bucket, request.headers()).await;
+            }
+            context.cors = CorsRequest::new(bucket, &method, request.headers());
+        }
         let mut query = Query::parse(request.uri().query().unwrap_or_default())?;
         auth::copy_query_headers(&query, request.headers_mut())?;
         let operation = Operation::find(&method, &address, &query, request.headers());
@@ -101,15 +114,17 @@ impl S3Service {
         };
         // Anonymous requests must not cause status 501, which counts as a server error.
         let operation = operation.map_err(|error| if signed.key_id.is_some() { error } else { auth::unsigned() })?;
-        let caller = S3Caller::authorize_request(&self.shared, peer, &signed, operation, &address)?;
-        operation.validate(&query, &signed.headers)?;
+        let caller =
+            S3Caller::authorize_request(&self.shared, peer, signed.key_id, &signed.headers, operation, &address)
+                .await?;
+        caller.validate(operation, &query, &signed.headers)?;
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
         let (shared, headers, trailers) = (self.shared.clone(), signed.headers, signed.trailers);
         let request = S3Request { shared, caller, address, query, headers, trailers, body };
         self.host_names.check(&request).await?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
-        let response = (operation.handler)(&request).await?;
+        let response = request.caller.run(operation, &request).await?;
         transfer::charge_response(&request, &method, charge, response).await
     }
 

@@ -43,6 +43,8 @@ pub(super) async fn reserve_request(
     let buffer = match operation.name {
         "PutObject" | "PostObject" | "UploadPart" => size.min(CHUNK_BYTES as u64),
         "CopyObject" | "UploadPartCopy" => CHUNK_BYTES as u64,
+        // This bounds the number of public listings that are being assembled.
+        _ if request.caller.is_anonymous() && operation.name.starts_with("List") => CHUNK_BYTES as u64,
         _ => size.min(DOCUMENT_BYTES_MAX as u64),
     };
     reserve(request, buffer + size.min(decoder_bytes_max(&request.headers))).await
@@ -66,7 +68,11 @@ pub(super) async fn charge_response(
 ) -> S3Result<Response> {
     if method == Method::GET {
         // The stream of a download reports no size.
-        charge = reserve(request, response.body().size_hint().lower()).await?;
+        let size = response.body().size_hint().lower();
+        match (&mut charge, usize::try_from(size)) {
+            (Some(charge), Ok(size)) if size <= charge.bytes() => charge.shrink(size),
+            _ => charge = reserve(request, size).await?,
+        }
     }
     Ok(response.map(|body| Body::new(ChargedResponseBody { body, shared: request.shared.clone(), charge })))
 }
@@ -81,7 +87,7 @@ pub(super) fn request_body(shared: &Arc<NodeShared>, caller: &S3Caller, body: Bo
                 "timed out after {seconds} s waiting for more of the request body"
             ))
         })??;
-        caller.authorize().map_err(io::Error::other)?;
+        caller.authorize().await.map_err(io::Error::other)?;
         shared.objects.record_received(received.as_ref().map_or(0, Bytes::len));
         Ok(received.map(|bytes| (bytes, (shared, caller, body))))
     }))

@@ -1,5 +1,6 @@
 //! Tests of the S3 API with real clients: boto3, the AWS CLI, restic and rclone.
 
+mod bucket_config;
 mod transfers;
 
 use std::fs;

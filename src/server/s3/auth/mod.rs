@@ -1,16 +1,20 @@
 //! Authentication and authorization of S3 requests.
 //!
-//! Grants are checked before anything is read, so a denial does not reveal whether a bucket, object or upload exists.
+//! A denial does not reveal whether a bucket, object or upload exists. The bucket's configuration is consulted only for
+//! a read whose sender has no grant.
 
 mod aws_chunked;
 mod form;
 mod presigned_v2;
+mod public;
 mod signature;
 
 use std::sync::Arc;
 
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use quorate_http::{ClientIdentity, HttpPeer};
-use quorate_model::objects::BucketName;
+use quorate_model::objects::{BucketAcl, BucketName};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -18,80 +22,139 @@ use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 pub(super) use self::aws_chunked::decoder_bytes_max;
 pub(super) use self::form::verify_form;
-pub(super) use self::signature::{SignatureVerifier, VerifiedRequest, copy_query_headers, join_repeated_headers};
+use self::public::PublicAccess;
+pub(super) use self::signature::{SignatureVerifier, copy_query_headers, join_repeated_headers};
 use super::address::S3Address;
+use super::buckets::acl::canned_acl;
 use super::objects::{COPY_SOURCE, CopySource};
 use super::operations::{AccessRule, Operation};
+use super::query::Query;
+use super::request::S3Request;
 use crate::audit::{Action, AuditOutcome, PendingActions};
 use crate::limits::transfers::DownloadQuota;
 use crate::state::NodeShared;
 
 /// Returns the error for an anonymous request that needs a signature.
 pub(super) fn unsigned() -> S3Error {
-    s3_error!(AccessDenied, "the request must be signed; create an access key with `quorate access key add`")
+    s3_error!(AccessDenied, "the request must be signed by a key with access; create one with `quorate access key add`")
 }
 
-/// The sender of an S3 request with a valid signature, and the grants that the request needs.
+/// The sender of an S3 request, and the access that the request needs.
 #[derive(Debug, Clone)]
 pub(super) struct S3Caller {
     shared: Arc<NodeShared>,
     source: ClientIdentity,
-    key_id: String,
-    principal: Role,
+    /// The access key ID and the principal, or `None` for an anonymous request.
+    signer: Option<(String, Role)>,
     grants: Vec<(BucketName, AccessLevel)>,
+    /// The permission that takes the place of `grants`, if the sender lacks them.
+    public: Option<PublicAccess>,
 }
 
 impl S3Caller {
-    /// Returns the sender of a request, if it may run `operation` on `address`.
-    pub(super) fn authorize_request(
+    /// Returns the sender of a request, if it may run `operation` on `address`. `key_id` is from a verified signature.
+    pub(super) async fn authorize_request(
         shared: &Arc<NodeShared>,
         peer: &HttpPeer,
-        request: &VerifiedRequest,
+        key_id: Option<String>,
+        headers: &HeaderMap,
         operation: &Operation,
         address: &S3Address,
     ) -> S3Result<Self> {
-        let key_id = request.key_id.clone().ok_or_else(unsigned)?;
-        let (principal, _) = find_key(shared, &key_id)?;
-        peer.set_authenticated();
-        let level = match operation.access {
-            AccessRule::Read | AccessRule::Filtered => AccessLevel::Read,
-            AccessRule::Write => AccessLevel::Write,
-        };
-        let mut grants: Vec<_> = address.bucket.iter().map(|bucket| (bucket.clone(), level)).collect();
-        if request.headers.contains_key(COPY_SOURCE) {
-            grants.push((CopySource::parse(&request.headers)?.bucket, AccessLevel::Read));
+        let signer = key_id.map(|id| find_key(shared, &id).map(|(principal, _)| (id, principal))).transpose()?;
+        let mut caller =
+            Self { shared: shared.clone(), source: peer.identity().clone(), signer, grants: Vec::new(), public: None };
+        if !caller.is_anonymous() {
+            peer.set_authenticated();
+            caller.grants = required_grants(operation, address, headers)?;
         }
-        let caller = Self { shared: shared.clone(), source: peer.identity().clone(), key_id, principal, grants };
-        caller.authorize().inspect_err(|_| {
-            let action = match operation.name {
-                "CreateBucket" => "bucket.create",
-                "DeleteBucket" => "bucket.delete",
-                _ => return,
+        if let (AccessRule::ReadOrPublic, Some(bucket)) = (operation.access, &address.bucket)
+            && !caller.may_read(bucket)
+        {
+            caller.public = match PublicAccess::find(shared, bucket, address.key.as_ref()).await {
+                // Grants are checked without a quorum, so a principal still learns which one it lacks.
+                Err(_) if !caller.is_anonymous() => None,
+                found => found?,
             };
-            let bucket = address.bucket.as_ref().map_or("", BucketName::as_str);
-            caller.start_action(action, bucket).finish(AuditOutcome::Denied, None);
-        })?;
+        }
+        caller.authorize().await.inspect_err(|_| caller.record_denial(operation, address))?;
         Ok(caller)
     }
 
-    /// Checks the access key and the grants against the current policy. Transfers repeat this for every piece of data,
-    /// so that a revocation also ends the transfers in progress.
-    pub(super) fn authorize(&self) -> S3Result<()> {
-        find_key(&self.shared, &self.key_id)?;
+    /// Checks that the access key and the grants or the public access are still valid. Transfers repeat this for every
+    /// piece of data, so that a revocation also ends the transfers in progress.
+    pub(super) async fn authorize(&self) -> S3Result<()> {
+        if let Some((key_id, _)) = &self.signer {
+            find_key(&self.shared, key_id)?;
+        }
+        if let Some(public) = &self.public {
+            return public.renew(&self.shared).await;
+        }
+        let (_, principal) = self.signer.as_ref().ok_or_else(unsigned)?;
         self.grants.iter().try_for_each(|(bucket, level)| {
-            let result = self.shared.access.authorize(&self.principal, Resource::bucket(bucket.as_str()), *level);
+            let result = self.shared.access.authorize(principal, Resource::bucket(bucket.as_str()), *level);
             result.map_err(|failure| refusal(S3ErrorCode::AccessDenied, failure))
         })
     }
 
+    /// Refuses the parameters and headers that the operation does not accept from this sender.
+    pub(super) fn validate(&self, operation: &Operation, query: &Query, headers: &HeaderMap) -> S3Result<()> {
+        if !self.is_anonymous() {
+            return operation.validate(query, headers);
+        }
+        // A link could otherwise serve any public object as a web page.
+        if let Some((name, _)) = query.iter().find(|(name, _)| name.starts_with("response-")) {
+            return Err(s3_error!(
+                InvalidRequest,
+                "{name} cannot be used in an anonymous request; use a presigned URL"
+            ));
+        }
+        operation.validate(query, headers).map_err(|mut error| {
+            // Status 501 would count as a server error.
+            error.set_status_code(StatusCode::BAD_REQUEST);
+            error
+        })
+    }
+
+    /// Runs the handler of an operation, and withholds what the sender may not see.
+    pub(super) async fn run(&self, operation: &Operation, request: &S3Request) -> S3Result<Response> {
+        let result = (operation.handler)(request).await;
+        match &self.public {
+            Some(public) => Box::pin(public.filter(request, result)).await,
+            None => result,
+        }
+    }
+
+    pub(super) const fn is_anonymous(&self) -> bool {
+        self.signer.is_none()
+    }
+
+    /// Records a denied operation in the audit log, if it is administrative and signed.
+    fn record_denial(&self, operation: &Operation, address: &S3Address) {
+        let action = match operation.name {
+            "CreateBucket" => "bucket.create",
+            "DeleteBucket" => "bucket.delete",
+            "PutBucketAcl" => "bucket.acl",
+            "PutBucketCors" | "DeleteBucketCors" => "bucket.cors",
+            "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => "bucket.lifecycle",
+            "PutBucketPolicy" | "DeleteBucketPolicy" => "bucket.policy",
+            _ => return,
+        };
+        if let Some(bucket) = address.bucket.as_ref().filter(|_| !self.is_anonymous()) {
+            self.start_action(action, bucket.as_str()).finish(AuditOutcome::Denied, None);
+        }
+    }
+
     /// Returns whether the principal may read `bucket`, without counting a denial.
     pub(super) fn may_read(&self, bucket: &BucketName) -> bool {
-        self.shared.access.allows(&self.principal, Resource::bucket(bucket.as_str()), AccessLevel::Read)
+        let Some((_, principal)) = &self.signer else { return false };
+        self.shared.access.allows(principal, Resource::bucket(bucket.as_str()), AccessLevel::Read)
     }
 
     /// Starts an administrative action of this sender, for the audit log.
     pub(super) fn start_action(&self, name: &'static str, bucket: &str) -> PendingActions {
-        PendingActions::start(&self.shared, &self.principal, self.source.to_string(), vec![Action::new(name, bucket)])
+        let (_, principal) = self.signer.as_ref().expect("anonymous requests can only read");
+        PendingActions::start(&self.shared, principal, self.source.to_string(), vec![Action::new(name, bucket)])
     }
 
     /// Registers a download with the node's transfer budget.
@@ -101,8 +164,27 @@ impl S3Caller {
 
     /// Returns the identity toward whose quotas the request counts.
     pub(super) fn identity(&self) -> ClientIdentity {
-        ClientIdentity::Principal(self.principal.clone())
+        self.signer.as_ref().map_or(ClientIdentity::Anonymous, |(_, role)| ClientIdentity::Principal(role.clone()))
     }
+}
+
+/// Returns the grants that a signed request needs.
+fn required_grants(
+    operation: &Operation,
+    address: &S3Address,
+    headers: &HeaderMap,
+) -> S3Result<Vec<(BucketName, AccessLevel)>> {
+    let publishes = operation.name == "CreateBucket" && canned_acl(headers)? == Some(BucketAcl::PublicRead);
+    let level = match operation.access {
+        AccessRule::Read | AccessRule::ReadOrPublic | AccessRule::Filtered => AccessLevel::Read,
+        AccessRule::Write if !publishes => AccessLevel::Write,
+        AccessRule::Write | AccessRule::Admin => AccessLevel::Admin,
+    };
+    let mut grants: Vec<_> = address.bucket.iter().map(|bucket| (bucket.clone(), level)).collect();
+    if headers.contains_key(COPY_SOURCE) {
+        grants.push((CopySource::parse(headers)?.bucket, AccessLevel::Read));
+    }
+    Ok(grants)
 }
 
 /// Returns the principal and the secret of an access key.

@@ -1,14 +1,26 @@
 //! S3 bucket operations.
 
+pub(super) mod acl;
+mod cache;
+pub(super) mod cors;
+pub(super) mod lifecycle;
+pub(super) mod policy;
+pub(super) mod unconfigured;
+
+use std::fmt::Display;
+
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::Response;
-use quorate_model::objects::ObjectError;
+use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError};
 use quorate_protocol::wire::Failure;
-use s3s::S3Result;
 use s3s::dto::{Bucket, GetBucketLocationOutput, GetBucketVersioningOutput, ListBucketsOutput, Owner};
+use s3s::{S3Error, S3ErrorCode, S3Result};
 
+pub(crate) use self::cache::BucketConfigCache;
+pub(super) use self::cache::cached_config;
 use super::error::{invalid_argument, to_s3_error};
+use super::error_xml;
 use super::request::S3Request;
 use super::response::{self, set_header, to_timestamp};
 use crate::audit::{AuditOutcome, PendingActions};
@@ -17,6 +29,7 @@ use crate::audit::{AuditOutcome, PendingActions};
 const REGION: &str = "us-east-1";
 
 pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
+    let acl = acl::canned_acl(&request.headers)?;
     let region = match request.optional_xml("CreateBucketConfiguration").await? {
         Some(document) => document.fields(|configuration| {
             configuration.refuse(&["Bucket", "Location", "Tags"])?;
@@ -29,6 +42,10 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
         // In the default AWS region, us-east-1, re-creating one's own bucket succeeds.
         Err(ObjectError::BucketExists(_)) if region.is_none_or(|region| region.is_empty()) => {}
         result => result.map_err(to_s3_error)?,
+    }
+    // An existing bucket is not reset to `private`, because the caller may lack the admin level.
+    if acl == Some(BucketAcl::PublicRead) {
+        acl::set(request, BucketAcl::PublicRead).await?;
     }
     let mut response = response::empty(StatusCode::OK);
     set_header(response.headers_mut(), LOCATION, format!("/{}", request.bucket()));
@@ -45,6 +62,7 @@ pub(super) async fn head(request: &S3Request) -> S3Result<Response> {
 pub(super) async fn delete(request: &S3Request) -> S3Result<Response> {
     let action = request.caller.start_action("bucket.delete", request.bucket().as_str());
     audited(action, request.objects().delete_bucket(request.bucket()).await).map_err(to_s3_error)?;
+    request.shared.bucket_configs.invalidate(request.bucket());
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
@@ -92,12 +110,42 @@ async fn require_bucket(request: &S3Request) -> S3Result<()> {
     request.objects().find_bucket(request.bucket()).await.map(drop).map_err(to_s3_error)
 }
 
-/// Records the result of creating or deleting a bucket, and returns it.
+/// Reads the current configuration of the request's bucket, bypassing the cache.
+async fn read_config(request: &S3Request) -> S3Result<BucketConfig> {
+    Ok(request.objects().bucket_config(request.bucket()).await.map_err(to_s3_error)?.1)
+}
+
+/// Changes the configuration of the request's bucket, and records `action` with `summary` in the audit log.
+async fn configure(
+    request: &S3Request,
+    action: &'static str,
+    summary: impl Display,
+    edit: impl Fn(&mut BucketConfig) + Send,
+) -> S3Result<()> {
+    let action = request.caller.start_action(action, &format!("{} {summary}", request.bucket()));
+    let result = request.objects().configure_bucket(request.bucket(), edit).await;
+    request.shared.bucket_configs.invalidate(request.bucket());
+    audited(action, result).map_err(to_s3_error)
+}
+
+/// Returns the error for a part of the configuration that the request's bucket does not have.
+fn not_configured(request: &S3Request, code: &str, message: &str) -> S3Error {
+    custom_error(StatusCode::NOT_FOUND, code, message, &[("BucketName", request.bucket())])
+}
+
+fn custom_error(status: StatusCode, code: &str, message: &str, details: &[(&'static str, &dyn Display)]) -> S3Error {
+    let mut error = error_xml::error(S3ErrorCode::Custom(code.into()), message, details);
+    error.set_status_code(status);
+    error
+}
+
+/// Records the result of changing a bucket, and returns it.
 fn audited(action: PendingActions, result: Result<(), ObjectError<Failure>>) -> Result<(), ObjectError<Failure>> {
     match &result {
         Ok(()) => action.finish(AuditOutcome::Ok, None),
         Err(ObjectError::BucketExists(_) | ObjectError::NoSuchBucket(_)) => action.discard(),
         Err(ObjectError::BucketNotEmpty(_)) => action.finish(AuditOutcome::Failed, Some("not_empty")),
+        Err(ObjectError::ConfigTooLarge(_)) => action.finish(AuditOutcome::Failed, Some("too_large")),
         Err(ObjectError::Store(failure)) => action.fail(failure),
         Err(_) => action.finish(AuditOutcome::Unknown, None),
     }

@@ -1,6 +1,7 @@
 //! The `GetObject` and `HeadObject` operations.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, EXPIRES, LAST_MODIFIED};
@@ -104,8 +105,9 @@ fn override_headers(request: &S3Request, headers: &mut HeaderMap) -> S3Result<()
 /// Returns a byte range of an object as a stream for a response or upload body. The stream fails when `caller` loses
 /// its access.
 pub(in crate::s3) fn body_stream(caller: S3Caller, object: Object<NodeItemStore>, range: Range<u64>) -> BodyStream {
-    Box::pin(
-        super::download::stream(&caller, object, range)
-            .map(move |chunk| caller.authorize().and(chunk).map_err(std::io::Error::other)),
-    )
+    let (pieces, caller) = (super::download::stream(&caller, object, range), Arc::new(caller));
+    Box::pin(pieces.then(move |piece| {
+        let caller = caller.clone();
+        async move { caller.authorize().await.and(piece).map_err(std::io::Error::other) }
+    }))
 }

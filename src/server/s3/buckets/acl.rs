@@ -1,0 +1,109 @@
+//! Access control lists. A bucket is `private` or `public-read`, and an object is always `private`.
+//!
+//! All principals with a grant appear as one owner.
+
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use quorate_model::objects::BucketAcl;
+use s3s::dto::{AccessControlPolicy, Grant, Grantee, Owner, Permission, Type};
+use s3s::{S3Error, S3Result, s3_error};
+
+use super::{configure, owner, read_config};
+use crate::s3::error::{invalid_argument, to_s3_error};
+use crate::s3::request::{S3Request, header_text};
+use crate::s3::response;
+use crate::s3::xml::XmlFields;
+
+const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+
+pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+    Ok(describe(read_config(request).await?.acl))
+}
+
+pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+    set(request, requested_acl(request).await?).await?;
+    Ok(response::empty(StatusCode::OK))
+}
+
+pub(super) async fn set(request: &S3Request, acl: BucketAcl) -> S3Result<()> {
+    configure(request, "bucket.acl", acl, |config| config.acl = acl).await
+}
+
+pub(in crate::s3) async fn get_for_object(request: &S3Request) -> S3Result<Response> {
+    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
+    Ok(describe(BucketAcl::Private))
+}
+
+/// Handles `PutObjectAcl`, which can only confirm the ACL that every object has.
+pub(in crate::s3) async fn put_for_object(request: &S3Request) -> S3Result<Response> {
+    if requested_acl(request).await? == BucketAcl::PublicRead {
+        return Err(unsupported("public-read on an object"));
+    }
+    request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
+    Ok(response::empty(StatusCode::OK))
+}
+
+/// Parses the `x-amz-acl` header.
+pub(in crate::s3) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
+    match header_text(headers, "x-amz-acl") {
+        None => Ok(None),
+        Some("private" | "bucket-owner-full-control" | "bucket-owner-read") => Ok(Some(BucketAcl::Private)),
+        Some("public-read") => Ok(Some(BucketAcl::PublicRead)),
+        Some(other @ ("public-read-write" | "authenticated-read" | "aws-exec-read" | "log-delivery-write")) => {
+            Err(unsupported(&format!("x-amz-acl: {other}")))
+        }
+        Some(other) => Err(invalid_argument("x-amz-acl", other, "invalid x-amz-acl; use private or public-read")),
+    }
+}
+
+async fn requested_acl(request: &S3Request) -> S3Result<BucketAcl> {
+    match (canned_acl(&request.headers)?, request.optional_xml("AccessControlPolicy").await?) {
+        (Some(acl), None) => Ok(acl),
+        (None, Some(document)) => document.fields(parse_policy),
+        (Some(_), Some(_)) => Err(s3_error!(UnexpectedContent, "specify either x-amz-acl or a body, not both")),
+        (None, None) => Err(s3_error!(MissingSecurityHeader, "specify the ACL in x-amz-acl or in the body")),
+    }
+}
+
+/// Returns the canned ACL to which a list of grants is equivalent.
+fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
+    if policy.optional("Owner")?.map(|it| it.fields(parse_id)).transpose()?.is_some_and(|id| id != owner().id) {
+        return Err(unsupported("a change of the Owner"));
+    }
+    let (mut acl, mut has_owner) = (BucketAcl::Private, false);
+    for grant in policy.required("AccessControlList")?.fields(|list| Ok(list.all("Grant")))? {
+        let (grantee, permission) =
+            grant.fields(|grant| Ok((grant.required("Grantee")?, grant.required("Permission")?.text()?)))?;
+        let (id, uri) = grantee.fields(|grantee| Ok((parse_id(grantee)?, grantee.text("URI")?)))?;
+        match (permission.as_str(), uri.as_deref()) {
+            ("FULL_CONTROL", None) if id == owner().id => has_owner = true,
+            ("READ", Some(ALL_USERS)) if id.is_none() => acl = BucketAcl::PublicRead,
+            _ => return Err(unsupported(&format!("a Grant of {permission} to {}", id.or(uri).unwrap_or_default()))),
+        }
+    }
+    if has_owner { Ok(acl) } else { Err(unsupported("an ACL without FULL_CONTROL for the owner")) }
+}
+
+fn parse_id(user: &mut XmlFields) -> S3Result<Option<String>> {
+    user.refuse(&["EmailAddress"])?;
+    // Amazon S3 ignores the display name in requests.
+    user.text("DisplayName")?;
+    user.text("ID")
+}
+
+fn unsupported(feature: &str) -> S3Error {
+    s3_error!(NotImplemented, "{feature} is not supported; use a bucket policy or `quorate access grant`")
+}
+
+fn describe(acl: BucketAcl) -> Response {
+    let grantee =
+        |kind| Grantee { display_name: None, email_address: None, id: None, type_: Type::from_static(kind), uri: None };
+    let grant = |grantee, name| Grant { grantee: Some(grantee), permission: Some(Permission::from_static(name)) };
+    let Owner { display_name, id } = owner();
+    let mut grants =
+        vec![grant(Grantee { display_name, id, ..grantee(Type::CANONICAL_USER) }, Permission::FULL_CONTROL)];
+    if acl == BucketAcl::PublicRead {
+        grants.push(grant(Grantee { uri: Some(ALL_USERS.to_owned()), ..grantee(Type::GROUP) }, Permission::READ));
+    }
+    response::xml(&AccessControlPolicy { grants: Some(grants), owner: Some(owner()) })
+}

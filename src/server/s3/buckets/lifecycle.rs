@@ -1,0 +1,192 @@
+//! The operations on the lifecycle rules of a bucket. `api::lifecycle` applies the rules.
+
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use quorate_model::json::format_time;
+use quorate_model::objects::{Expiration, LifecycleRule, ObjectName};
+use quorate_protocol::types::WallTime;
+use s3s::dto::{self, ExpirationStatus, Timestamp, TimestampFormat};
+use s3s::{S3Result, s3_error};
+
+use super::{configure, not_configured, read_config};
+use crate::entropy::random;
+use crate::s3::error::invalid_argument;
+use crate::s3::request::S3Request;
+use crate::s3::response::{self, set_header, to_i64, to_timestamp};
+use crate::s3::xml::{XmlElement, XmlFields, malformed};
+
+/// The maximum number of rules, as in Amazon S3.
+const RULES_MAX: usize = 1_000;
+/// The maximum length of a rule's ID, as in Amazon S3.
+const ID_CHARS_MAX: usize = 255;
+const DAY_SECONDS: u64 = 86_400;
+/// A header that only affects transitions. Terraform sends its default value, and waits until it reads that back.
+pub(in crate::s3) const TRANSITION_SIZE: &str = "x-amz-transition-default-minimum-object-size";
+pub(in crate::s3) const TRANSITION_SIZE_DEFAULT: &str = "all_storage_classes_128K";
+
+pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+    let rules = parse_rules(request.xml("LifecycleConfiguration").await?)?;
+    configure(request, "bucket.lifecycle", summarize(&rules), |config| config.lifecycle.clone_from(&rules)).await?;
+    request.shared.lifecycle_changed.send_replace(Some(request.bucket().clone()));
+    Ok(response::empty(StatusCode::OK))
+}
+
+pub(in crate::s3) async fn delete(request: &S3Request) -> S3Result<Response> {
+    configure(request, "bucket.lifecycle", "none", |config| config.lifecycle.clear()).await?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
+}
+
+pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+    let rules = read_config(request).await?.lifecycle;
+    if rules.is_empty() {
+        return Err(not_configured(
+            request,
+            "NoSuchLifecycleConfiguration",
+            "The lifecycle configuration does not exist",
+        ));
+    }
+    let rules = Some(rules.into_iter().map(rule_element).collect());
+    let mut response = response::xml(&dto::GetBucketLifecycleConfigurationOutput { rules, ..Default::default() });
+    set_header(response.headers_mut(), TRANSITION_SIZE, TRANSITION_SIZE_DEFAULT);
+    Ok(response)
+}
+
+/// Describes the rules for the audit log.
+fn summarize(rules: &[LifecycleRule]) -> String {
+    let expirations = rules.iter().filter(|rule| rule.is_enabled).filter_map(|rule| match rule.expiration? {
+        Expiration::Days(days) => Some(format!(" {}*={days}d", rule.prefix)),
+        Expiration::Date(date) => Some(format!(" {}*={}", rule.prefix, format_time(date))),
+    });
+    format!("rules={}{}", rules.len(), expirations.collect::<String>())
+}
+
+fn parse_rules(document: XmlElement) -> S3Result<Vec<LifecycleRule>> {
+    let rules = document.fields(|document| Ok(document.all("Rule")))?;
+    if !(1..=RULES_MAX).contains(&rules.len()) {
+        return Err(malformed(format!("specify 1 to {RULES_MAX} rules")));
+    }
+    let rules = rules.into_iter().map(|rule| rule.fields(parse_rule)).collect::<S3Result<Vec<_>>>()?;
+    let mut ids = BTreeSet::new();
+    for rule in &rules {
+        if !ids.insert(&rule.id) || rule.id.chars().count() > ID_CHARS_MAX {
+            let message = format!("the ID of a rule must be unique, with at most {ID_CHARS_MAX} characters");
+            return Err(invalid_argument("ID", &rule.id, &message));
+        }
+        validate_rule(rule)?;
+    }
+    Ok(rules)
+}
+
+fn validate_rule(rule: &LifecycleRule) -> S3Result<()> {
+    if !rule.prefix.is_empty() {
+        ObjectName::new(&rule.prefix).map_err(|error| s3_error!(InvalidRequest, "invalid Prefix: {error}"))?;
+    }
+    if rule.expiration.is_none() && rule.abort_upload_days.is_none() {
+        return Err(s3_error!(InvalidRequest, "At least one action needs to be specified in a rule"));
+    }
+    if rule.abort_upload_days.is_some() && rule.larger_than.or(rule.smaller_than).is_some() {
+        return Err(s3_error!(InvalidRequest, "AbortIncompleteMultipartUpload cannot be combined with a size filter"));
+    }
+    if rule.smaller_than.is_some_and(|upper| upper <= rule.larger_than.unwrap_or(0)) {
+        return Err(s3_error!(InvalidRequest, "ObjectSizeLessThan must be above 0 and above ObjectSizeGreaterThan"));
+    }
+    Ok(())
+}
+
+fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
+    fields.refuse(&["Transition", "NoncurrentVersionTransition", "NoncurrentVersionExpiration"])?;
+    let filter = match (fields.text("Prefix")?, fields.optional("Filter")?) {
+        (Some(prefix), None) => LifecycleRule { prefix, ..LifecycleRule::default() },
+        (None, Some(filter)) => filter.fields(parse_filter)?,
+        _ => return Err(malformed("a Rule needs either a Filter or a Prefix")),
+    };
+    let is_enabled = match fields.required("Status")?.text()?.as_str() {
+        ExpirationStatus::ENABLED => true,
+        ExpirationStatus::DISABLED => false,
+        _ => return Err(malformed("Status must be Enabled or Disabled")),
+    };
+    let id = fields.text("ID")?.filter(|id| !id.is_empty());
+    let id = id.unwrap_or_else(|| format!("{:016x}", u64::from_be_bytes(random())));
+    let expiration = fields.optional("Expiration")?.map(|it| it.fields(parse_expiration)).transpose()?;
+    let abort = fields.optional("AbortIncompleteMultipartUpload")?;
+    let abort_upload_days = abort.map(|it| it.fields(|it| parse_days(it, "DaysAfterInitiation"))).transpose()?;
+    Ok(LifecycleRule { id, is_enabled, expiration, abort_upload_days, ..filter })
+}
+
+/// Returns a rule that has only the conditions of a `Filter`.
+fn parse_filter(filter: &mut XmlFields) -> S3Result<LifecycleRule> {
+    if let Some(and) = filter.optional("And")? {
+        return and.fields(parse_conditions);
+    }
+    let rule = parse_conditions(filter)?;
+    if condition_count(&rule) > 1 { Err(malformed("a Filter with several conditions needs And")) } else { Ok(rule) }
+}
+
+fn parse_conditions(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
+    fields.refuse(&["Tag"])?;
+    let mut size = |name| {
+        let size = fields.value::<i64>(name)?.map(u64::try_from).transpose();
+        size.map_err(|_| s3_error!(InvalidRequest, "{name} cannot be negative"))
+    };
+    let (larger_than, smaller_than) = (size("ObjectSizeGreaterThan")?, size("ObjectSizeLessThan")?);
+    let prefix = fields.text("Prefix")?.unwrap_or_default();
+    Ok(LifecycleRule { prefix, has_filter: true, larger_than, smaller_than, ..LifecycleRule::default() })
+}
+
+fn condition_count(rule: &LifecycleRule) -> usize {
+    usize::from(!rule.prefix.is_empty()) + rule.larger_than.iter().chain(&rule.smaller_than).count()
+}
+
+fn parse_expiration(fields: &mut XmlFields) -> S3Result<Expiration> {
+    if fields.value("ExpiredObjectDeleteMarker")? == Some(true) {
+        return Err(s3_error!(NotImplemented, "ExpiredObjectDeleteMarker is not supported; nothing was changed"));
+    }
+    let Some(text) = fields.value::<String>("Date")? else { return parse_days(fields, "Days").map(Expiration::Days) };
+    let date = Timestamp::parse(TimestampFormat::DateTime, &text).map_err(|_| malformed("invalid value in Date"))?;
+    let midnight = epoch_seconds(&date).filter(|seconds| seconds.is_multiple_of(DAY_SECONDS));
+    let seconds = midnight.ok_or_else(|| invalid_argument("Date", &text, "'Date' must be at midnight GMT"))?;
+    Ok(Expiration::Date(WallTime::from_millis(seconds * 1_000)))
+}
+
+/// Returns the Unix time of a date, if it is a whole number of seconds and not negative.
+fn epoch_seconds(date: &Timestamp) -> Option<u64> {
+    let mut text = Vec::new();
+    date.format(TimestampFormat::EpochSeconds, &mut text).ok()?;
+    str::from_utf8(&text).ok()?.parse().ok()
+}
+
+fn parse_days(fields: &mut XmlFields, name: &str) -> S3Result<u32> {
+    let days: i32 = fields.required(name)?.value()?;
+    let positive = u32::try_from(days).ok().filter(|days| *days > 0);
+    positive.ok_or_else(|| invalid_argument(name, days, &format!("'{name}' must be a positive integer")))
+}
+
+fn rule_element(rule: LifecycleRule) -> dto::LifecycleRule {
+    let conditions = condition_count(&rule);
+    let prefix = Some(rule.prefix.clone()).filter(|prefix| !prefix.is_empty() || conditions == 0);
+    let [object_size_greater_than, object_size_less_than] = [rule.larger_than, rule.smaller_than].map(|it| to_i64(it?));
+    let filter = if conditions > 1 {
+        let and = dto::LifecycleRuleAndOperator { object_size_greater_than, object_size_less_than, prefix, tags: None };
+        dto::LifecycleRuleFilter { and: Some(and), ..Default::default() }
+    } else {
+        dto::LifecycleRuleFilter { object_size_greater_than, object_size_less_than, prefix, ..Default::default() }
+    };
+    let status = if rule.is_enabled { ExpirationStatus::ENABLED } else { ExpirationStatus::DISABLED };
+    let abort = |days: u32| dto::AbortIncompleteMultipartUpload { days_after_initiation: days.try_into().ok() };
+    dto::LifecycleRule {
+        abort_incomplete_multipart_upload: rule.abort_upload_days.map(abort),
+        expiration: rule.expiration.map(|expiration| match expiration {
+            Expiration::Days(days) => dto::LifecycleExpiration { days: days.try_into().ok(), ..Default::default() },
+            Expiration::Date(date) => dto::LifecycleExpiration { date: Some(to_timestamp(date)), ..Default::default() },
+        }),
+        filter: rule.has_filter.then_some(filter),
+        id: Some(rule.id),
+        noncurrent_version_expiration: None,
+        noncurrent_version_transitions: None,
+        prefix: (!rule.has_filter).then_some(rule.prefix),
+        status: ExpirationStatus::from_static(status),
+        transitions: None,
+    }
+}

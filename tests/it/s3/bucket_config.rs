@@ -1,0 +1,61 @@
+//! Public access, CORS and lifecycle rules.
+
+use std::time::Instant;
+
+use super::S3Cluster;
+use crate::access_web::{access, s3_client, start_cluster};
+use crate::support::cluster::ClusterOptions;
+use crate::wait_for;
+
+const POLICY: &[u8] = br#"{"Statement":
+    {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::site/pub/*"}}"#;
+
+#[test]
+fn configuration_takes_effect_and_public_reads_need_a_quorum() {
+    let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
+    s3.run_script("bucket_config.py");
+    let expired: f64 = (0..3).map(|node| s3.cluster.http(node).metric("quorate_object_expirations_total")).sum();
+    assert!(expired > 0.0);
+
+    // Without a quorum, even a denial is not served from the cache.
+    let anonymous = s3_client(&s3.cluster, "app").http;
+    anonymous.get("/site/pub/a").expect(403);
+    for node in 1..3 {
+        s3.cluster.nodes[node].kill();
+    }
+    wait_for("the cache expires", || {
+        let response = anonymous.get("/site/pub/a");
+        if response.status == 503 { Ok(()) } else { Err(response.expect(403).to_string()) }
+    });
+}
+
+#[test]
+fn publishing_needs_admin_is_audited_and_gives_nothing_else() {
+    let cluster = start_cluster();
+    access(&cluster, "grant writer write bucket:site");
+    access(&cluster, "grant other write bucket:own");
+    let [app, writer, other] = ["app", "writer", "other"].map(|principal| s3_client(&cluster, principal));
+    writer.request_with("PUT", "/site", Some(("x-amz-acl", "public-read")), b"").expect(403);
+    writer.request("PUT", "/site?x-amz-acl=public-read", None, b"").expect(403);
+    for target in ["/site", "/site/pub/a", "/site/secret"] {
+        writer.request("PUT", target, None, b"").expect(200);
+    }
+    writer.request("PUT", "/site?policy=", None, POLICY).expect(403);
+    app.request("PUT", "/site?policy=", None, POLICY).expect(204);
+    let log = cluster.nodes[0].log();
+    for (target, outcome) in [("site", "denied"), ("site public=pub/*", "ok")] {
+        assert!(log.contains(&format!(r#""bucket.policy","target":"{target}","outcome":"{outcome}""#)), "{log}");
+    }
+    other.request("GET", "/site/pub/a", None, b"").expect(200);
+    other.request("GET", "/site/secret", None, b"").expect(403);
+    other.request("PUT", "/own/a", Some("/site/pub/a"), b"").expect(403);
+
+    let (started, before) = (Instant::now(), cluster.http(0).metric("quorate_requests_total"));
+    for number in 0..200 {
+        app.http.get(&format!("/bucket{number}/a")).expect(403);
+        app.http.get(&format!("/site/{number}")).expect(403);
+    }
+    // The cache makes three reads per second, and the background tasks a few more.
+    let reads = cluster.http(0).metric("quorate_requests_total") - before;
+    assert!(reads < 30.0 + 4.0 * started.elapsed().as_secs_f64(), "{reads} reads");
+}
