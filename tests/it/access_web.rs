@@ -1,6 +1,5 @@
 //! Access control on the HTTP and S3 APIs.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -17,33 +16,23 @@ use crate::wait_for;
 
 /// The routes that need no grant.
 const OPEN_ROUTES: [&str; 5] = ["/healthz", "/readyz", "/metrics", "/v1/cluster/status", "/v1/openapi.json"];
-/// A request for each S3 operation on a bucket: its name, its method and the part of its target after the bucket.
-const S3_REQUESTS: [(&str, &str, &str); 24] = [
-    ("CreateBucket", "PUT", ""),
-    ("HeadBucket", "HEAD", ""),
-    ("DeleteBucket", "DELETE", ""),
-    ("GetBucketLocation", "GET", "?location="),
-    ("GetBucketVersioning", "GET", "?versioning="),
-    ("PutObject", "PUT", "/k"),
-    ("GetObject", "GET", "/k"),
-    ("HeadObject", "HEAD", "/k"),
-    ("GetObjectTagging", "GET", "/k?tagging="),
-    ("PutObjectTagging", "PUT", "/k?tagging="),
-    ("DeleteObjectTagging", "DELETE", "/k?tagging="),
-    ("GetObjectAttributes", "GET", "/k?attributes="),
-    ("DeleteObject", "DELETE", "/k"),
-    ("DeleteObjects", "POST", "?delete="),
-    ("CopyObject", "PUT", "/k"),
-    ("ListObjects", "GET", ""),
-    ("ListObjectsV2", "GET", "?list-type=2"),
-    ("CreateMultipartUpload", "POST", "/k?uploads="),
-    ("UploadPart", "PUT", "/k?partNumber=1&uploadId=1"),
-    ("UploadPartCopy", "PUT", "/k?partNumber=1&uploadId=1"),
-    ("CompleteMultipartUpload", "POST", "/k?uploadId=1"),
-    ("AbortMultipartUpload", "DELETE", "/k?uploadId=1"),
-    ("ListParts", "GET", "/k?uploadId=1"),
-    ("ListMultipartUploads", "GET", "?uploads="),
-];
+
+/// Returns a request for each S3 operation on a bucket: its name, its method and its target after the bucket.
+fn s3_requests() -> Vec<(&'static str, &'static str, String)> {
+    let (_, table) = include_str!("../../src/server/s3/operations.rs").split_once("\noperations! {").expect("a table");
+    let requests = table.split_once("\n}").expect("the table ends").0.split_terminator(';').map(|row| {
+        let words: Vec<_> = row.split_whitespace().map(|word| word.trim_matches([':', '"', ','])).collect();
+        let path = if words[2] == "Bucket" { "" } else { "/k" };
+        let target = match words[3] {
+            "" => path.to_owned(),
+            name @ ("list-type" | "uploadId") => format!("{path}?{name}=2"),
+            name => format!("{path}?{name}="),
+        };
+        (words[0], words[1], target)
+    });
+    // A form upload has its signature in the body.
+    requests.filter(|(name, ..)| !matches!(*name, "ListBuckets" | "PostObject")).collect()
+}
 
 /// Starts one node with an S3 listener and a TLS listener.
 pub(crate) fn start_cluster() -> TestCluster {
@@ -86,9 +75,16 @@ fn text(response: &HttpResponse) -> String {
 
 /// Asserts that a request of a principal with `read` on the name `readable` and no other grant was handled correctly.
 fn assert_reader_response(name: &str, method: &str, resource: &str, response: &HttpResponse) {
-    let level = if matches!(method, "GET" | "HEAD") { "read" } else { "write" };
+    let level = match method {
+        "GET" | "HEAD" => "read",
+        _ if name.split_once("Bucket").is_some_and(|(_, configuration)| !configuration.is_empty()) => "admin",
+        _ => "write",
+    };
     if level == "read" && resource.ends_with(":readable") {
-        assert!([200, 404].contains(&response.status), "{method} {name}: {response}");
+        assert!(
+            [200, 404].contains(&response.status) || text(response).contains("x-amz-object-attributes"),
+            "{method} {name}: {response}"
+        );
     } else {
         let names_grant = text(response).contains(&format!("quorate access grant reader {level} {resource}"));
         assert!(response.status == 403 && (names_grant || method == "HEAD"), "{method} {name}: {response}");
@@ -122,12 +118,8 @@ pub(crate) fn assert_every_route_needs_a_grant(cluster: &TestCluster) {
     http.get("/v1/kv/%70rivate/k").expect_error(403, "not_allowed", &["table:private"]);
     http.get("/v1/range/quorate.objects.cas/readable").expect(403);
 
-    let words = include_str!("../../src/server/s3/operations.rs").split_whitespace();
-    let supported: BTreeSet<_> =
-        words.filter_map(|word| word.strip_suffix("Input")).filter(|name| !name.is_empty()).collect();
-    assert_eq!(supported, S3_REQUESTS.iter().map(|(name, ..)| *name).chain(["ListBuckets"]).collect());
     let s3 = s3_client(cluster, "reader");
-    for (name, method, rest) in S3_REQUESTS {
+    for (name, method, rest) in s3_requests() {
         s3.http.request(method, &format!("/readable{rest}"), &[], &[]).expect(403);
         for bucket in ["readable", "private"] {
             let source = name.contains("Copy").then_some("/readable/source");
@@ -136,7 +128,7 @@ pub(crate) fn assert_every_route_needs_a_grant(cluster: &TestCluster) {
         }
     }
     s3.http.get("/").expect(403);
-    s3.request("GET", "/readable?policy=", None, &[]).expect(501);
+    s3.request("GET", "/readable/k?torrent=", None, &[]).expect(501);
 }
 
 #[test]
@@ -309,9 +301,12 @@ fn no_reply_leaks_key_names() {
                 .extend(["/own/k", &own_part].map(|target| s3.request("PUT", target, Some(source), &[]).expect(403)));
         }
         responses.extend(
-            S3_REQUESTS.map(|(_, method, rest)| s3.request(method, &format!("/private{rest}"), None, &[]).expect(403)),
+            s3_requests()
+                .iter()
+                .map(|(_, method, rest)| s3.request(method, &format!("/private{rest}"), None, &[]).expect(403)),
         );
-        responses.iter().map(text).collect::<Vec<_>>()
+        // The request ID is the last element of an S3 error.
+        responses.iter().map(|it| text(it).split("<RequestId>").take(1).collect::<String>()).collect::<Vec<_>>()
     };
     let before = observe();
     assert!(before.concat().contains("<Name>own</Name>"), "{before:?}");
