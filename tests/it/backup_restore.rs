@@ -181,7 +181,7 @@ fn change_of_only_tags_is_backed_up_and_rolled_back() {
     assert_counts(&site.restore(&repository, "latest --bucket photos --existing skip"), &[("skipped", 1)]);
     site.restore(&repository, "latest --bucket photos --existing replace");
     assert_eq!(site.objects("photos"), saved);
-    assert!(site.run("object stat photos/a").text().contains("tag state=saved"));
+    assert!(site.run("object info photos/a").text().contains("tag state=saved"));
 }
 
 #[test]

@@ -64,7 +64,8 @@ fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
     if request.header("x-amz-checksum-mode").is_some() {
         add_checksum(&mut headers, object, request.query.integer("partNumber")?, &range.bytes);
     }
-    if !info.labels.tags.is_empty() {
+    // Public read access does not include tags.
+    if !info.labels.tags.is_empty() && request.caller.may_read(request.bucket()) {
         headers.insert("x-amz-tagging-count", info.labels.tags.len().into());
     }
     if let Some(count) = range.parts_count {
