@@ -165,7 +165,7 @@ impl EntryWriter<'_> {
                 match objects.open(&bucket, &name).await {
                     Ok(found) if found.snapshot() == snapshot => return Ok(EntryOutcome::Unchanged),
                     Ok(_) if !existing.replaces() => return Ok(EntryOutcome::Skipped),
-                    Ok(_) | Err(ObjectError::NoSuchObject(..)) => {}
+                    Ok(_) | Err(ObjectError::NoSuchObject(..) | ObjectError::Record(_)) => {}
                     Err(error) => return Err(error.into()),
                 }
             }

@@ -112,8 +112,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let write_time = |found: &GetReply| found.versions.first().map(Version::write_time);
         let first_seen = write_time(&found);
         for _ in 0..CAS_ATTEMPTS_MAX {
-            let old = Manifest::of(&found)?;
+            let old = self.skip_undecodable(&address, Manifest::of(&found)).flatten();
+            let exists = !found.versions.is_empty();
             match &old {
+                // An undecodable manifest exists, but matches no ETag.
+                None if exists && matches!(condition, ObjectCondition::None | ObjectCondition::Present) => {}
+                None if exists => return Err(ObjectError::ConditionFailed(condition.clone())),
                 Some(old) if upload.is_some() && old.upload() == upload => return Err(ObjectError::NoSuchUpload),
                 Some(old) if may_be_superseded && old.is_unconditional && write_time(&found) != first_seen => {
                     return Ok(CommitOutcome::Superseded);
@@ -127,7 +131,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             match &old {
                 Some(old) => self.release_chunks(bucket, name, old).await?,
-                None if new.is_none() => return Ok(CommitOutcome::AlreadyAbsent),
+                None if new.is_none() && !exists => return Ok(CommitOutcome::AlreadyAbsent),
                 None => {}
             }
             match self.write_if(address.clone(), if_unchanged(&found)?, change.clone()).await? {

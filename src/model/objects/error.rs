@@ -33,6 +33,12 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket's configuration would have this many bytes, which is too many. Nothing changed.
     #[error("the bucket's configuration would have {0} bytes; the limit is {BUCKET_CONFIG_BYTES_MAX}; use fewer rules")]
     ConfigTooLarge(usize),
+    /// The bucket to delete has a manifest of an unknown format under this name. Nothing changed.
+    #[error(
+        "the bucket is not empty: the object {0:?} is not listed because its format is not supported; delete it by \
+         name, or upgrade Quorate to read it"
+    )]
+    BucketHasNewerObject(String),
     /// The bucket has no object of that name. Nothing changed.
     #[error("the bucket {0} has no object {1:?}")]
     NoSuchObject(BucketName, ObjectName),

@@ -7,6 +7,7 @@ use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RangeRequest};
 
+use super::error::ObjectError;
 use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
 use super::names::{BucketName, ObjectName};
 use super::read::{manifest_address, references_upload};
@@ -54,7 +55,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// uploads.
     ///
     /// Uploads and scheduled checks that cannot be processed are left for the next pass. The first such error is
-    /// returned at the end.
+    /// returned at the end. Those that depend on an undecodable record are reported and left for the next full pass.
     pub async fn collect_garbage(&self, bucket: &BucketName) -> Result<GcStats, StoreError<I>> {
         self.collect_garbage_from(bucket, &mut GcCursor::default()).await
     }
@@ -89,9 +90,12 @@ impl<I: RegisterStore> ObjectStore<I> {
             for (sort, found) in records {
                 let Some(version) = found.versions.first() else { continue };
                 let address = with_sort_key(&until, sort)?;
-                match self.process_gc_record(bucket, address, found.token, version).await {
+                match self.process_gc_record(bucket, address.clone(), found.token, version).await {
                     Ok(Some(chunks)) => stats.chunks += chunks,
                     Ok(None) => stats.deferred += 1,
+                    Err(failed @ (ObjectError::Record(_) | ObjectError::Name(_))) => {
+                        self.items.report_undecodable(&address, &failed);
+                    }
                     Err(failed) => error = error.or(Some(failed)),
                 }
             }
@@ -120,7 +124,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         address: Address,
         found: &GetReply,
     ) -> Result<bool, StoreError<I>> {
-        let Some(upload) = Upload::of(found)? else { return Ok(false) };
+        let Some(upload) = self.skip_undecodable(&address, Upload::of(found)).flatten() else { return Ok(false) };
         let idle = self.items.now().as_millis().saturating_sub(upload.touched);
         let GcGracePeriods { idle_multipart_ms, idle_writer_ms, .. } = self.grace;
         let grace = if upload.multipart.is_some() { idle_multipart_ms } else { idle_writer_ms };

@@ -17,6 +17,12 @@
 //! The operations on one object are linearizable, and writes can have an [`ObjectCondition`]. Unreferenced chunks are
 //! eventually deleted, but a visible object keeps its chunks ([`gc_record`]).
 //!
+//! # Undecodable records
+//!
+//! A record that is malformed or has a newer format affects only its own object or upload. Listings and object GC
+//! report and skip it. GC keeps every chunk that it may reference, and only a request that names the object can replace
+//! or delete a manifest of a newer format. The chunks of an undecodable manifest are unknown, so they outlive it.
+//!
 //! # Limitations
 //!
 //! - All names of a bucket are in one partition, so its owners limit the bucket's request rate. Chunks are spread over

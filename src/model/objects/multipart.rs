@@ -21,7 +21,8 @@ use super::gc_record::{GcCause, GcRecord};
 use super::manifest::{Manifest, ManifestContent, ObjectDigest, ObjectLabels, PARTS_MAX, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read::{ObjectInfo, manifest_address};
-use super::store::{ObjectStore, StoreError, if_unchanged, malformed, with_sort_key};
+use super::record::FormatError;
+use super::store::{ObjectStore, StoreError, if_unchanged, with_sort_key};
 use super::upload::{
     ChecksumMode, FIRST_NAME, FIRST_PART, ListedPart, PartRecord, Upload, UploadedPart, first_manifest_address,
     parse_part_key, part_address, part_list_address, parts_table_address, upload_address,
@@ -281,8 +282,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     pub async fn uploads(&self, bucket: &BucketName) -> Result<Vec<Upload>, StoreError<I>> {
         self.find_bucket(bucket).await?;
         let all = self.all_uploads(bucket).await?;
-        let all = all.iter().filter_map(|(_, found)| Upload::of(found).transpose()).collect::<Result<Vec<_>, _>>()?;
-        Ok(all.into_iter().filter(|upload| upload.multipart.is_some()).collect())
+        let all = all.iter().filter_map(|(address, found)| self.skip_undecodable(address, Upload::of(found))?);
+        Ok(all.filter(|upload| upload.multipart.is_some()).collect())
     }
 
     /// Updates a multipart upload's stored last-activity time, so that it is not collected as abandoned. Skips the
@@ -311,8 +312,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         let range = RangeRequest::from(parts_table_address(upload, FIRST_PART.into()));
         for (address, found) in self.read_all(range).await? {
             let Some(version) = found.versions.first() else { continue };
-            let key = parse_part_key(address.sort()).ok_or_else(|| malformed(PART_RECORD))?;
-            attempts.push((key, PartRecord::decode(&version.value)?));
+            let key = parse_part_key(address.sort()).ok_or(FormatError::Malformed { what: PART_RECORD });
+            let attempt = key.and_then(|key| Ok((key, PartRecord::decode(&version.value)?)));
+            attempts.extend(self.skip_undecodable(&address, attempt));
         }
         Ok(attempts)
     }

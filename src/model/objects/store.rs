@@ -172,11 +172,6 @@ pub(super) fn store_error<E: std::error::Error + 'static>(error: E) -> ObjectErr
     ObjectError::Store(Box::new(error))
 }
 
-/// Returns the error for an item that the object store could not have written. `what` names the kind of record.
-pub(super) const fn malformed<E: std::error::Error + 'static>(what: &'static str) -> ObjectError<E> {
-    ObjectError::Record(record::FormatError::Malformed { what })
-}
-
 /// Returns the smallest valid sort key that is greater than `sort`, if there is one. `sort` may have any length.
 pub(super) fn successor(sort: &[u8]) -> Option<Bytes> {
     let Some(longest) = sort.get(..SORT_KEY_BYTES_MAX) else { return Some([sort, &[0]].concat().into()) };

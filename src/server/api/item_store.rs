@@ -147,6 +147,10 @@ impl ItemStore for NodeItemStore {
         Ok(reply)
     }
 
+    fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
+        self.shared.objects.record_undecodable(address, error);
+    }
+
     fn replicas(&self) -> u8 {
         // Without a cluster every request fails anyway.
         self.shared.view().map_or(1, |view| view.layout.parameters().replicas)

@@ -633,6 +633,11 @@ const METRICS: &[Metric] = &[
         "Number of times object GC or a lifecycle pass failed to list or clean up a bucket.",
         |n| n.objects.gc_failures,
     ),
+    counter(
+        "quorate_object_undecodable_records_total",
+        "Number of times a manifest or another record of the object store was skipped because it cannot be decoded.",
+        |n| n.objects.undecodable,
+    ),
     // Process metrics, with the same names and meanings as in the official Prometheus clients.
     family("process_cpu_seconds_total", Counter, &[], "User and system CPU time of the process.", |n, out| {
         out.push(&[], n.process.cpu_seconds);

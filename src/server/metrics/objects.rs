@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_http::RateLimitedLog;
 use quorate_model::objects::{GcStats, LifecycleStats};
+use quorate_protocol::types::Address;
 
 use crate::metrics::ObjectStats;
 
@@ -15,6 +17,8 @@ pub(crate) struct ObjectCounters {
     abandoned_uploads: AtomicU64,
     expired: AtomicU64,
     gc_failures: AtomicU64,
+    undecodable: AtomicU64,
+    undecodable_log: RateLimitedLog,
 }
 
 impl ObjectCounters {
@@ -45,6 +49,16 @@ impl ObjectCounters {
         self.gc_failures.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Counts and logs a record that was skipped because it cannot be decoded.
+    pub(crate) fn record_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
+        self.undecodable.fetch_add(1, Ordering::Relaxed);
+        if let Some(count) = self.undecodable_log.record() {
+            let (table, key, sort) =
+                (address.table().as_str(), address.key().escape_ascii(), address.sort().escape_ascii());
+            tracing::warn!(%table, %key, %sort, %error, count, "skipped an undecodable record of the object store");
+        }
+    }
+
     /// Returns a snapshot of the counters.
     pub(crate) fn stats(&self, transfer_bytes: usize) -> ObjectStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -56,6 +70,7 @@ impl ObjectCounters {
             abandoned_uploads: read(&self.abandoned_uploads),
             expired: read(&self.expired),
             gc_failures: read(&self.gc_failures),
+            undecodable: read(&self.undecodable),
         }
     }
 }

@@ -143,6 +143,7 @@ pub struct ObjectStats {
     pub abandoned_uploads: u64,
     pub expired: u64,
     pub gc_failures: u64,
+    pub undecodable: u64,
 }
 
 /// The resource usage of the process, as reported by the operating system.

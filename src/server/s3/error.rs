@@ -39,6 +39,7 @@ pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {
         }
         ObjectError::ConditionFailed(ObjectCondition::Absent) => return precondition_failed("If-None-Match"),
         ObjectError::ConditionFailed(_) => return precondition_failed("If-Match"),
+        ObjectError::BucketHasNewerObject(_) => Code::BucketNotEmpty,
         ObjectError::Contended => Code::SlowDown,
         ObjectError::Name(NameError::InvalidBucket(_)) => Code::InvalidBucketName,
         ObjectError::Name(NameError::TooLong(_)) => Code::KeyTooLongError,

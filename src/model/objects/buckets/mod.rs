@@ -12,9 +12,10 @@ use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
 
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
+use super::listing::decode_object;
 use super::names::BucketName;
 use super::record::{self, FormatError};
-use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, malformed};
+use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged, with_sort_key};
 use super::upload::{Upload, first_manifest_address};
 use crate::registers::RegisterStore;
 
@@ -43,11 +44,6 @@ fn deleted_bucket_address(name: Bytes) -> Address {
     Address::new(OBJECT_GC_TABLE.into(), DELETED_KEY.into(), name).expect("a bucket name fits in a sort key")
 }
 
-fn creation_time(found: &GetReply) -> Result<Option<WallTime>, FormatError> {
-    let millis = found.versions.first().map(|version| record::decode(BUCKET_RECORD, &version.value));
-    Ok(millis.transpose()?.map(WallTime::from_millis))
-}
-
 impl<I: RegisterStore> ObjectStore<I> {
     /// Creates a bucket, or fails with [`ObjectError::BucketExists`]. Only one of several concurrent calls succeeds.
     pub async fn create_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
@@ -63,8 +59,9 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Returns the creation time of a bucket, or fails with [`ObjectError::NoSuchBucket`].
     pub async fn find_bucket(&self, name: &BucketName) -> Result<WallTime, StoreError<I>> {
-        let found = self.read(bucket_address(name.to_key())).await?;
-        creation_time(&found)?.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
+        let address = bucket_address(name.to_key());
+        let found = self.read(address.clone()).await?;
+        self.creation_time(&address, &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
     }
 
     /// Deletes an empty bucket and aborts its multipart uploads. If an object is put into it concurrently, object GC
@@ -74,11 +71,10 @@ impl<I: RegisterStore> ObjectStore<I> {
         for _ in 0..CAS_ATTEMPTS_MAX {
             let found = self.read(address.clone()).await?;
             let value = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?.value.clone();
-            if self.has_objects(name).await? {
-                return Err(ObjectError::BucketNotEmpty(name.clone()));
-            }
+            self.ensure_empty(name).await?;
             for (address, found) in self.all_uploads(name).await? {
-                if let Some(upload) = Upload::of(&found)?.filter(|upload| upload.multipart.is_some()) {
+                let upload = self.skip_undecodable(&address, Upload::of(&found)).flatten();
+                if let Some(upload) = upload.filter(|upload| upload.multipart.is_some()) {
                     self.abandon(name, &upload, address, &found).await?;
                 }
             }
@@ -88,6 +84,42 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
         }
         Err(ObjectError::Contended)
+    }
+
+    /// Fails if the bucket has an object. Otherwise deletes its malformed manifests, which no listing shows.
+    async fn ensure_empty(&self, bucket: &BucketName) -> Result<(), StoreError<I>> {
+        let first = first_manifest_address(bucket);
+        let (mut malformed, mut next) = (Vec::new(), Some(first.sort().clone()));
+        while let Some(from) = next {
+            let range = RangeRequest { limit: 1, ..RangeRequest::from(with_sort_key(&first, from)?) };
+            let (items, rest) = self.read_page(range).await?;
+            for (sort, found) in items {
+                let Some(version) = found.versions.first() else { continue };
+                match decode_object(&sort, version) {
+                    Ok(_) => return Err(ObjectError::BucketNotEmpty(bucket.clone())),
+                    Err(FormatError::UnsupportedFormat { .. }) => {
+                        return Err(ObjectError::BucketHasNewerObject(String::from_utf8_lossy(&sort).into_owned()));
+                    }
+                    Err(FormatError::Malformed { .. }) => malformed.push((sort, if_unchanged(&found)?)),
+                }
+            }
+            next = rest;
+        }
+        for (sort, unchanged) in malformed {
+            let deleted = self.write_if(with_sort_key(&first, sort)?, unchanged, Change::Delete).await?;
+            if deleted.is_err_and(|current| !current.versions.is_empty()) {
+                return Err(ObjectError::BucketNotEmpty(bucket.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the creation time in a bucket record, if the record exists. The write time of an undecodable record
+    /// takes its place, so that the bucket stays usable.
+    fn creation_time(&self, address: &Address, found: &GetReply) -> Option<WallTime> {
+        let version = found.versions.first()?;
+        let millis = self.skip_undecodable(address, record::decode(BUCKET_RECORD, &version.value));
+        Some(millis.map_or_else(|| version.write_time().wall_time(), WallTime::from_millis))
     }
 
     /// Lets object GC restore a bucket that was deleted while an object was being stored. GC may already have dropped
@@ -145,9 +177,9 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn read_buckets(&self, first: Address) -> Result<Vec<(ListedBucket, Bytes)>, StoreError<I>> {
         let decode = |(address, found): (Address, GetReply)| {
             let name = str::from_utf8(address.sort()).ok().and_then(|name| BucketName::new(name).ok());
-            let (name, created) = name.zip(creation_time(&found)?).ok_or_else(|| malformed(BUCKET_RECORD))?;
-            Ok((ListedBucket { name, created }, found.token))
+            let name = self.skip_undecodable(&address, name.ok_or(FormatError::Malformed { what: "bucket name" }))?;
+            Some((ListedBucket { name, created: self.creation_time(&address, &found)? }, found.token))
         };
-        self.read_all(RangeRequest::from(first)).await?.into_iter().map(decode).collect()
+        Ok(self.read_all(RangeRequest::from(first)).await?.into_iter().filter_map(decode).collect())
     }
 }

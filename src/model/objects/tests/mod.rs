@@ -6,6 +6,7 @@ mod memory;
 mod races;
 mod restore;
 mod tags;
+mod undecodable;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -421,7 +422,8 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
             fixture.put("a", &bytes(CHUNK_BYTES, seed)).unwrap();
         }
         fixture.memory.advance(READERS_MS);
-        assert!(matches!(poll_once(fixture.objects.collect_garbage(&bucket)), Err(ObjectError::Record(_))));
+        fixture.collect_garbage();
+        assert_eq!(fixture.memory.take_undecodable(), std::slice::from_ref(&address));
         assert_eq!(poll_once(fixture.objects.read(address)).unwrap().versions.len(), 1);
         assert!(fixture.get("a").unwrap() == bytes(CHUNK_BYTES, 1));
         fixture.memory.count(CHUNKS)

@@ -1,0 +1,100 @@
+//! Tests of records that are malformed or have a newer format.
+
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::Address;
+
+use super::*;
+
+const MALFORMED: &[u8] = b"";
+const NEWER: &[u8] = b"\xff";
+
+fn overwrite(fixture: &Fixture, address: Address, value: &'static [u8]) {
+    poll_once(fixture.objects.write_if(address, Condition::None, Change::put(Bytes::from(value)))).unwrap().unwrap();
+}
+
+fn overwrite_manifest(fixture: &Fixture, name: &'static [u8], value: &'static [u8]) {
+    overwrite(fixture, store::with_sort_key(&first_manifest_address(&fixture.bucket), name.into()).unwrap(), value);
+}
+
+fn delete(fixture: &Fixture, condition: &ObjectCondition) -> TestResult<bool> {
+    poll_once(fixture.objects.delete(&fixture.bucket, &object_name("a"), condition))
+}
+
+#[test]
+fn delete_and_put_remove_an_undecodable_manifest() {
+    for value in [MALFORMED, NEWER] {
+        let fixture = Fixture::new();
+        overwrite_manifest(&fixture, b"a", value);
+        for condition in [ObjectCondition::Absent, ObjectCondition::ETag(String::new())] {
+            assert!(matches!(delete(&fixture, &condition), Err(ObjectError::ConditionFailed(_))));
+        }
+        assert!(matches!(fixture.get("a"), Err(ObjectError::Record(_))));
+        assert!(delete(&fixture, ALWAYS).unwrap());
+        assert!(matches!(fixture.get("a"), Err(ObjectError::NoSuchObject(..))));
+        for size in [1, 100_000] {
+            overwrite_manifest(&fixture, b"a", value);
+            fixture.put("a", &bytes(size, 1)).unwrap();
+            assert!(fixture.get("a").unwrap() == bytes(size, 1));
+        }
+    }
+}
+
+#[test]
+fn gc_keeps_the_chunks_that_an_undecodable_manifest_may_reference() {
+    for value in [MALFORMED, NEWER] {
+        let fixture = Fixture::new();
+        // The lost write leaves a GC record for the first upload, and a second upload to abandon.
+        fixture.put("a", &bytes(100_000, 1)).unwrap();
+        fixture.memory.delay_next_manifest();
+        fixture.put("a", &bytes(100_000, 2)).unwrap_err();
+        overwrite_manifest(&fixture, b"a", value);
+        for _ in 0..3 {
+            fixture.memory.advance(IDLE_WRITER_MS);
+            fixture.collect_garbage();
+        }
+        assert_eq!(fixture.memory.count(CHUNKS), 2);
+        delete(&fixture, ALWAYS).unwrap();
+        fixture.collect_garbage();
+        assert_eq!(fixture.memory.count(CHUNKS), 0);
+    }
+}
+
+#[test]
+fn bucket_deletion_removes_malformed_manifests_but_names_a_newer_one() {
+    let fixture = Fixture::new();
+    overwrite_manifest(&fixture, b"0", MALFORMED);
+    overwrite_manifest(&fixture, b"a", NEWER);
+    overwrite_manifest(&fixture, b"not UTF-8: \xff", NEWER);
+    let options = ListOptions { limit: 1, ..ListOptions::default() };
+    assert_eq!(poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap().undecodable.len(), 3);
+    let refused = poll_once(fixture.objects.delete_bucket(&fixture.bucket));
+    assert!(matches!(refused, Err(ObjectError::BucketHasNewerObject(name)) if name == "a"));
+    assert_eq!(fixture.memory.count(upload::OBJECTS_TABLE), 3);
+    delete(&fixture, ALWAYS).unwrap();
+    poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
+    poll_once(fixture.objects.collect_deleted_buckets()).unwrap();
+    assert!(poll_once(fixture.objects.gc_buckets()).unwrap().is_empty());
+}
+
+#[test]
+fn undecodable_bucket_upload_and_part_records_break_no_listing() {
+    for value in [MALFORMED, NEWER] {
+        let fixture @ Fixture { objects, bucket, .. } = &Fixture::new();
+        let name = &object_name("a");
+        for sort in ["photos", "Invalid name"] {
+            overwrite(fixture, Address::new("quorate.buckets.cas".into(), "all".into(), sort.into()).unwrap(), value);
+        }
+        let id = poll_once(objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
+        overwrite(fixture, upload::upload_address(bucket, name, 0), value);
+        overwrite(fixture, upload::part_address(id, 1, 0), value);
+        assert_eq!(poll_once(objects.buckets()).unwrap().len(), 1);
+        assert_eq!(poll_once(objects.uploads(bucket)).unwrap().len(), 1);
+        assert!(poll_once(objects.parts(bucket, name, id)).unwrap().is_empty());
+        assert_eq!(BTreeSet::from_iter(fixture.memory.take_undecodable()).len(), 4);
+        poll_once(objects.delete_bucket(bucket)).unwrap();
+        fixture.memory.advance(DAY);
+        fixture.collect_garbage();
+        poll_once(objects.collect_deleted_buckets()).unwrap();
+        assert!(poll_once(objects.buckets()).unwrap().is_empty());
+    }
+}
