@@ -194,6 +194,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate object ls photos --recursive --json", "List every object of a bucket as JSON"),
         ],
     ),
+    ("object du", &[("quorate object du", "Show the size and number of objects of every bucket")]),
     (
         "object rm",
         &[

@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use futures_util::TryStreamExt as _;
 use quorate_client::{Client, ClientError, read_all};
-use quorate_model::objects::{ListOptions, ObjectError, ObjectInfo, ObjectLabels, ObjectListing};
+use quorate_model::objects::{BucketUsage, ListOptions, ObjectError, ObjectInfo, ObjectLabels, ObjectListing};
 use quorate_protocol::types::plural;
 use serde_json::json;
 use tokio::fs::{self, File, OpenOptions};
@@ -18,7 +18,7 @@ use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
 use super::progress_bar::ProgressReporter;
-use super::{escape, output};
+use super::{escape, output, units};
 
 /// Store and fetch large objects in buckets.
 ///
@@ -43,6 +43,11 @@ enum ObjectCommand {
     Get(ObjectGetArgs),
     /// List buckets, or the objects in a bucket.
     Ls(ObjectListArgs),
+    /// Show the total size and number of objects per bucket.
+    ///
+    /// Lists every object, so the result is approximate while the bucket changes. Replication and uploads in progress
+    /// are not included.
+    Du(ObjectUsageArgs),
     /// Delete an object or an empty bucket.
     Rm(ObjectRemoveArgs),
     /// Show an object's metadata and tags.
@@ -93,6 +98,17 @@ struct ObjectListArgs {
     json: bool,
 }
 
+/// The arguments of `quorate object du`.
+#[derive(Debug, Args)]
+struct ObjectUsageArgs {
+    /// Bucket to measure, with an optional name prefix. Default: every bucket.
+    #[arg(value_name = "BUCKET[/PREFIX]")]
+    location: Option<String>,
+    /// Print one JSON line per bucket, with the size in bytes.
+    #[arg(long)]
+    json: bool,
+}
+
 /// The arguments of `quorate object rm`.
 #[derive(Debug, Args)]
 struct ObjectRemoveArgs {
@@ -138,6 +154,7 @@ pub(crate) fn run(args: &ObjectArgs, connector: &Connector) -> anyhow::Result<Co
         ObjectCommand::Put(args) => put(client, args).await,
         ObjectCommand::Get(args) => get(client, args).await,
         ObjectCommand::Ls(args) => list(client, args).await,
+        ObjectCommand::Du(args) => usage(client, args).await,
         ObjectCommand::Rm(args) => remove(client, args).await,
         ObjectCommand::Info(args) => info(client, args).await,
     })
@@ -231,28 +248,41 @@ async fn list(client: &Client, args: &ObjectListArgs) -> anyhow::Result<CommandO
         }
         return Ok(if buckets.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success });
     };
+    let mut found = false;
+    let print = |page: &ObjectListing| {
+        found |= !page.objects.is_empty() || !page.common_prefixes.is_empty();
+        print_page(page, args.json)
+    };
+    for_each_page(client, location, if args.recursive { "" } else { "/" }, print).await?;
+    Ok(if found { CommandOutcome::Success } else { CommandOutcome::NotFound })
+}
+
+/// Passes each page of the listing of `BUCKET[/PREFIX]` to `visit`.
+async fn for_each_page(
+    client: &Client,
+    location: &str,
+    delimiter: &str,
+    mut visit: impl FnMut(&ObjectListing) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-    let delimiter = if args.recursive { "" } else { "/" };
     let mut selection = ListOptions {
         prefix: prefix.to_owned(),
         delimiter: delimiter.to_owned(),
         limit: LIST_PAGE_SIZE,
         ..ListOptions::default()
     };
-    let (bucket, mut found) = (client.bucket(bucket), false);
+    let bucket = client.bucket(bucket);
     loop {
         let page = bucket.list(&selection).await?;
-        found |= !page.objects.is_empty() || !page.common_prefixes.is_empty();
-        print_page(&page, args.json)?;
+        visit(&page)?;
         for name in &page.undecodable {
             output::print_stderr(&format!(
                 "skipped {name:?}: cannot decode its manifest; replace or delete the object"
             ));
         }
-        let Some(next) = page.next else { break };
+        let Some(next) = page.next else { return Ok(()) };
         selection.after = next;
     }
-    Ok(if found { CommandOutcome::Success } else { CommandOutcome::NotFound })
 }
 
 /// Prints the objects and common prefixes of a listing, sorted by name.
@@ -272,6 +302,29 @@ fn print_page(page: &ObjectListing, as_json: bool) -> anyhow::Result<()> {
     };
     let lines: Vec<String> = all.into_iter().map(line).collect();
     output::print(lines.concat().as_bytes())
+}
+
+async fn usage(client: &Client, args: &ObjectUsageArgs) -> anyhow::Result<CommandOutcome> {
+    let locations = match &args.location {
+        Some(location) => vec![location.clone()],
+        None => client.objects().buckets().await?.iter().map(|bucket| bucket.name.to_string()).collect(),
+    };
+    for location in &locations {
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        let mut total = BucketUsage::default();
+        let add = |page: &ObjectListing| {
+            total += page.usage();
+            Ok(())
+        };
+        for_each_page(client, location, "", add).await?;
+        let BucketUsage { objects, bytes } = total;
+        if args.json {
+            output::print_json(&json!({ "bucket": bucket, "prefix": prefix, "objects": objects, "bytes": bytes }))?;
+        } else {
+            output::print(format!("{}\t{}\t{location}\n", units::bytes(bytes), plural(objects, "object")).as_bytes())?;
+        }
+    }
+    Ok(if locations.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
 }
 
 async fn remove(client: &Client, args: &ObjectRemoveArgs) -> anyhow::Result<CommandOutcome> {

@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use quorate_pki::Role;
-use quorate_protocol::access::AccessLevel;
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::FailureCode;
 
@@ -119,16 +119,17 @@ pub(crate) async fn read_body<D: Backend>(
     Ok(buffered)
 }
 
-/// Returns the metrics page. If the request has a principal, omits the series of the tables that it cannot read.
+/// Returns the metrics page. Omits the series of the tables and buckets that the request's principal cannot read.
 pub(crate) fn visible_metrics<D: Backend>(state: &AppState<D>, parts: &Parts) -> Bytes {
     let page = state.backend.metrics();
     let Some(Authorization { client: ClientIdentity::Principal(principal), .. }) = parts.extensions.get() else {
         return page;
     };
     let is_visible = |line: &&str| {
-        let label = line.split_once("table=\"").and_then(|(_, rest)| rest.split_once('"'));
-        let table = label.and_then(|(name, _)| TableName::new(Bytes::copy_from_slice(name.as_bytes())).ok());
-        table.is_none_or(|table| state.backend.may_read(principal, &table))
+        let label = |start: &str| Some(line.split_once(start)?.1.split_once('"')?.0).filter(|name| *name != "(other)");
+        let table = label("table=\"").map(|name| Resource::Table(name.as_bytes()));
+        let resource = table.or_else(|| label("bucket=\"").map(Resource::Bucket));
+        resource.is_none_or(|resource| state.backend.may_read(principal, resource))
     };
     String::from_utf8_lossy(&page).split_inclusive('\n').filter(is_visible).collect::<String>().into()
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::RegisterSession;
 use quorate_pki::Role;
-use quorate_protocol::access::AccessLevel;
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::types::TableName;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
@@ -47,8 +47,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Counts the denial, and returns a failure that names the principal, the table and the missing grant.
     fn authorize(&self, principal: &Role, table: &TableName, level: AccessLevel) -> Result<(), Failure>;
 
-    /// Returns whether `principal` may read `table`, without counting a denial.
-    fn may_read(&self, principal: &Role, table: &TableName) -> bool;
+    /// Returns whether `principal` may read `resource`, without counting a denial.
+    fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool;
 
     /// Returns the node's current status.
     fn status(&self) -> NodeStatus;

@@ -89,6 +89,9 @@ fn command_line_stores_lists_fetches_and_deletes() {
     let listed = object(&["ls", "photos"]).expect_code(0).text();
     assert!(listed.starts_with("\t\t2026/\n") && listed.ends_with("\t3\tlist\n"), "{listed}");
     assert_eq!(object(&["ls", "photos", "--recursive"]).expect_code(0).text().lines().count(), 2);
+    let usage = object(&["du", "--json"]).expect_code(0).json();
+    assert!(usage["bucket"] == "photos" && usage["objects"] == 2 && usage["bytes"] == 3 * MIB + 14, "{usage}");
+    assert_eq!(object(&["du", "photos/l"]).expect_code(0).text(), "3 B\t1 object\tphotos/l\n");
     object(&["ls", "photos/2027"]).expect_code(4);
     let info = object(&["info", "photos/2026/cat.jpg"]).expect_code(0).text();
     assert!(info.contains("content-type: image/jpeg\n") && info.contains("meta who=Tom\n"), "{info}");
@@ -194,6 +197,15 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
     let object = runtime.block_on(client.bucket("photos").open("cat")).expect("open the object");
     let read: Vec<Bytes> = runtime.block_on(object.read(0..u64::MAX).try_collect()).expect("read the object");
     assert!(read.concat() == new);
+
+    // Buckets are measured at the same interval, so this adds no waiting.
+    let series = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", new.len());
+    wait_for("exactly one node reports the bucket's size", || {
+        match cluster.http_clients().iter().filter(|http| http.get("/metrics").to_string().contains(&series)).count() {
+            1 => Ok(()),
+            count => Err(format!("{count} nodes")),
+        }
+    });
 }
 
 #[test]

@@ -20,6 +20,7 @@ use serde_json::Value as Json;
 use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, read, title};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
 use crate::support::http::{HttpClient, item_path};
+use crate::support::s3::S3Client;
 use crate::wait_for;
 
 /// A Prometheus child process that is killed on drop.
@@ -108,7 +109,7 @@ fn expanded(expression: &str) -> String {
 }
 
 /// Sends reads and writes until `stop` is set, covering single versions, siblings, absent items and invalid requests.
-fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
+fn load(http_clients: &[HttpClient], s3: &S3Client, stop: &AtomicBool) {
     for round in 0_u64.. {
         if stop.load(Ordering::Relaxed) {
             return;
@@ -128,6 +129,7 @@ fn load(http_clients: &[HttpClient], stop: &AtomicBool) {
         http.get(&item_path("nowhere", "nothing"));
         http.get("/v1/kv/UPPER/x");
         http.get("/readyz");
+        s3.request("GET", "/nowhere/nothing", None, b"");
     }
 }
 
@@ -160,7 +162,11 @@ fn promtool_accepts_the_configuration_rules_and_alert_tests() {
 
 #[test]
 fn every_panel_and_recording_rule_returns_data_under_load() {
-    let mut cluster = TestCluster::start(ClusterOptions::DURABLE);
+    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
+    let config = format!("{}\n[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.config(0), cluster.s3_address(0));
+    fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
+    cluster.launch();
+    let s3 = crate::access_web::s3_client(&cluster, "app");
     crate::backup_status::record(&cluster, "ops", "/backups", "first", 1).unwrap();
     let http_clients = cluster.http_clients();
     let directory = cluster.path("prometheus");
@@ -172,7 +178,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let prometheus = Prometheus::start(&directory, cluster.ports.http(3));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        scope.spawn(|| load(&http_clients, &stop));
+        scope.spawn(|| load(&http_clients, &s3, &stop));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check_all_queries(&prometheus)));
         stop.store(true, Ordering::Relaxed);
         if let Err(panic) = result {
@@ -183,6 +189,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
         let page = String::from_utf8(http.get("/metrics").expect(200).body).expect("text");
         promtool(&["check", "metrics"], &page).unwrap();
     }
+    prometheus.query(r#"quorate_http_requests_total{route="s3 GetObject", status="4xx"} > 0"#).unwrap();
     let firing: Vec<_> = prometheus.alerts().unwrap().into_iter().filter(|(_, state)| state == "firing").collect();
     assert!(firing.is_empty(), "alerts are firing on a healthy cluster: {firing:?}");
 

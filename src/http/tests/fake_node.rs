@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::evaluate;
 use quorate_pki::Role;
-use quorate_protocol::access::AccessLevel;
+use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::register::RegisterState;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::types::{
@@ -283,8 +283,8 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
-    fn may_read(&self, _: &Role, _: &TableName) -> bool {
-        true
+    fn may_read(&self, _: &Role, resource: Resource<'_>) -> bool {
+        resource == Resource::Bucket("photos")
     }
 
     fn status(&self) -> NodeStatus {
@@ -339,7 +339,10 @@ impl Backend for FakeBackend {
     }
 
     fn metrics(&self) -> Bytes {
-        Bytes::from_static(b"# TYPE quorate_puts_total counter\nquorate_puts_total 1\n")
+        Bytes::from_static(
+            b"# TYPE quorate_puts_total counter\nquorate_puts_total 1\n\
+              bytes{bucket=\"photos\"} 1\nbytes{bucket=\"payroll\"} 1\nbytes{bucket=\"(other)\"} 1\n",
+        )
     }
 
     fn counters(&self) -> &HttpCounters {

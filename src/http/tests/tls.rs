@@ -92,6 +92,14 @@ fn token_overrides_any_certificate_and_node_certificates_grant_nothing() {
 }
 
 #[test]
+fn metrics_omit_the_buckets_that_the_principal_cannot_read() {
+    let ca = ca();
+    let (server, _reload) = tls_server(&ca);
+    let reply = send(&server, client(&credentials(&ca, Role::client("app").unwrap())), &get("/metrics"));
+    assert_eq!(["photos", "payroll", "(other)"].map(|name| reply.text().contains(name)), [true, false, true]);
+}
+
+#[test]
 fn certificate_of_another_ca_is_rejected() {
     let ca = ca();
     let (server, _reload) = tls_server(&ca);

@@ -59,6 +59,30 @@ pub struct ObjectListing {
     pub next: Option<String>,
 }
 
+/// The number and total size of objects. Replication and uploads in progress are not included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BucketUsage {
+    /// The number of objects.
+    pub objects: u64,
+    /// The sum of their sizes in bytes.
+    pub bytes: u64,
+}
+
+impl std::ops::AddAssign for BucketUsage {
+    fn add_assign(&mut self, other: Self) {
+        self.objects += other.objects;
+        self.bytes = self.bytes.saturating_add(other.bytes);
+    }
+}
+
+impl ObjectListing {
+    /// Returns the number and total size of the objects on this page.
+    #[must_use]
+    pub fn usage(&self) -> BucketUsage {
+        BucketUsage { objects: self.objects.len() as u64, bytes: self.objects.iter().map(|info| info.size).sum() }
+    }
+}
+
 impl<I: RegisterStore> ObjectStore<I> {
     /// Returns one page of a bucket's objects, in name order. A limit of zero yields an empty last page.
     pub async fn list(&self, bucket: &BucketName, options: &ListOptions) -> Result<ObjectListing, StoreError<I>> {

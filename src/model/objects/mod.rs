@@ -58,7 +58,7 @@ pub use commit::ObjectCondition;
 pub use error::ObjectError;
 pub use extent::{CHUNK_BYTES, ChunkSlice, Extent, OBJECT_BYTES_MAX};
 pub use gc::{GcCursor, GcStats};
-pub use listing::{ListOptions, ObjectListing};
+pub use listing::{BucketUsage, ListOptions, ObjectListing};
 pub use manifest::{HEADER_BYTES_MAX, LabelError, METADATA_BYTES_MAX, ObjectDigest, ObjectLabels, PARTS_MAX};
 pub use multipart::{PART_BYTES_MIN, PartSelection};
 pub use names::{BucketName, NameError, ObjectName};

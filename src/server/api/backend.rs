@@ -20,6 +20,7 @@ use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 use quorate_transport::{QuicStats, TransportStats};
 
+use super::bucket_usage::run_bucket_usage;
 use super::lifecycle::run_lifecycle;
 use super::object_gc::run_object_gc;
 use crate::cluster::membership::Gossip;
@@ -85,6 +86,11 @@ impl NodeBackend {
             metrics_page: Arc::default(),
             last_scrape: Arc::default(),
         }
+    }
+
+    /// Measures the usage of buckets for the metrics until the node stops.
+    pub(crate) async fn run_bucket_usage(&self) {
+        run_bucket_usage(self.shared.clone()).await;
     }
 
     /// Samples the process's resource usage periodically for the metrics. Never returns.
@@ -189,8 +195,8 @@ impl Backend for NodeBackend {
         self.shared.access.authorize(principal, Resource::table(table), level).map_err(|denial| self.explain(denial))
     }
 
-    fn may_read(&self, principal: &Role, table: &TableName) -> bool {
-        self.shared.access.allows(principal, Resource::table(table), AccessLevel::Read)
+    fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {
+        self.shared.access.allows(principal, resource, AccessLevel::Read)
     }
 
     fn status(&self) -> NodeStatus {

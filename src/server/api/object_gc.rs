@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use quorate_model::objects::{BucketName, GcCursor, ObjectStore, first_manifest_address};
 use quorate_protocol::ring::{KeyHash, partition_of};
+use quorate_protocol::types::NodeId;
 
 use super::item_store::NodeItemStore;
 use crate::state::NodeShared;
@@ -75,10 +76,15 @@ pub(super) fn can_collect(shared: &NodeShared) -> bool {
 }
 
 pub(super) fn is_my_turn(shared: &NodeShared, bucket: &BucketName) -> bool {
-    let Some(view) = shared.view() else { return false };
-    let hash = KeyHash::of(&first_manifest_address(bucket), view.layout.parameters().hash_seed);
-    let owners: Vec<_> = view.layout.owners(partition_of(hash, view.layout.partition_bits())).collect();
+    let owners = bucket_owners(shared, bucket);
     let turns = shared.clock.now().wall_time.as_millis() / u64::try_from(GC_INTERVAL.as_millis()).unwrap_or(u64::MAX);
     let turn = usize::try_from(turns).unwrap_or_default().checked_rem(owners.len());
     turn.and_then(|turn| owners.get(turn)) == Some(&shared.node)
+}
+
+/// Returns the owners of a bucket's manifests.
+pub(super) fn bucket_owners(shared: &NodeShared, bucket: &BucketName) -> Vec<NodeId> {
+    let Some(view) = shared.view() else { return Vec::new() };
+    let hash = KeyHash::of(&first_manifest_address(bucket), view.layout.parameters().hash_seed);
+    view.layout.owners(partition_of(hash, view.layout.partition_bits())).collect()
 }

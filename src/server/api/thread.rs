@@ -30,6 +30,8 @@ impl HttpThread {
             runtime.block_on(async {
                 let sampler = backend.clone();
                 tokio::spawn(async move { sampler.sample_process().await });
+                let usage = backend.clone();
+                tokio::spawn(async move { usage.run_bucket_usage().await });
                 let gc = backend.clone();
                 tokio::spawn(async move { gc.run_object_gc().await });
                 match listeners.serve(backend, stopped).await {

@@ -17,7 +17,7 @@ use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
 use super::families::{
-    by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, responses, round_trips, tables,
+    buckets, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, responses, round_trips, tables,
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
@@ -637,6 +637,20 @@ const METRICS: &[Metric] = &[
         "quorate_object_undecodable_records_total",
         "Number of times a manifest or another record of the object store was skipped because it cannot be decoded.",
         |n| n.objects.undecodable,
+    ),
+    family(
+        "quorate_bucket_objects",
+        Gauge,
+        &["bucket"],
+        "Approximate number of objects in each bucket of which this node is the first owner.",
+        |n, out| buckets(n, out, |usage| usage.objects),
+    ),
+    family(
+        "quorate_bucket_bytes",
+        Gauge,
+        &["bucket"],
+        "Approximate total size of the objects in each bucket of which this node is the first owner.",
+        |n, out| buckets(n, out, |usage| usage.bytes),
     ),
     // Process metrics, with the same names and meanings as in the official Prometheus clients.
     family("process_cpu_seconds_total", Counter, &[], "User and system CPU time of the process.", |n, out| {

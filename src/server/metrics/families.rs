@@ -1,8 +1,10 @@
 //! Collectors for metrics that have several samples or aggregate all shards.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_http::PurgeCondition;
+use quorate_model::objects::BucketUsage;
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
 use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestStats, Verb, VerbStats};
@@ -12,8 +14,10 @@ use super::snapshot::NodeStats;
 
 /// The client operations that have their own `operation` label value.
 const VERBS: [Verb; 2] = [Verb::Get, Verb::Put];
-/// The label value for tables and peers beyond the cardinality limit. It is not a valid table name.
+/// The label value for tables, buckets and peers beyond the cardinality limit. It is not a valid name.
 const OTHER_LABEL: &str = "(other)";
+/// The number of buckets that a node reports by name in one metric. A dashboard cannot show more.
+const BUCKET_LABELS_MAX: usize = 32;
 
 /// Merges per-shard histograms into one.
 pub(super) fn merge_histograms<'a, S: Scale + 'a>(histograms: impl Iterator<Item = &'a Histogram<S>>) -> Histogram<S> {
@@ -86,6 +90,16 @@ pub(super) fn tables(stats: &NodeStats, out: &mut Samples) {
         out.push(&[table, "get"], counts.gets as f64);
         out.push(&[table, "put"], counts.puts as f64);
     }
+}
+
+/// Adds one measure of the largest buckets, and the sum of the rest under [`OTHER_LABEL`].
+pub(super) fn buckets(stats: &NodeStats, out: &mut Samples, select: fn(&BucketUsage) -> u64) {
+    let mut all: Vec<_> = stats.objects.usage.iter().map(|(bucket, usage)| (bucket, select(usage))).collect();
+    all.sort_by_key(|(_, value)| Reverse(*value));
+    for (bucket, value) in all.iter().take(BUCKET_LABELS_MAX) {
+        out.push(&[bucket.as_str()], *value as f64);
+    }
+    out.push(&[OTHER_LABEL], all.iter().skip(BUCKET_LABELS_MAX).fold(0.0, |sum, (_, value)| sum + *value as f64));
 }
 
 /// Adds a round-trip time histogram for each peer that has at least one measurement.

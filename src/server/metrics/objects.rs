@@ -1,9 +1,11 @@
 //! Counters of S3 traffic and object garbage collection.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_http::RateLimitedLog;
-use quorate_model::objects::{GcStats, LifecycleStats};
+use quorate_model::objects::{BucketName, BucketUsage, GcStats, LifecycleStats};
 use quorate_protocol::types::Address;
 
 use crate::metrics::ObjectStats;
@@ -19,6 +21,7 @@ pub(crate) struct ObjectCounters {
     gc_failures: AtomicU64,
     undecodable: AtomicU64,
     undecodable_log: RateLimitedLog,
+    usage: Mutex<BTreeMap<BucketName, BucketUsage>>,
 }
 
 impl ObjectCounters {
@@ -59,6 +62,11 @@ impl ObjectCounters {
         }
     }
 
+    /// Locks the latest usage of the buckets that this node measures.
+    pub(crate) fn usage(&self) -> MutexGuard<'_, BTreeMap<BucketName, BucketUsage>> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns a snapshot of the counters.
     pub(crate) fn stats(&self, transfer_bytes: usize) -> ObjectStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -71,6 +79,7 @@ impl ObjectCounters {
             expired: read(&self.expired),
             gc_failures: read(&self.gc_failures),
             undecodable: read(&self.undecodable),
+            usage: self.usage().clone(),
         }
     }
 }

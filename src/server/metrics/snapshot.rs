@@ -4,9 +4,11 @@
 
 #![expect(missing_docs, reason = "the metric help texts document the fields")]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_http::HttpStats;
+use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
 use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
@@ -134,7 +136,7 @@ pub struct MemberCounts {
 }
 
 /// A snapshot of the counters for S3 traffic and object garbage collection.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectStats {
     pub received_bytes: u64,
     pub sent_bytes: u64,
@@ -144,6 +146,7 @@ pub struct ObjectStats {
     pub expired: u64,
     pub gc_failures: u64,
     pub undecodable: u64,
+    pub usage: BTreeMap<BucketName, BucketUsage>,
 }
 
 /// The resource usage of the process, as reported by the operating system.

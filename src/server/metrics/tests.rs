@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_http::{HttpStats, RouteStats};
+use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
 use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
@@ -28,7 +29,8 @@ const LABELS: &[(&str, &str)] = &[
     ("layout", "one at a time"),
     ("source", "memory, rocksdb, disk"),
     ("kind", "delay, stop"),
-    ("route", "twelve"),
+    ("route", "the HTTP routes and the S3 operations"),
+    ("bucket", "32 per node"),
     ("status", "1xx to 5xx"),
     ("certificate", "node, ca"),
     ("repository", "16"),
@@ -244,4 +246,15 @@ fn every_rendered_metric_has_a_help_line() {
         let name = line.split(' ').nth(2).unwrap();
         assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help");
     }
+}
+
+#[test]
+fn only_the_largest_buckets_have_their_own_series() {
+    let mut stats = node_stats();
+    let bucket = |n| (BucketName::new(&format!("bucket-{n}")).unwrap(), BucketUsage { objects: 1, bytes: n });
+    stats.objects.usage = (1..=36).map(bucket).collect();
+    let text = render(&stats);
+    assert_eq!(text.matches("\nquorate_bucket_bytes{").count(), 33);
+    assert!(text.contains("\nquorate_bucket_bytes{bucket=\"(other)\"} 10\n"), "{text}");
+    assert!(text.contains("\nquorate_bucket_objects{bucket=\"(other)\"} 4\n"), "{text}");
 }
