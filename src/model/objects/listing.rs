@@ -8,6 +8,8 @@
 //! Deleted objects leave tombstones that a listing has to read. A page therefore ends after [`ROW_BUDGET`], even if it
 //! is still empty.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use quorate_protocol::replica::RANGE_ROWS_MAX;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
@@ -31,6 +33,11 @@ const ROW_BUDGET: usize = 32 * RANGE_ROWS_MAX;
 const POINT_READ_ROWS: usize = 128;
 /// The memory for labels at which a page ends. Only a page whose objects average over 4 KiB of labels reaches it.
 const LABEL_BUDGET_BYTES: usize = 4 << 20;
+/// The suffix of a marker that continues within a group, which a plain name would skip. No listed entry can be mistaken
+/// for such a marker, because entries end at their first delimiter.
+const RESUME_SUFFIX: &str = "[quorate:resume]";
+/// The number of pages that [`ObjectStore::list_nonempty`] reads at most, which takes a few seconds.
+const EMPTY_PAGES_MAX: usize = 16;
 
 /// The filter and pagination options for listing the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -39,8 +46,8 @@ pub struct ListOptions {
     pub prefix: String,
     /// The delimiter that groups names into common prefixes, or empty for no grouping.
     pub delimiter: String,
-    /// The name after which the page starts, such as [`ObjectListing::next`] of the previous page. If it is a common
-    /// prefix, all names under it are skipped.
+    /// The name after which the page starts, or [`ObjectListing::next`] of the previous page. A common prefix that is
+    /// not greater than the name is omitted, as in S3.
     pub after: String,
     /// The maximum number of objects and common prefixes together.
     pub limit: usize,
@@ -55,7 +62,7 @@ pub struct ObjectListing {
     pub common_prefixes: Vec<String>,
     /// The names that were skipped because their manifests cannot be decoded.
     pub undecodable: Vec<String>,
-    /// The name after which the next page starts, or `None` on the last page. Any page can be short or empty.
+    /// The marker of the next page, or `None` on the last page. Any page can be short or empty.
     pub next: Option<String>,
 }
 
@@ -99,6 +106,22 @@ impl<I: RegisterStore> ObjectStore<I> {
         }
         Ok(reader.page)
     }
+
+    /// Like [`Self::list`], but skips a limited number of empty pages, for clients that continue from the last entry.
+    pub async fn list_nonempty(
+        &self,
+        bucket: &BucketName,
+        mut options: ListOptions,
+    ) -> Result<ObjectListing, StoreError<I>> {
+        for _ in 1..EMPTY_PAGES_MAX {
+            let page = self.list(bucket, &options).await?;
+            match page.next {
+                Some(next) if page.objects.is_empty() && page.common_prefixes.is_empty() => options.after = next,
+                _ => return Ok(page),
+            }
+        }
+        self.list(bucket, &options).await
+    }
 }
 
 /// The state of reading one page of a listing.
@@ -112,74 +135,70 @@ struct ListingReader<'a, I> {
     page: ObjectListing,
 }
 
-/// The result of searching a group for an object.
-enum GroupSearch {
-    Found,
-    Empty,
-    /// The row budget ran out, and the group has no object up to this name.
-    Stopped(String),
-}
+/// The first object of a group, if any, or the next page's marker if the row budget ran out before the search ended.
+type GroupSearch = ControlFlow<String, Option<ObjectInfo>>;
 
 impl<I: RegisterStore> ListingReader<'_, I> {
-    /// Adds entries to the page, and returns the name after which the next page starts.
+    /// Adds entries to the page, and returns the marker of the next page.
     async fn fill_page(&mut self, options: &ListOptions) -> Result<Option<String>, StoreError<I>> {
-        let wanted =
-            |page: &ObjectListing| options.limit.saturating_sub(page.objects.len() + page.common_prefixes.len());
-        let (mut after, mut label_bytes) = (Bytes::from(options.after.clone()), 0);
-        loop {
-            let from = if self.is_group(&after) { Some(end_of_prefix(&after)) } else { successor(&after) };
-            let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? else { return Ok(None) };
-            let limit = u16::try_from(wanted(&self.page)).unwrap_or(u16::MAX).min(RANGE_ITEMS_MAX);
-            let mut reply = self.read(RangeRequest { limit, grouping: self.grouping.clone(), ..range }).await?;
-            after = reply.last_sort_key;
-            // Continuing after a deleted object named `photos/` would skip that group, so search it now.
-            if !reply.end && self.is_group(&after) && reply.items.last().is_none_or(|(sort, _)| *sort != after) {
-                reply.items.push((after.clone(), None));
-            }
+        let (mut from, mut wanted, mut label_bytes) = (self.start_of(&options.after), options.limit, 0);
+        while let Some(range) = self.range(options.prefix.as_bytes(), from.as_deref())? {
+            // One more entry than fits shows that there is a next page.
+            let limit = u16::try_from(wanted).unwrap_or(u16::MAX).saturating_add(1).min(RANGE_ITEMS_MAX);
+            let reply = self.read(RangeRequest { limit, grouping: self.grouping.clone(), ..range }).await?;
+            let mut last = reply.last_sort_key;
+            let mut suffix = if self.group_of(&last).is_some() { RESUME_SUFFIX } else { "" };
+            from = successor(&last);
             for (sort, item) in reply.items {
-                let object = self.resolve(&sort, item).await?;
-                let Some(group) = self.group_of(&sort) else {
-                    label_bytes += object.as_ref().map_or(0, |object| object.labels.memory_bytes());
-                    self.page.objects.extend(object);
-                    if label_bytes >= LABEL_BUDGET_BYTES {
-                        return Ok(self.page.objects.last().map(|object| object.name.clone()));
+                let (mut object, group) = (self.resolve(&sort, item).await?, self.group_of(&sort));
+                if let Some(group) = &group {
+                    if object.is_none() {
+                        match self.search(group, sort).await? {
+                            ControlFlow::Continue(found) => object = found,
+                            ControlFlow::Break(marker) => return Ok(Some(marker)),
+                        }
                     }
-                    continue;
-                };
-                let search = if object.is_some() { GroupSearch::Found } else { self.search(&group, sort).await? };
-                match search {
-                    GroupSearch::Found => self.page.common_prefixes.push(String::from_utf8_lossy(&group).into_owned()),
-                    GroupSearch::Empty => {}
-                    GroupSearch::Stopped(name) => return Ok(Some(name)),
+                    if last.starts_with(group) {
+                        (last, suffix, from) = (group.clone(), "", Some(end_of_prefix(group)));
+                    }
                 }
-                if after.starts_with(&group) {
-                    after = group;
+                let Some(object) = object else { continue };
+                let ObjectListing { objects, common_prefixes, .. } = &mut self.page;
+                if wanted == 0 || label_bytes >= LABEL_BUDGET_BYTES {
+                    return Ok(objects.last().map(|object| &object.name).max(common_prefixes.last()).cloned());
+                }
+                wanted -= 1;
+                if let Some(group) = group {
+                    common_prefixes.push(String::from_utf8_lossy(&group).into_owned());
+                } else {
+                    label_bytes += object.labels.memory_bytes();
+                    objects.push(object);
                 }
             }
             if reply.end {
-                return Ok(None);
+                break;
             }
-            if (wanted(&self.page) == 0 || self.rows >= ROW_BUDGET)
-                && let Ok(name) = str::from_utf8(&after)
+            if self.rows >= ROW_BUDGET
+                && let Ok(name) = str::from_utf8(&last)
             {
-                return Ok(Some(name.to_owned()));
+                return Ok(Some(format!("{name}{suffix}")));
             }
         }
+        Ok(None)
     }
 
     /// Searches the group with the prefix `group` for an object after the sort key `after`.
     async fn search(&mut self, group: &[u8], mut after: Bytes) -> Result<GroupSearch, StoreError<I>> {
         while let Some(range) = self.range(group, successor(&after).as_deref())? {
             if self.rows >= ROW_BUDGET
-                && after != group
                 && let Ok(name) = str::from_utf8(&after)
             {
-                return Ok(GroupSearch::Stopped(name.to_owned()));
+                return Ok(ControlFlow::Break(format!("{name}{RESUME_SUFFIX}")));
             }
             let reply = self.read(range).await?;
             for (sort, item) in reply.items {
-                if self.resolve(&sort, item).await?.is_some() {
-                    return Ok(GroupSearch::Found);
+                if let Some(object) = self.resolve(&sort, item).await? {
+                    return Ok(ControlFlow::Continue(Some(object)));
                 }
             }
             if reply.end {
@@ -187,16 +206,21 @@ impl<I: RegisterStore> ListingReader<'_, I> {
             }
             after = reply.last_sort_key;
         }
-        Ok(GroupSearch::Empty)
+        Ok(ControlFlow::Continue(None))
     }
 
     fn group_of(&self, sort: &Bytes) -> Option<Bytes> {
         Some(sort.slice_ref(self.grouping.as_ref()?.prefix_of(sort)?))
     }
 
-    /// Returns whether `name` is itself the prefix of a group.
-    fn is_group(&self, name: &Bytes) -> bool {
-        name.len() <= SORT_KEY_BYTES_MAX && self.group_of(name).as_ref() == Some(name)
+    /// Returns the first sort key of the page that follows `marker`.
+    fn start_of(&self, marker: &str) -> Option<Bytes> {
+        let group_of = |name: &str| self.group_of(&name.to_owned().into());
+        if let Some(name) = marker.strip_suffix(RESUME_SUFFIX).filter(|name| group_of(name).is_some()) {
+            return successor(name.as_bytes());
+        }
+        let group = group_of(marker).filter(|group| group.len() <= SORT_KEY_BYTES_MAX);
+        group.map_or_else(|| successor(marker.as_bytes()), |group| Some(end_of_prefix(&group)))
     }
 
     /// Returns the range of the names that have `prefix` and are not below `from`, or `None` if there can be none.

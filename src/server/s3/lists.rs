@@ -20,7 +20,7 @@ use super::response::{self, to_i64, to_timestamp, url_encode};
 
 /// The default and maximum number of entries in one page of a listing.
 const PAGE_SIZE_MAX: i32 = 1000;
-/// The prefix of a decoded continuation token, which precedes the start key of the next page.
+/// The prefix of a decoded continuation token, which precedes the marker of the next page.
 const TOKEN_PREFIX: &[u8] = b"from:";
 
 /// The encoding of object keys in a listing. URL encoding helps clients whose XML parser cannot read every key.
@@ -113,7 +113,9 @@ impl PageSize {
 pub(super) async fn objects(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
     let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
-    let page = list_page(request, size, query.get("marker")).await?;
+    // AWS sends `NextMarker` only with a delimiter, so many clients need a last key to continue from.
+    let options = list_options(request, size, query.get("marker"))?;
+    let page = request.objects().list_nonempty(request.bucket(), options).await.map_err(to_s3_error)?;
     Ok(response::xml(&ListObjectsOutput {
         name: Some(request.bucket().to_string()),
         prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
@@ -204,6 +206,10 @@ pub(super) async fn versions(request: &S3Request) -> S3Result<Response> {
 
 /// Returns the page at the continuation token, or else after `marker`.
 async fn list_page(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ObjectListing> {
+    request.objects().list(request.bucket(), &list_options(request, size, marker)?).await.map_err(to_s3_error)
+}
+
+fn list_options(request: &S3Request, size: PageSize, marker: Option<&str>) -> S3Result<ListOptions> {
     let after = match request.query.get("continuation-token") {
         Some(token) => decode_token(token).ok_or_else(|| {
             invalid_argument("continuation-token", token, "The continuation token provided is incorrect")
@@ -211,8 +217,7 @@ async fn list_page(request: &S3Request, size: PageSize, marker: Option<&str>) ->
         None => marker.unwrap_or_default().to_owned(),
     };
     let text = |name| request.query.get(name).unwrap_or_default().to_owned();
-    let options = ListOptions { prefix: text("prefix"), delimiter: text("delimiter"), after, limit: size.limit };
-    request.objects().list(request.bucket(), &options).await.map_err(to_s3_error)
+    Ok(ListOptions { prefix: text("prefix"), delimiter: text("delimiter"), after, limit: size.limit })
 }
 
 fn decode_token(token: &str) -> Option<String> {

@@ -27,7 +27,7 @@ fn pages(fixture: &Fixture, mut options: ListOptions) -> Vec<Vec<String>> {
     let mut pages = Vec::new();
     loop {
         let page = poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap();
-        assert!(fixture.memory.take_range_reads() <= 33);
+        assert!(fixture.memory.take_range_reads() <= 32);
         let mut names: Vec<_> = page.objects.into_iter().map(|info| info.name).chain(page.common_prefixes).collect();
         assert!(names.len() <= options.limit);
         names.sort();
@@ -78,7 +78,7 @@ fn page_of_directories_takes_one_range_read() {
     assert_eq!((page.common_prefixes.len(), page.next, fixture.memory.take_range_reads()), (50, None, 1));
 }
 
-/// The budget runs out before, at and after the deleted object `z/`, whose name must not become the marker.
+/// The budget runs out before, at and after the deleted object `z/`, whose plain name as a marker would skip `z/`.
 #[test]
 fn row_budget_ends_a_page_without_hiding_a_directory() {
     for (before, after) in [("", ""), ("", "/"), ("", "/x"), ("z/", "")] {
@@ -115,4 +115,25 @@ fn undecodable_manifest_is_skipped_and_reported() {
     let page = poll_once(fixture.objects.list(&fixture.bucket, &directories())).unwrap();
     assert_eq!(page, ObjectListing { undecodable: vec!["a".to_owned()], ..ObjectListing::default() });
     assert_eq!(fixture.memory.take_undecodable(), [manifest_address(&fixture.bucket, &object_name("a"))]);
+}
+
+#[test]
+fn marker_within_a_directory_omits_it_and_a_full_last_page_has_no_marker() {
+    let fixture = Fixture::new();
+    fixture.memory.limit_pages(1);
+    for (name, state) in [("a/2", State::Live), ("b/1", State::Live), ("c", State::Deleted)] {
+        store(&fixture, name, state);
+    }
+    assert_eq!(pages(&fixture, ListOptions { after: "a/1".to_owned(), limit: 1, ..directories() }), [["b/"]]);
+}
+
+#[test]
+fn nonempty_listing_reads_beyond_the_row_budget() {
+    let fixture = Fixture::new();
+    fixture.memory.limit_pages(1);
+    (0..100).for_each(|n| store(&fixture, &n.to_string(), State::Deleted));
+    store(&fixture, "a", State::Live);
+    let options = ListOptions { limit: 1, ..ListOptions::default() };
+    assert!(pages(&fixture, options.clone())[0].is_empty());
+    assert_eq!(poll_once(fixture.objects.list_nonempty(&fixture.bucket, options)).unwrap().objects.len(), 1);
 }
