@@ -191,8 +191,9 @@ const COMMON_HEADERS: &[&str] = &[
     "x-amz-user-agent",
 ];
 /// The header values that every operation accepts, because they ask for what the server does anyway.
-const DEFAULT_VALUES: [(&str, &[&str]); 9] = [
+const DEFAULT_VALUES: [(&str, &[&str]); 10] = [
     ("x-amz-acl", &["private", "bucket-owner-full-control", "bucket-owner-read"]),
+    ("x-amz-bucket-namespace", &["global"]),
     ("x-amz-bucket-object-lock-enabled", &["false"]),
     ("x-amz-bypass-governance-retention", &["false"]),
     ("x-amz-checksum-mode", &["ENABLED"]),

@@ -78,7 +78,7 @@ fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
         match (permission.as_str(), uri.as_deref()) {
             ("FULL_CONTROL", None) if id == owner().id => has_owner = true,
             ("READ", Some(ALL_USERS)) if id.is_none() => acl = BucketAcl::PublicRead,
-            _ => return Err(unsupported(&format!("a Grant of {permission} to {}", id.or(uri).unwrap_or_default()))),
+            _ => return Err(unsupported(&format!("a Grant of {permission} to {}", uri.or(id).unwrap_or_default()))),
         }
     }
     if has_owner { Ok(acl) } else { Err(unsupported("an ACL without FULL_CONTROL for the owner")) }

@@ -10,7 +10,7 @@ pub(super) mod unconfigured;
 use std::fmt::Display;
 
 use axum::http::StatusCode;
-use axum::http::header::LOCATION;
+use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::response::Response;
 use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError};
 use quorate_protocol::wire::Failure;
@@ -56,6 +56,7 @@ pub(super) async fn head(request: &S3Request) -> S3Result<Response> {
     require_bucket(request).await?;
     let mut response = response::empty(StatusCode::OK);
     set_header(response.headers_mut(), "x-amz-bucket-region", REGION);
+    set_header(response.headers_mut(), CONTENT_TYPE, "application/xml");
     Ok(response)
 }
 
