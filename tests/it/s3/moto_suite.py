@@ -1,13 +1,14 @@
 """Runs moto's S3 tests. Usage, in an empty directory: python3 moto_suite.py ENDPOINT ACCESS_KEY SECRET_KEY
 
 Moto is a mock of AWS, so its tests describe what S3 clients expect. A failing test is reported as skipped, with the
-reason, if one of its calls returned 501 or if `EXPECTED_FAILURES` lists it. A listed test that passes counts as a
-failure.
+reason, if the server refused a feature in `UNSUPPORTED` or if `EXPECTED_FAILURES` lists the test. A listed test that
+passes counts as a failure.
 """
 
 import contextlib
 import functools
 import os
+import re
 import subprocess
 import sys
 import uuid
@@ -17,29 +18,50 @@ PACKAGES = [f"moto[s3]=={MOTO}", "pytest==8.4.2", "freezegun==1.5.5", "flask", "
 TESTS = f"moto-{MOTO}/tests/test_s3"
 
 # Modules that test moto itself by starting its server or inspecting its internal state.
-MOTO_INTERNAL = ["multiple_accounts_server", "s3_bucket_policy", "s3_config", "s3_file_handles", "s3_utils", "server"]
+MOTO_INTERNAL = ["multiple_accounts_server", "s3_auth", "s3_config", "s3_file_handles", "s3_utils", "server"]
+# Tests that skip themselves for any server, although they work with a real one.
+FORCED = ["test_generate_presigned_url_for_multipart_upload", "test_root_dir_with_empty_name_works"]
+# Maps features from deploy/s3.md#unsupported-features to a pattern for the messages that refuse them.
+UNSUPPORTED = {
+    "versioning": r"\?versioning|NoncurrentVersion|ExpiredObjectDeleteMarker",
+    "object lock": "object-lock",
+    "server-side encryption": "encryption",
+    "website hosting": "website",
+    "notifications": r"\?notification",
+    "storage classes": r"x-amz-storage-class|\?restore|Transition in Rule",
+    "accounts and regions": "ownership|x-amz-bucket-namespace|bucket-region",
+    "other policies and ACLs": r"a policy can only|x-amz-acl|x-amz-grant-|a Grant of|on an object|\?publicAccessBlock",
+    "bucket tags": r"/BUCKET\?tagging",
+    "lifecycle filters by tag": "Tag in Filter",
+    "services around the store": r"\?(accelerate|inventory|logging|replication|select)",
+}
 BY_NAME = "buckets are listed by name, as in Amazon S3"
 # Maps each reason to the names of the tests that fail because of it.
 EXPECTED_FAILURES = {
-    "a number beyond 32 bits is rejected with a generic parse error": "test_multipart_list_parts_invalid_argument",
     "the server has a single region and accepts any name for it": """
         test_create_bucket_with_wrong_location_constraint test_create_bucket_in_regions_from_us_east_1
-        test_create_bucket_duplicate
-        test_create_bucket_account_regional_namespace test_create_bucket_account_regional_namespace_other_region
-        test_create_bucket_account_regional_namespace_invalid_name test_bucket_location_nondefault
+        test_create_bucket_duplicate test_bucket_location_nondefault
         test_s3_location_should_error_outside_useast1 test_bucket_create_force_us_east_1
         test_bucket_create_empty_location_constraint_non_standard_region_should_return_error""",
-    "unsigned requests are rejected": """
-        test_s3_object_in_private_bucket test_upload_data_without_content_type test_options_request_on_service_root""",
+    "the test sends unsigned requests to moto's own port": """
+        test_upload_data_without_content_type test_options_request_on_service_root""",
+    "the code of a denial is AccessDenied, as in Amazon S3, not 403": "test_s3_object_in_private_bucket",
+    "a bucket ACL does not make objects readable, as in Amazon S3": "test_s3_object_in_public_bucket",
+    "the policy of a form must cover each field, as in Amazon S3": "test_object_acl_with_presigned_post",
+    "a lifecycle rule needs an action, as in Amazon S3": "test_lifecycle_delete test_lifecycle_empty_configuration",
+    "a checksum is returned with its type, as in Amazon S3": "test_get_attributes_checksum",
+    "x-amz-object-attributes is required, as in Amazon S3": "test_get_attributes_last_modified",
+    "there is only one owner, so ownership controls are not stored": "test_create_bucket_with_ownership",
+    "an empty continuation token starts a listing, like any other empty marker": """
+        test_list_objects_v2_common_invalid_continuation_token""",
     "a presigned URL is valid only for the signed method and headers, as in Amazon S3": """
         test_streaming_upload_from_file_to_presigned_url test_upload_from_file_to_presigned_url
         test_generate_presigned_url_on_multipart_upload_without_acl""",
     "the test changes the client's clock": "test_last_modified test_restore_key test_restore_key_transition",
-    "an invalid range returns an error, not the entire object": "test_ranged_get test_head_object_with_range_header",
     "a copy range must be written bytes=0-3, as in Amazon S3, not 0-3": """
         test_multipart_upload_with_copy_key test_multipart_etag_quotes_stripped""",
     "an ETag with only one of its two quotes is rejected": "test_put_object_if_match",
-    "a listing echoes its request parameters even if they are empty": "test_list_objects_truncated_response",
+    "a listing has a Prefix even if it is empty, as in Amazon S3": "test_list_objects_truncated_response",
     # These tests use random bucket names, so they pass whenever creation order and name order happen to agree.
     BY_NAME: "test_list_buckets test_list_buckets_with_max_buckets",
     "bucket names have no underscores, as in Amazon S3": "test_list_object_versions_with_delimiter_for_deleted_objects",
@@ -47,9 +69,8 @@ EXPECTED_FAILURES = {
     "part numbers must be ascending and at least 1, as in Amazon S3": """
         test_multipart_upload_out_of_order test_multipart_wrong_partnumber""",
     "aborting an upload requires its object key, as in Amazon S3": "test_list_multiparts",
-    "a multipart object has no stored checksum": """
-        test_multipart_upload_checksum_has_composite_suffix test_multipart_response_contains_checksum_attributes
-        test_get_and_head_object_by_part_number_with_checksum""",
+    "parts must have the checksum algorithm of their upload, as in Amazon S3": """
+        test_multipart_upload_checksum_has_composite_suffix""",
 }
 
 
@@ -89,8 +110,8 @@ import pytest  # noqa: E402
 import requests  # noqa: E402
 
 ENDPOINT = os.environ["TEST_SERVER_MODE_ENDPOINT"]
-# The calls of the current test that returned 501.
-unsupported = set()
+# The messages with which the server has refused features during the current test.
+refusals = []
 real = {"client": boto3.client, "resource": boto3.resource}
 
 
@@ -110,31 +131,22 @@ def force_delete_bucket(client, bucket):
     client.delete_bucket(Bucket=bucket)
 
 
-class CleanServer(contextlib.ContextDecorator):
-    """A replacement for `mock_aws` that deletes all buckets before each test."""
-
-    depth = 0
-
-    def __enter__(self):
-        self.start()
-        return self
-
-    def __exit__(self, *error):
-        self.stop()
-
-    def start(self, reset=True):
-        CleanServer.depth += 1
-        if CleanServer.depth == 1:
-            client = real["client"]("s3", endpoint_url=ENDPOINT)
-            for bucket in client.list_buckets()["Buckets"]:
-                force_delete_bucket(client, bucket["Name"])
-
-    def stop(self, remove_data=True):
-        CleanServer.depth -= 1
+def pytest_runtest_setup(item):
+    client = real["client"]("s3", endpoint_url=ENDPOINT)
+    for bucket in client.list_buckets()["Buckets"]:
+        force_delete_bucket(client, bucket["Name"])
+    moto.settings.TEST_DECORATOR_MODE = item.name in FORCED
 
 
-def mock_aws(function=None, config=None):
-    return CleanServer()(function) if callable(function) else CleanServer()
+class NoMock(contextlib.nullcontext):
+    """A decorator and context manager that does nothing."""
+
+    def __call__(self, decorated):
+        return decorated
+
+
+def mock_aws(decorated=None, config=None):
+    return decorated or NoMock()
 
 
 def with_bucket(function):
@@ -142,10 +154,9 @@ def with_bucket(function):
 
     @functools.wraps(function)
     def run(**kwargs):
-        with CleanServer():
-            name = str(uuid.uuid4())
-            boto3.client("s3").create_bucket(Bucket=name)
-            return function(**kwargs, bucket_name=name)
+        name = str(uuid.uuid4())
+        boto3.client("s3").create_bucket(Bucket=name)
+        return function(**kwargs, bucket_name=name)
 
     return run
 
@@ -163,19 +174,17 @@ send = requests.Session.send
 
 def recording_call(self, operation, arguments):
     try:
-        response = call(self, operation, arguments)
+        return call(self, operation, arguments)
     except botocore.exceptions.ClientError as error:
-        if error.response["ResponseMetadata"].get("HTTPStatusCode") == 501:
-            unsupported.add(error.response["Error"].get("Message", operation))
+        if error.response["Error"]["Code"] in ("NotImplemented", "MalformedPolicy"):
+            refusals.append(error.response["Error"]["Message"])
         raise
-    unsupported.update(error["Message"] for error in response.get("Errors", []) if error["Code"] == "NotImplemented")
-    return response
 
 
 def recording_send(self, request, **kwargs):
     response = send(self, request, **kwargs)
     if response.status_code == 501:
-        unsupported.add(f"{request.method} {request.path_url}")
+        refusals.append(response.text)
     return response
 
 
@@ -187,17 +196,16 @@ requests.Session.send = recording_send
 def pytest_pyfunc_call(pyfuncitem):
     name = pyfuncitem.originalname
     reason = next((reason for reason, names in EXPECTED_FAILURES.items() if name in names.split()), None)
-    unsupported.clear()
+    refusals.clear()
     try:
         result = yield
     except (Exception, pytest.fail.Exception):
-        if unsupported:
-            pytest.skip("501: " + "; ".join(sorted(unsupported)))
+        for feature, pattern in UNSUPPORTED.items():
+            if re.search(pattern, " ".join(refusals)):
+                pytest.skip(f"not supported: {feature}")
         if reason:
             pytest.skip(reason)
         raise
-    finally:
-        CleanServer.depth = 0
     if reason and reason != BY_NAME and not hasattr(pyfuncitem, "callspec"):
         pytest.fail(f"the test passed but was expected to fail because {reason}")
     return result
