@@ -46,7 +46,7 @@ LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_d
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
-	deny doc sim-system build-release process-system image manifests deps-manifests soak-sim
+	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -78,7 +78,7 @@ image: deps ## build a container image with docker, podman or buildah; IMAGE set
 deps: ## install missing compilers and compile RocksDB, once per machine
 	@.ci/deps build
 
-deps-compilers deps-test deps-system deps-package deps-etcd deps-manifests:
+deps-compilers deps-test deps-system deps-package deps-etcd deps-manifests deps-s3:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -159,11 +159,10 @@ soak-system: deps-system ## the tests that are too long for the system tier
 	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
 	$(NEXTEST) $(RELEASE) $(ALL) -E '$(LONG_PROCESS)'
 
-soak-s3: deps-system ## run restic and Delta Lake over S3 while nodes are killed, and the test suites of moto and s3s
-	@tools="$$(realpath -m "$${CARGO_TARGET_DIR:-target}")/tools"
-	cargo install --quiet --locked --version 0.14.1 --root "$$tools" s3s-e2e
-	export PATH="$$tools/bin:$$PATH"
-	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture s3::
+soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites against the S3 API; ARGS select tests
+	@export S3_CLIENTS="$$(.ci/deps s3-path)"
+	export PATH="$$S3_CLIENTS/bin:$$PATH"
+	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture s3::$(ARGS)
 
 bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)

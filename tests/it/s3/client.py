@@ -16,5 +16,5 @@ def client(endpoint=endpoint, **config):
         region_name="us-east-1",
         aws_access_key_id=access_key,
         aws_secret_access_key=secret_key,
-        config=Config(**{"s3": {"addressing_style": "path"}, "retries": {"max_attempts": 2}, **config}),
+        config=Config(**{"retries": {"max_attempts": 2}, **config}),
     )

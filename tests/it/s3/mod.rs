@@ -1,6 +1,7 @@
 //! Tests of the S3 API with real clients: boto3, the AWS CLI, restic and rclone.
 
 mod bucket_config;
+mod default_settings;
 mod transfers;
 
 use std::fs;
@@ -94,6 +95,7 @@ fn requests_mean_what_they_mean_at_aws_or_are_refused() {
     });
     s3.run_script("protocol.py");
     s3.run_script("form_uploads.py");
+    s3.run_script("audit.py");
 }
 
 #[test]
@@ -265,16 +267,15 @@ fn restic_backup_of_a_large_tree_restores_exactly() {
 
 /// Kills each node in turn, so that one of the kills hits the coordinator of the table's log.
 #[test]
-#[ignore = "fetches deltalake: make soak-s3"]
+#[ignore = "needs deltalake: make soak-s3"]
 fn concurrent_delta_lake_appends_survive_node_crashes() {
     /// The number of commits before and after each kill.
     const COMMITS: usize = 12;
 
     let mut s3 = S3Cluster::start(ClusterOptions::DURABLE);
-    s3.run("python-aws -m venv delta && delta/bin/pip install -q deltalake==1.7.0 pyarrow==27.0.0").expect_code(0);
     s3.run(&format!("aws --endpoint-url {} s3 mb s3://lake", s3.endpoint(0))).expect_code(0);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/s3/delta_lake.py");
-    let line = format!("{}delta/bin/python3 {script} {}", s3.environment(), s3.endpoints());
+    let line = format!("{}python-data {script} {}", s3.environment(), s3.endpoints());
     let (directory, log) = (s3.cluster.path(""), s3.cluster.path("acknowledged"));
     let writers = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT));
     let commits = || fs::read_to_string(&log).unwrap_or_default().lines().count();
@@ -296,13 +297,18 @@ fn concurrent_delta_lake_appends_survive_node_crashes() {
     println!("{}", writers.join().expect("the writers' thread panicked").expect_code(0).text());
 }
 
-/// Runs the s3s end-to-end suites, except those for tagging (which returns 501) and for another AWS service.
+/// Runs the s3s end-to-end suites, except the one for STS.
 #[test]
 #[ignore = "needs s3s-e2e: make soak-s3"]
 fn s3s_conformance_suites_pass() {
     let s3 = S3Cluster::start(ClusterOptions::SMALL);
-    let suites =
-        [("Basic", 12), ("Advanced/Multipart", 1), ("Advanced/ListPagination", 1), ("Advanced/PresignedUrl", 2)];
+    let suites = [
+        ("Basic", 12),
+        ("Advanced/Multipart", 1),
+        ("Advanced/Tagging", 1),
+        ("Advanced/ListPagination", 1),
+        ("Advanced/PresignedUrl", 2),
+    ];
     for (suite, cases) in suites {
         let line = format!("AWS_REGION=us-east-1 AWS_ENDPOINT_URL={} s3s-e2e --filter {suite}/", s3.endpoint(0));
         let stdout = s3.run(&line).expect_code(0).text();

@@ -1,0 +1,45 @@
+//! SDKs, data tools and a browser that are given only an endpoint and an access key.
+//!
+//! `make soak-s3` installs them into the directory `S3_CLIENTS`.
+
+use super::S3Cluster;
+use crate::support::cluster::{ClusterOptions, TestCluster};
+
+/// Runs a shell command against a new cluster whose endpoint is a host name.
+fn run(line: &str) {
+    let cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let s3 = S3Cluster::start_with(cluster, |_| "tls = \"off\"\ndomain = \"localhost\"");
+    let (root, address) = (env!("CARGO_MANIFEST_DIR"), s3.cluster.s3_address(0));
+    // Node.js looks for packages next to the script, so the scripts run from the cluster's directory.
+    let setup = format!(
+        "export AWS_ENDPOINT_URL=http://localhost:{} AWS_REGION=us-east-1; \
+         ADDRESS={address} MANUAL={root}/deploy/s3-clients.md; \
+         cp {root}/tests/it/s3/*.mjs {root}/tests/it/s3/*.py . && ln -s \"${{S3_CLIENTS:?}}/node_modules\"",
+        address.port()
+    );
+    s3.run(&format!("{setup} && {line}")).expect_code(0);
+}
+
+#[test]
+#[ignore = "needs the JavaScript SDK: make soak-s3"]
+fn javascript_sdk_works_with_virtual_hosts_and_presigned_requests() {
+    run("node javascript_sdk.mjs");
+}
+
+#[test]
+#[ignore = "needs Chromium: make soak-s3"]
+fn browser_uploads_from_an_allowed_origin_and_shows_a_public_image() {
+    run("node browser.mjs $MANUAL");
+}
+
+#[test]
+#[ignore = "needs DuckDB, pyarrow and s3fs: make soak-s3"]
+fn duckdb_pyarrow_and_s3fs_read_and_write_files() {
+    run("python-data data_tools.py");
+}
+
+#[test]
+#[ignore = "needs all clients: make soak-s3"]
+fn examples_of_the_manual_work_and_opentofu_locks_its_state() {
+    run("python-aws manual.py $MANUAL $ADDRESS");
+}
