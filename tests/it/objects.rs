@@ -6,11 +6,17 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
-use quorate_client::Client;
+use quorate_client::{Client, wall_clock_now};
 use quorate_model::objects::{ObjectError, ObjectLabels};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, Hlc, WriteId};
+use quorate_protocol::wire::{Body as _, Kind, UpdateRequest};
 
+use crate::access_web::{s3_client, start_cluster};
 use crate::clock_skew::set_clock;
+use crate::overload::shard_address;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
+use crate::support::raw_frames::{RawConnection, frame};
 use crate::wait_for;
 
 const MIB: usize = 1 << 20;
@@ -106,6 +112,35 @@ fn command_line_stores_lists_fetches_and_deletes() {
     object(&["rm", "photos"]).expect_code(0);
     object(&["ls"]).expect_code(4);
     object(&["put", "Photos/cat", &file]).expect_stderr(&["invalid bucket name"]);
+}
+
+#[test]
+fn undecodable_manifest_is_skipped_counted_logged_and_deleted() {
+    let mut cluster = start_cluster();
+    let s3 = s3_client(&cluster, "app");
+    let send = |method, target, status| s3.request(method, target, None, b"").expect(status).to_string();
+    send("PUT", "/photos", 200);
+    runtime().block_on(async {
+        let address = Address::new("quorate.objects.cas".into(), "photos".into(), "junk".into()).unwrap();
+        let id = WriteId::of_caller(1, Hlc::at(wall_clock_now()));
+        let update = UpdateRequest::new(address, id, Condition::None, Change::put(Bytes::from("no manifest")));
+        let mut connection =
+            RawConnection::connect(&cluster.credentials("app"), shard_address(&cluster, 0)).await.unwrap();
+        connection.send(&frame(Kind::Update, 1, update.to_body())).await;
+        let reply = connection.next().await.unwrap();
+        assert_eq!(reply.kind(), Some(Kind::UpdateReply), "{reply:?}");
+    });
+    assert!(!send("GET", "/photos", 200).contains("junk"));
+    cluster.quorate().args(["object", "ls", "photos"]).run().expect_stderr(&["skipped \"junk\""]);
+    cluster.nodes[0].wait_for_log(r#""key":"photos","sort":"junk""#);
+    wait_for("the record is counted", || {
+        let page = cluster.http(0).get("/metrics").to_string();
+        let count = page.lines().find_map(|line| line.strip_prefix("quorate_object_undecodable_records_total "));
+        if count.is_some_and(|count| count != "0") { Ok(()) } else { Err(format!("{count:?}")) }
+    });
+    assert!(send("DELETE", "/photos", 409).contains("junk"));
+    send("DELETE", "/photos/junk", 204);
+    send("DELETE", "/photos", 204);
 }
 
 #[test]

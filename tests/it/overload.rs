@@ -72,7 +72,7 @@ fn failure_of(frame: &Frame) -> Option<Failure> {
     (frame.kind() == Some(Kind::Error)).then(|| decode_control(&frame.body, "error").expect("decode the error"))
 }
 
-fn shard_address(cluster: &TestCluster, node: usize) -> std::net::SocketAddr {
+pub(crate) fn shard_address(cluster: &TestCluster, node: usize) -> std::net::SocketAddr {
     let control = cluster.ports.control(node);
     (control.ip(), control.port() + 1).into()
 }

@@ -195,6 +195,10 @@ impl ItemStore for SimItemStore {
         }
     }
 
+    fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
+        unreachable!("the object store cannot decode its own record at {address:?}: {error}");
+    }
+
     fn replicas(&self) -> u8 {
         self.queue().replicas
     }
