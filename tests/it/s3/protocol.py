@@ -77,8 +77,18 @@ def presigned_url_cannot_be_modified():
             for added in ("X-Amz-Copy-Source=other/x", "x-amz-meta-a=1", "acl"):
                 expect(send("PUT", f"{url}&{added}"), 403, "SignatureDoesNotMatch")
             assert read("mine", "a b+") == url.encode()
+            expect(send("GET", signer.generate_presigned_url("list_objects_v2", {"Bucket": "other"})), 200, "<Key>x<")
     url = client(signature_version="s3").generate_presigned_url("get_object", {"Bucket": "other", "Key": "x"}, -60)
     expect(send("GET", url), 403, "expired")
+
+
+def malformed_signature_is_refused_before_it_is_computed():
+    url = client(signature_version="s3v4").generate_presigned_url("get_object", {"Bucket": "other", "Key": "x"})
+    expect(send("GET", url.replace("SignedHeaders=host", "SignedHeaders=host;a;a"), {"a": "a"}), 400, "each once")
+    for old, new in (("HMAC-SHA256", "HMAC-SHA512"), ("%2Fs3%2F", "%2Fec2%2F"), ("Date=2", "Date=-")):
+        expect(send("GET", url.replace(old, new)), 400)
+    source = "x-amz-copy-source"
+    expect(presigned("PUT", "/mine/c", headers={source: "other/x"}, added={source: "other/x\u00a0"}), 400, "whitespace")
 
 
 def presigned_parameters_act_as_headers():
@@ -148,6 +158,7 @@ for bucket in ("mine", "other", "empty", "names"):
     s3.create_bucket(Bucket=bucket)
 virtual_hosted_request_acts_on_its_own_bucket_or_is_refused()
 presigned_url_cannot_be_modified()
+malformed_signature_is_refused_before_it_is_computed()
 presigned_parameters_act_as_headers()
 every_key_survives_xml()
 harmless_requests_are_accepted()

@@ -33,7 +33,15 @@ pub(super) fn verify(shared: &NodeShared, request: &Parts, address: &S3Address, 
         return Err(s3_error!(AccessDenied, "the presigned URL needs the parameters AWSAccessKeyId and Expires"));
     };
     let (_, secret) = find_key(shared, key_id)?;
-    verify_hmac(&secret, &string_to_sign(request, address, query), query.get("Signature").unwrap_or_default())?;
+    let signature = query.get("Signature").unwrap_or_default();
+    let verify_path = |path: &str| verify_hmac(&secret, &string_to_sign(request, path, address, query), signature);
+    match verify_path(request.uri.path()) {
+        // boto3 signs `/BUCKET/`, but leaves the final slash out of the URL.
+        Err(_) if address.key.is_none() && !request.uri.path().ends_with('/') => {
+            verify_path(&format!("{}/", request.uri.path()))?;
+        }
+        result => result?,
+    }
     if shared.clock.now().wall_time.as_millis() > expires.saturating_mul(1000) {
         return Err(s3_error!(AccessDenied, "Request has expired"));
     }
@@ -51,7 +59,7 @@ pub(super) fn verify_hmac(secret: &AccessSecret, message: &[u8], signature: &str
     hmac::verify(&key, message, &STANDARD.decode(signature).unwrap_or_default()).map_err(|_| wrong_signature())
 }
 
-fn string_to_sign(request: &Parts, address: &S3Address, query: &Query) -> Vec<u8> {
+fn string_to_sign(request: &Parts, path: &str, address: &S3Address, query: &Query) -> Vec<u8> {
     let header = |name| request.headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default().trim_ascii();
     let (method, expires) = (request.method.as_str().as_bytes(), query.get("Expires").unwrap_or_default().as_bytes());
     let mut signed = vec![method, b"\n", header("content-md5"), b"\n", header("content-type"), b"\n", expires, b"\n"];
@@ -63,7 +71,7 @@ fn string_to_sign(request: &Parts, address: &S3Address, query: &Query) -> Vec<u8
     if let (AddressingStyle::VirtualHosted, Some(bucket)) = (&address.style, &address.bucket) {
         signed.extend(["/", bucket.as_str()].map(str::as_bytes));
     }
-    signed.push(request.uri.path().as_bytes());
+    signed.push(path.as_bytes());
     for (number, name) in SIGNED_SUBRESOURCES.into_iter().filter(|name| query.contains(name)).enumerate() {
         signed.extend([if number == 0 { "?" } else { "&" }, name].map(str::as_bytes));
         if let Some(value) = query.get(name) {

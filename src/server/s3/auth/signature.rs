@@ -7,6 +7,7 @@
 //! Version 2 covers all such headers, but not always a time. Its presigned URLs expire and are accepted. Requests with
 //! a version 2 `Authorization` header are rejected, because an eavesdropper could replay them indefinitely.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -30,6 +31,8 @@ use crate::state::NodeShared;
 
 /// Maximum validity of a version 4 presigned URL in seconds: seven days, as in AWS.
 const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
+/// The maximum number of signed headers, which is more than the listener accepts.
+const SIGNED_HEADERS_MAX: usize = 1024;
 /// The name prefix of S3-specific headers.
 pub(super) const AMZ_PREFIX: &str = "x-amz-";
 /// The header that carries the SHA-256 hash or the encoding of a request body.
@@ -188,6 +191,8 @@ impl SignatureVerifier {
 fn decode_error(document: &[u8]) -> S3Result<S3Error> {
     XmlElement::parse(document, "Error")?.fields(|error| {
         Ok(match (error.required("Code")?.value()?, error.text("Message")?) {
+            // The sender is not authenticated, so it must not cause a server error.
+            (S3ErrorCode::NotImplemented, Some(message)) => S3Error::with_message(S3ErrorCode::InvalidRequest, message),
             (code, Some(message)) => S3Error::with_message(code, message),
             (S3ErrorCode::SignatureDoesNotMatch, None) => wrong_signature(),
             (code, None) => code.into(),
@@ -251,21 +256,35 @@ fn check_signed_headers(query: &Query, headers: &HeaderMap) -> S3Result<()> {
         Some(authorization) => signed_headers(authorization.to_str().unwrap_or_default())?,
         None => presigned_headers(query)?,
     };
-    let is_listed = |name: &str| list.split(';').any(|listed| listed == name);
-    if !is_listed("host") {
-        return Err(s3_error!(AccessDenied, "header host must be included in the request signature"));
+    // `s3s` copies a header each time that it is listed, so a small request could otherwise allocate gigabytes.
+    let mut listed = BTreeSet::new();
+    if !list.split(';').all(|name| listed.insert(name) && listed.len() <= SIGNED_HEADERS_MAX) {
+        return Err(s3_error!(InvalidRequest, "SignedHeaders must list at most {SIGNED_HEADERS_MAX} names, each once"));
     }
+    let unsigned = |name| s3_error!(AccessDenied, "header {name} must be included in the request signature");
+    if !listed.contains("host") {
+        return Err(unsigned("host"));
+    }
+    let in_query: BTreeSet<_> = query_headers(query).map(|(name, _)| name.to_ascii_lowercase()).collect();
     for (name, value) in headers.iter().map(|(name, value)| (name.as_str(), value)) {
-        if !name.starts_with(AMZ_PREFIX) || UNSIGNED_HEADERS.iter().any(|prefix| name.starts_with(prefix)) {
-            continue;
-        }
-        // `s3s` leaves a header out of the signature if its value is not UTF-8.
-        let is_signed = is_listed(name) && str::from_utf8(value.as_bytes()).is_ok();
-        if !is_signed && !query_headers(query).any(|(parameter, _)| parameter.eq_ignore_ascii_case(name)) {
-            return Err(s3_error!(AccessDenied, "header {name} must be UTF-8 and included in the request signature"));
+        let is_exempt = || in_query.contains(name) || UNSIGNED_HEADERS.iter().any(|prefix| name.starts_with(prefix));
+        if listed.contains(name) {
+            check_signed_value(name, value)?;
+        } else if name.starts_with(AMZ_PREFIX) && !is_exempt() {
+            return Err(unsigned(name));
         }
     }
     Ok(())
+}
+
+/// Rejects a value whose meaning the signature does not protect. `s3s` leaves a header out of the signature if it is
+/// not UTF-8, and normalizes all Unicode whitespace, which is harmless only in free text such as a file name.
+fn check_signed_value(name: &str, value: &HeaderValue) -> S3Result<()> {
+    let is_free_text = name == "content-disposition" || name.starts_with("x-amz-meta-");
+    match str::from_utf8(value.as_bytes()) {
+        Ok(text) if is_free_text || !text.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => Ok(()),
+        _ => Err(invalid_argument(name, "", &format!("header {name} must be UTF-8 without non-ASCII whitespace"))),
+    }
 }
 
 /// Returns the list of signed headers of a presigned URL.
