@@ -17,7 +17,7 @@ use quorate_protocol::wire::GetReply;
 use super::error::ObjectError;
 use super::extent::Extent;
 use super::gc_record::{GcCause, GcRecord};
-use super::manifest::{Manifest, ManifestContent};
+use super::manifest::{Manifest, ManifestContent, ObjectLabels};
 use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
@@ -35,6 +35,8 @@ pub enum ObjectCondition {
     Present,
     /// The object exists and has this ETag.
     ETag(String),
+    /// The object exists and has this ETag and these labels, so that rewriting it undoes no other write.
+    Unchanged(String, Box<ObjectLabels>),
 }
 
 /// The way in which a change of a manifest succeeded.
@@ -58,6 +60,9 @@ impl ObjectCondition {
         match (self, current) {
             (Self::None, _) | (Self::Absent, None) | (Self::Present, Some(_)) => Ok(()),
             (Self::ETag(etag), Some(current)) if *etag == current.etag => Ok(()),
+            (Self::Unchanged(etag, labels), Some(current)) if *etag == current.etag && **labels == current.labels => {
+                Ok(())
+            }
             (_, None) => Err(ObjectError::NoSuchObject(bucket.clone(), name.clone())),
             (_, Some(_)) => Err(ObjectError::ConditionFailed(self.clone())),
         }

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import http.client
 import re
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote, urlsplit
 
 from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
@@ -103,6 +104,19 @@ def presigned_parameters_act_as_headers():
     expect(presigned("PUT", f"/mine/b?{placeholder}", body=b"other"), 200)
 
 
+def copy_onto_itself_does_not_undo_a_change_of_tags():
+    name = {"Bucket": "mine", "Key": "large"}
+    s3.put_object(**name, Body=bytes(8 << 20))
+    with ThreadPoolExecutor(1) as pool:
+        headers = {"x-amz-copy-source": "mine/large", "x-amz-metadata-directive": "REPLACE"}
+        copy = pool.submit(signed, "PUT", "/mine/large", headers)
+        for number in range(3):
+            tags = [{"Key": "number", "Value": str(number)}]
+            s3.put_object_tagging(**name, Tagging={"TagSet": tags})
+        assert copy.result().status in (200, 503)
+    assert s3.get_object_tagging(**name)["TagSet"] == tags
+
+
 def every_key_survives_xml():
     names = sorted(["a", "a<b", " a ", "a\r\n", "a\n", "\x01\x7f\x85\ufffe\U0001f600", "]]>&amp;'\""])
     for name in names:
@@ -160,6 +174,7 @@ virtual_hosted_request_acts_on_its_own_bucket_or_is_refused()
 presigned_url_cannot_be_modified()
 malformed_signature_is_refused_before_it_is_computed()
 presigned_parameters_act_as_headers()
+copy_onto_itself_does_not_undo_a_change_of_tags()
 every_key_survives_xml()
 harmless_requests_are_accepted()
 reads_follow_rfc_9110()

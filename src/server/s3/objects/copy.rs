@@ -2,7 +2,7 @@
 
 use axum::http::HeaderMap;
 use axum::response::Response;
-use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectName};
+use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectName};
 use s3s::dto::{CopyObjectResult, ETag};
 use s3s::{S3Result, s3_error};
 
@@ -74,9 +74,12 @@ pub(in crate::s3) async fn copy(request: &S3Request) -> S3Result<Response> {
     let (algorithm, expected) = (parse_algorithm(&request.headers)?.or(inherited), ExpectedChecksums::default());
     let (hasher, size) = (BodyHasher::with_algorithms(&expected, algorithm.as_slice()), source.info().size);
     let condition = write_condition(&request.headers)?;
-    // A copy onto itself must not bring back the bytes that a concurrent put has replaced.
-    let is_guarded = is_same_object && matches!(condition, ObjectCondition::None | ObjectCondition::Present);
-    let condition = if is_guarded { ObjectCondition::ETag(source.info().etag.clone()) } else { condition };
+    // A copy onto itself must not undo a concurrent put or change of tags.
+    let ObjectInfo { etag, labels: old_labels, .. } = source.info();
+    let is_guarded = is_same_object
+        && [ObjectCondition::None, ObjectCondition::Present, ObjectCondition::ETag(etag.clone())].contains(&condition);
+    let condition =
+        if is_guarded { ObjectCondition::Unchanged(etag.clone(), old_labels.clone().into()) } else { condition };
     let body = hasher.wrap(body_stream(request.caller.clone(), source, 0..size));
     let stored = match request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await {
         Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),
