@@ -27,6 +27,8 @@ const FAST_READS_MAX: usize = 32;
 /// The concurrent chunk reads for the slow downloads of one principal, or for all anonymous ones. Other requests queue
 /// behind these reads in the shards.
 const SLOW_READS_MAX: usize = 4;
+/// The concurrent uploads with one presigned URL or form. A page can upload several files with one form.
+pub(crate) const PRESIGNED_UPLOADS_MAX: usize = 16;
 
 /// The purpose of a buffer, which determines how much of the budget is open to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +37,8 @@ pub(crate) enum BufferUse {
     Concurrency,
     /// A request body or a response document, which stays in memory for as long as the client takes.
     Body,
+    /// A body of a presigned request. Its sender need not be trusted, so it leaves memory for the key's owner.
+    PresignedBody,
     /// The next chunk of a download, which is released soon even if the client is slow.
     NextChunk,
 }
@@ -54,6 +58,8 @@ pub(crate) struct TransferBudget {
     memory: HttpMemoryBudget,
     total: usize,
     queues: ClientUsage<ReadQueues, ClientIdentity>,
+    /// The uploads in progress, by the hash of their presigned URL or form.
+    presigned: ClientUsage<(), u128>,
     /// The number of [`DownloadQuota`]s.
     downloads: Arc<AtomicUsize>,
 }
@@ -78,6 +84,7 @@ impl TransferBudget {
             memory: HttpMemoryBudget::new(total, rejected),
             total,
             queues: ClientUsage::default(),
+            presigned: ClientUsage::default(),
             downloads: Arc::default(),
         }
     }
@@ -96,6 +103,8 @@ impl TransferBudget {
     ) -> Option<MemoryCharge> {
         let sixteenths = match purpose {
             BufferUse::Concurrency => 10,
+            BufferUse::PresignedBody if bytes > SMALL_BODY_BYTES => 11,
+            BufferUse::PresignedBody => 12,
             BufferUse::Body if bytes > SMALL_BODY_BYTES => 13,
             BufferUse::NextChunk => 15,
             BufferUse::Body => 16,
@@ -121,6 +130,13 @@ impl TransferBudget {
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Registers an upload with a presigned URL or form until the result is dropped. Returns `None` if
+    /// [`PRESIGNED_UPLOADS_MAX`] are in progress.
+    pub(crate) fn start_presigned_upload(&self, signature_hash: u128) -> Option<Arc<()>> {
+        Some(self.presigned.get_or_create(&signature_hash))
+            .filter(|uses| Arc::strong_count(uses) <= PRESIGNED_UPLOADS_MAX)
     }
 
     /// Registers a download of `client`.
@@ -178,9 +194,11 @@ mod tests {
     #[test]
     fn exhausted_quota_leaves_memory_for_higher_priorities_and_other_principals() {
         const MIB: usize = 1 << 20;
-        let (budget, mut held) = (TransferBudget::new(32 * MIB, Arc::default()), Vec::new());
+        let (budget, mut held) = (TransferBudget::new(64 * MIB, Arc::default()), Vec::new());
         for (bytes, purpose) in [
             (MIB, BufferUse::Concurrency),
+            (MIB, BufferUse::PresignedBody),
+            (1000, BufferUse::PresignedBody),
             (MIB, BufferUse::Body),
             (MIB, BufferUse::NextChunk),
             (1000, BufferUse::Body),

@@ -32,6 +32,8 @@ pub(super) type BodyStream = BoxStream<'static, io::Result<Bytes>>;
 pub(super) struct S3Request {
     pub(super) shared: Arc<NodeShared>,
     pub(super) caller: S3Caller,
+    /// A hash that identifies the presigned URL or form of the request, if it has one.
+    pub(super) presigned: Option<u128>,
     pub(super) address: S3Address,
     pub(super) query: Query,
     /// The headers, each with one value, including those that were sent as query parameters or form fields.

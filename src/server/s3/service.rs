@@ -121,8 +121,10 @@ impl S3Service {
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
         let (shared, headers, trailers) = (self.shared.clone(), signed.headers, signed.trailers);
-        let request = S3Request { shared, caller, address, query, headers, trailers, body };
+        let request =
+            S3Request { shared, caller, presigned: signed.presigned, address, query, headers, trailers, body };
         self.host_names.check(&request).await?;
+        let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;
         let response = request.caller.run(operation, &request).await?;
         transfer::charge_response(&request, &method, charge, response).await

@@ -18,19 +18,30 @@ use hyper::body::{Frame, SizeHint};
 use quorate_http::MemoryCharge;
 use quorate_model::objects::CHUNK_BYTES;
 use s3s::{S3Error, S3Result, s3_error};
+use tokio::time::{Instant, timeout};
 
 use super::auth::{S3Caller, decoder_bytes_max};
 use super::operations::Operation;
 use super::request::{BodyStream, DOCUMENT_BYTES_MAX, S3Request};
-use crate::limits::transfers::BufferUse;
+use crate::limits::transfers::{BufferUse, PRESIGNED_UPLOADS_MAX};
 use crate::state::NodeShared;
 
 /// The time without new body bytes after which an upload fails.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The waiting time that each received byte earns back. An upload below 1 KB/s therefore times out eventually.
+const TIME_PER_BYTE: Duration = Duration::from_millis(1);
 
 /// Returns the error for a transfer that gets no memory.
 pub(super) fn slow_down() -> S3Error {
     s3_error!(SlowDown, "too many concurrent transfers for this principal's share of s3.transfer_memory; retry later")
+}
+
+/// Counts a request with a body against the limit of its presigned URL or form, until the result is dropped.
+pub(super) fn start_presigned_upload(request: &S3Request, size: Option<u64>) -> S3Result<Option<Arc<()>>> {
+    let Some(hash) = request.presigned.filter(|_| size != Some(0)) else { return Ok(None) };
+    request.shared.transfers.start_presigned_upload(hash).map(Some).ok_or_else(|| {
+        s3_error!(SlowDown, "this presigned URL or form has {PRESIGNED_UPLOADS_MAX} uploads in progress; retry later")
+    })
 }
 
 /// Reserves the memory for a request whose body has `size` bytes, or an unknown size.
@@ -55,7 +66,8 @@ async fn reserve(request: &S3Request, bytes: u64) -> S3Result<Option<MemoryCharg
         return Ok(None);
     }
     let (client, bytes) = (request.caller.identity(), usize::try_from(bytes).map_err(S3Error::internal_error)?);
-    request.shared.transfers.reserve(&client, bytes, BufferUse::Body).await.map(Some).ok_or_else(slow_down)
+    let purpose = if request.presigned.is_some() { BufferUse::PresignedBody } else { BufferUse::Body };
+    request.shared.transfers.reserve(&client, bytes, purpose).await.map(Some).ok_or_else(slow_down)
 }
 
 /// Attaches a reservation to a response document. A write keeps the `charge` of its request, so that it cannot fail for
@@ -79,18 +91,24 @@ pub(super) async fn charge_response(
 
 /// Wraps a request body so that it counts received bytes, and fails when its sender stalls or loses access.
 pub(super) fn request_body(shared: &Arc<NodeShared>, caller: &S3Caller, body: BodyStream) -> BodyStream {
-    Box::pin(stream::try_unfold((shared.clone(), caller.clone(), body), |(shared, caller, mut body)| async move {
-        let received = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.try_next()).await.map_err(|_| {
+    let state = (shared.clone(), caller.clone(), body, BODY_IDLE_TIMEOUT);
+    Box::pin(stream::try_unfold(state, |(shared, caller, mut body, time_left)| async move {
+        let started = Instant::now();
+        let received = timeout(time_left, body.try_next()).await.map_err(|_| {
             let seconds = BODY_IDLE_TIMEOUT.as_secs();
-            io::Error::other(s3_error!(
-                RequestTimeout,
-                "timed out after {seconds} s waiting for more of the request body"
-            ))
+            io::Error::other(s3_error!(RequestTimeout, "the body paused for {seconds} s or was slower than 1 KB/s"))
         })??;
+        let length = received.as_ref().map_or(0, Bytes::len);
+        let time_left = replenish(time_left.saturating_sub(started.elapsed()), length);
         caller.authorize().await.map_err(io::Error::other)?;
-        shared.objects.record_received(received.as_ref().map_or(0, Bytes::len));
-        Ok(received.map(|bytes| (bytes, (shared, caller, body))))
+        shared.objects.record_received(length);
+        Ok(received.map(|bytes| (bytes, (shared, caller, body, time_left))))
     }))
+}
+
+/// Returns the time that an upload may wait after it has received `bytes`.
+fn replenish(time_left: Duration, bytes: usize) -> Duration {
+    (time_left + TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX)).min(BODY_IDLE_TIMEOUT)
 }
 
 /// An S3 response body that counts sent bytes and passes its reservation on to them.

@@ -4,6 +4,7 @@ import base64
 import hashlib
 import http.client
 import re
+import select
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote, urlsplit
 
@@ -92,6 +93,18 @@ def malformed_signature_is_refused_before_it_is_computed():
     expect(presigned("PUT", "/mine/c", headers={source: "other/x"}, added={source: "other/x\u00a0"}), 400, "whitespace")
 
 
+def one_presigned_url_cannot_start_unlimited_uploads():
+    url = s3.generate_presigned_url("put_object", {"Bucket": "mine", "Key": "held"}).removeprefix(endpoint)
+    held = [http.client.HTTPConnection(urlsplit(endpoint).netloc, timeout=60) for _ in range(17)]
+    for connection in held:
+        connection.request("PUT", url, headers={"content-length": str(8 << 20)})
+    answered, _, _ = select.select([connection.sock for connection in held], [], [], 60)
+    assert [stream.recv(12) for stream in answered] == [b"HTTP/1.1 503"]
+    expect(presigned("PUT", "/mine/a", body=b"hello"), 200)
+    for connection in held:
+        connection.close()
+
+
 def presigned_parameters_act_as_headers():
     expect(presigned("PUT", "/mine/a?X-Amz-Meta-Owner=ann", body=b"hello"), 200)
     assert s3.head_object(Bucket="mine", Key="a")["Metadata"] == {"owner": "ann"}
@@ -173,6 +186,7 @@ for bucket in ("mine", "other", "empty", "names"):
 virtual_hosted_request_acts_on_its_own_bucket_or_is_refused()
 presigned_url_cannot_be_modified()
 malformed_signature_is_refused_before_it_is_computed()
+one_presigned_url_cannot_start_unlimited_uploads()
 presigned_parameters_act_as_headers()
 copy_onto_itself_does_not_undo_a_change_of_tags()
 every_key_survives_xml()

@@ -16,6 +16,7 @@ use ring::hmac;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{S3Error, S3Result, s3_error};
 use tokio::sync::oneshot;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header, wrong_signature};
 use super::{find_key, presigned_v2, unsigned};
@@ -49,7 +50,8 @@ pub(in crate::s3) async fn verify_form(
     let mut headers = transport_headers(request.headers(), query)?;
     let (mut fields, file) = read_form(request).await?;
     let key_id = verify_signature(shared, &fields)?;
-    let policy = PostPolicy::from_base64(required(&fields, "policy")?);
+    let encoded = required(&fields, "policy")?;
+    let (presigned, policy) = (Some(xxh3_128(encoded.as_bytes())), PostPolicy::from_base64(encoded));
     let policy = policy.map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
     if policy.expiration <= to_timestamp(shared.clock.now().wall_time) {
         return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
@@ -75,7 +77,7 @@ pub(in crate::s3) async fn verify_form(
             _ => query.insert(name.to_owned(), value.to_owned())?,
         }
     }
-    Ok(VerifiedRequest { key_id: Some(key_id), headers, body: limit_length(&policy, file), trailers: None })
+    Ok(VerifiedRequest { key_id: Some(key_id), presigned, headers, body: limit_length(&policy, file), trailers: None })
 }
 
 /// Returns the headers that describe the endpoint. Refuses options outside the form, which the policy does not cover.

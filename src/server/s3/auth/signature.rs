@@ -20,6 +20,7 @@ use s3s::route::S3Route;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::validation::NameValidation;
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result, StdError, TrailingHeaders, s3_error};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{aws_chunked, find_key, form, presigned_v2};
 use crate::s3::address::S3Address;
@@ -48,6 +49,8 @@ const PRESIGNED_PARAMETERS: [&str; 6] =
 pub(in crate::s3) struct VerifiedRequest {
     /// The ID of the access key that signed the request, or `None` for an anonymous request.
     pub(in crate::s3) key_id: Option<String>,
+    /// A hash that identifies the presigned URL or form of the request, if it has one.
+    pub(in crate::s3) presigned: Option<u128>,
     pub(in crate::s3) headers: HeaderMap,
     /// The decoded body, which fails if it does not match the signature.
     pub(in crate::s3) body: BodyStream,
@@ -134,6 +137,8 @@ impl SignatureVerifier {
         address: &S3Address,
         query: &mut Query,
     ) -> S3Result<VerifiedRequest> {
+        let signature = query.get("X-Amz-Signature").or(query.get("Signature"));
+        let presigned = signature.map(|signature| xxh3_128(signature.as_bytes()));
         let is_presigned = PRESIGNED_PARAMETERS.iter().any(|name| query.contains(name));
         let verified = match (request.headers().contains_key(AUTHORIZATION), is_presigned, query.contains("Signature"))
         {
@@ -142,11 +147,11 @@ impl SignatureVerifier {
                 let key_id =
                     is_version2.then(|| presigned_v2::verify(&self.shared, &parts, address, query)).transpose()?;
                 let body = Box::pin(body.into_data_stream().map_err(io::Error::other));
-                VerifiedRequest { key_id, headers: parts.headers, body, trailers: None }
+                VerifiedRequest { key_id, presigned, headers: parts.headers, body, trailers: None }
             }
             (true, false, false) | (false, true, false) => {
                 check_signed_headers(query, request.headers())?;
-                self.verify_version4(request)?
+                self.verify_version4(request, presigned)?
             }
             _ => {
                 return Err(s3_error!(
@@ -159,7 +164,7 @@ impl SignatureVerifier {
         Ok(verified)
     }
 
-    fn verify_version4(&self, request: Request) -> S3Result<VerifiedRequest> {
+    fn verify_version4(&self, request: Request, presigned: Option<u128>) -> S3Result<VerifiedRequest> {
         // `s3s` would buffer such a body and look for the signature in it.
         if request.method() == Method::POST && form::has_form(request.headers()) {
             return Err(s3_error!(InvalidRequest, "Content-Type multipart/form-data is supported only in PostObject"));
@@ -180,6 +185,7 @@ impl SignatureVerifier {
         }
         Ok(VerifiedRequest {
             key_id: request.credentials.map(|credentials| credentials.access_key),
+            presigned,
             headers: request.headers,
             body: Box::pin(request.input.map_err(signed_body_error)),
             trailers: request.trailing_headers,
