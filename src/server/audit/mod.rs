@@ -127,12 +127,19 @@ impl Drop for PendingActions {
     fn drop(&mut self) {
         let target_max = if self.role.is_operator() { ADMIN_TARGET_BYTES_MAX } else { CLIENT_TARGET_BYTES_MAX };
         for action in &self.actions {
+            let target = printable(&action.target, target_max);
+            // Harmless rules at the start of a bucket's configuration must not hide the others.
+            let may_have_applied = matches!(self.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
+            if target.len() > target_max && may_have_applied && action.name.starts_with("bucket.") {
+                let (principal, full_target) = (self.principal.as_str(), action.target.escape_default());
+                tracing::warn!(principal, action = action.name, %full_target, "an audit entry is abridged");
+            }
             let event = AuditEvent {
                 principal: self.principal.clone(),
                 role: self.role,
                 source: self.source.clone(),
                 action: action.name.to_owned(),
-                target: printable(&action.target, target_max),
+                target,
                 outcome: self.outcome,
                 reason: self.reason.map(str::to_owned),
             };

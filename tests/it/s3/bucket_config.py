@@ -170,6 +170,7 @@ def check_lifecycle():
     assert (put(), put(aged, aged)) == ("MalformedXML", "InvalidArgument")
     for change, code in [
         ({"Filter": {"Tag": {"Key": "a", "Value": "b"}}}, "NotImplemented"),
+        ({"Filter": {"And": {}}}, "MalformedXML"),
         ({"Filter": {"And": {"Tags": [{"Key": "a", "Value": "b"}]}}}, "NotImplemented"),
         ({"Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}, "NotImplemented"),
         ({"Filter": dated["Filter"] | {"Prefix": "a"}}, "MalformedXML"),

@@ -41,8 +41,12 @@ fn publishing_needs_admin_is_audited_and_gives_nothing_else() {
         writer.request("PUT", target, None, b"").expect(200);
     }
     writer.request("PUT", "/site?policy=", None, POLICY).expect(403);
+    let long_prefix = "a/".repeat(200);
+    let long_policy = String::from_utf8_lossy(POLICY).replace("pub/", &long_prefix);
+    app.request("PUT", "/site?policy=", None, long_policy.as_bytes()).expect(204);
     app.request("PUT", "/site?policy=", None, POLICY).expect(204);
     let log = cluster.nodes[0].log();
+    assert!(log.contains(&long_prefix), "{log}");
     for (target, outcome) in [("site", "denied"), ("site public=pub/*", "ok")] {
         assert!(log.contains(&format!(r#""bucket.policy","target":"{target}","outcome":"{outcome}""#)), "{log}");
     }

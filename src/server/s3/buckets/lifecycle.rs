@@ -118,7 +118,8 @@ fn parse_rule(fields: &mut XmlFields) -> S3Result<LifecycleRule> {
 /// Returns a rule that has only the conditions of a `Filter`.
 fn parse_filter(filter: &mut XmlFields) -> S3Result<LifecycleRule> {
     if let Some(and) = filter.optional("And")? {
-        return and.fields(parse_conditions);
+        let rule = and.fields(parse_conditions)?;
+        return if condition_count(&rule) == 0 { Err(malformed("And needs a condition")) } else { Ok(rule) };
     }
     let rule = parse_conditions(filter)?;
     if condition_count(&rule) > 1 { Err(malformed("a Filter with several conditions needs And")) } else { Ok(rule) }
