@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_model::objects::{ListOptions, ObjectInfo, ObjectListing};
 use s3s::S3Result;
 use s3s::dto::{
-    CommonPrefix, ETag, EncodingType, ListObjectVersionsOutput, ListObjectsOutput, ListObjectsV2Output, Object,
+    CommonPrefix, EncodingType, ListObjectVersionsOutput, ListObjectsOutput, ListObjectsV2Output, Object,
     ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
 };
 
@@ -66,7 +66,7 @@ impl KeyEncoding {
             checksum_type: checksum.map(Checksum::type_element),
             key: Some(self.encode(&info.name)),
             size: to_i64(info.size),
-            e_tag: Some(ETag::Strong(info.etag.clone())),
+            e_tag: Some(response::to_etag(&info.etag)),
             last_modified: Some(to_timestamp(info.modified)),
             ..Default::default()
         }

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_protocol::types::WallTime;
-use s3s::dto::Timestamp;
+use s3s::dto::{ETag, Timestamp};
 
 /// The characters that are escaped in the keys of URLs and listings: all except `/` and the unreserved ones.
 const URL_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
@@ -36,6 +36,11 @@ pub(super) fn set_header(headers: &mut HeaderMap, name: impl IntoHeaderName, val
 
 pub(super) fn set_etag(headers: &mut HeaderMap, etag: &str) {
     set_header(headers, ETAG, format!("\"{etag}\""));
+}
+
+/// Converts an ETag for a document. `s3s` writes it without escaping, and a native client can store any text.
+pub(super) fn to_etag(etag: &str) -> ETag {
+    ETag::Strong(quick_xml::escape::partial_escape(etag).into_owned())
 }
 
 pub(super) fn url_encode(text: &str) -> String {

@@ -201,6 +201,12 @@ mod tests {
     }
 
     #[test]
+    fn markup_in_an_etag_is_escaped() {
+        let result = s3s::dto::CopyPartResult { e_tag: Some(crate::s3::response::to_etag("<&")), ..Default::default() };
+        assert!(serialize(&result).contains(r#"<ETag>"&lt;&amp;"</ETag>"#));
+    }
+
+    #[test]
     fn text_includes_cdata_and_references() {
         let document =
             "\u{feff}<s:A xmlns:s='x'>\n <Key> a<![CDATA[<&amp;>]]><!-- b -->&lt;&#x1F600;&#1;</Key></s:A>\n";

@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::checksum_combine;
 use quorate_model::objects::{ChecksumMode, ChecksumType, ListedPart, ObjectDigest, PartSelection};
-use s3s::dto::{CompleteMultipartUploadOutput, ETag};
+use s3s::dto::CompleteMultipartUploadOutput;
 use s3s::{S3Result, s3_error};
 
 use super::{find_upload, parse_id, part_number, requested_id};
@@ -66,7 +66,7 @@ pub(in crate::s3) async fn complete(request: &S3Request) -> S3Result<Response> {
         bucket: Some(request.bucket().to_string()),
         key: Some(request.key().to_string()),
         location: Some(request.object_url()),
-        e_tag: Some(ETag::Strong(stored.etag)),
+        e_tag: Some(response::to_etag(&stored.etag)),
         checksum_type: checksum.map(Checksum::type_element),
         ..Default::default()
     };

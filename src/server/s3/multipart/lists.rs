@@ -5,8 +5,8 @@ use quorate_model::objects::{ChecksumMode, ListedUpload, UploadListOptions};
 use quorate_protocol::types::WallTime;
 use s3s::S3Result;
 use s3s::dto::{
-    ChecksumAlgorithm, ChecksumType, ETag, Initiator, ListMultipartUploadsOutput, ListPartsOutput, MultipartUpload,
-    Owner, Part, StorageClass,
+    ChecksumAlgorithm, ChecksumType, Initiator, ListMultipartUploadsOutput, ListPartsOutput, MultipartUpload, Owner,
+    Part, StorageClass,
 };
 
 use super::{format_id, parse_id, requested_id, require_upload};
@@ -27,7 +27,7 @@ pub(in crate::s3) async fn list_parts(request: &S3Request) -> S3Result<Response>
         let entry = Part {
             part_number: Some(part.number.into()),
             size: to_i64(part.extent.size),
-            e_tag: Some(ETag::Strong(part.etag)),
+            e_tag: Some(response::to_etag(&part.etag)),
             last_modified: Some(to_timestamp(WallTime::from_millis(part.modified))),
             ..Default::default()
         };

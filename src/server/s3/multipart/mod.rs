@@ -10,7 +10,7 @@ use axum::response::Response;
 pub(super) use complete::complete;
 pub(super) use lists::{list_parts, list_uploads};
 use quorate_model::objects::{ChecksumMode, ChecksumType, ObjectDigest, ObjectError, PARTS_MAX, Upload};
-use s3s::dto::{CopyPartResult, CreateMultipartUploadOutput, ETag};
+use s3s::dto::{CopyPartResult, CreateMultipartUploadOutput};
 use s3s::{S3Result, s3_error};
 
 use super::checksum::{
@@ -119,7 +119,7 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let body = body_stream(request.caller.clone(), source, range);
     let digest = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
     let result = CopyPartResult {
-        e_tag: Some(ETag::Strong(digest.etag)),
+        e_tag: Some(response::to_etag(&digest.etag)),
         last_modified: Some(to_timestamp(request.shared.clock.now().wall_time)),
         ..Default::default()
     };

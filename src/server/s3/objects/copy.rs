@@ -3,7 +3,7 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectName};
-use s3s::dto::{CopyObjectResult, ETag};
+use s3s::dto::CopyObjectResult;
 use s3s::{S3Result, s3_error};
 
 use super::conditions::check_copy_source;
@@ -89,7 +89,7 @@ pub(in crate::s3) async fn copy(request: &S3Request) -> S3Result<Response> {
     let checksum = Checksum::of(&stored.labels);
     let result = CopyObjectResult {
         checksum_type: checksum.map(Checksum::type_element),
-        e_tag: Some(ETag::Strong(stored.etag)),
+        e_tag: Some(response::to_etag(&stored.etag)),
         last_modified: Some(to_timestamp(stored.modified)),
         ..Default::default()
     };
