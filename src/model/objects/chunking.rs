@@ -14,6 +14,8 @@ pub trait ByteSource: Stream<Item = io::Result<Bytes>> + Send + Unpin {}
 impl<S: Stream<Item = io::Result<Bytes>> + Send + Unpin> ByteSource for S {}
 
 /// An adapter that splits a `ByteSource` into fixed-size chunks. It buffers one chunk and the latest input.
+///
+/// Each input is dropped before the next is requested, because the source of an S3 copy waits for that.
 pub(super) struct Chunker<S> {
     /// The stream of bytes to split into chunks. It is fused because some streams panic if they are polled after their
     /// end.
@@ -41,9 +43,6 @@ impl<S: ByteSource> Chunker<S> {
                     None => break,
                 }
                 continue;
-            }
-            if self.chunk.is_empty() && self.pending.len() >= CHUNK_BYTES {
-                return Ok(Some(self.pending.split_to(CHUNK_BYTES)));
             }
             let taken = self.pending.split_to(self.pending.len().min(CHUNK_BYTES - self.chunk.len()));
             if self.chunk.len() + taken.len() > PREALLOCATE_THRESHOLD {

@@ -1,7 +1,7 @@
 //! Streams an object to an S3 client, with buffers that adapt to the client's speed.
 //!
 //! ```text
-//!   chunk reads (1 MiB each) -> buffers, charged to the principal -> one copied piece -> connection
+//!   chunk reads (1 MiB each) -> buffers, charged to the principal -> one piece -> connection
 //! ```
 //!
 //! A download whose client keeps up reads ahead while memory is plentiful. One that has to wait for its client keeps
@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, FuturesOrdered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -31,11 +31,11 @@ use crate::s3::auth::S3Caller;
 use crate::s3::error::to_s3_error;
 use crate::s3::transfer::slow_down;
 
-/// The most data that a connection holds. It is not charged, because the connection limit bounds it.
+/// The size of the copy that a connection holds. It is not charged, because the connection limit bounds it.
 const PIECE_BYTES: usize = 64 * 1024;
 /// The most chunks that a download reads or buffers at once.
 const WINDOW_CHUNKS_MAX: usize = 4;
-/// The time for one piece above which a client counts as slow. It corresponds to 1.3 MB/s.
+/// The time per [`PIECE_BYTES`] above which a client counts as slow. It corresponds to 1.3 MB/s.
 const SLOW_PIECE_TIME: Duration = Duration::from_millis(50);
 /// The interval at which a waiting download checks its share and its read lease.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,10 +95,12 @@ struct Buffer {
     charge: MemoryCharge,
 }
 
-/// A copy of buffered bytes that signals when the consumer has dropped it.
+/// The bytes that the consumer holds. Dropping them frees the slot for the next piece.
 struct Piece {
-    bytes: Vec<u8>,
+    bytes: Bytes,
     _slot: OwnedSemaphorePermit,
+    /// Keeps the download counted until its last piece is sent.
+    _quota: Arc<DownloadQuota>,
 }
 
 impl AsRef<[u8]> for Piece {
@@ -132,10 +134,12 @@ impl Download {
                 }
             }
             if let Some(slot) = slot.take_if(|_| !self.buffers.is_empty()) {
-                let piece = Bytes::from_owner(Piece { bytes: self.take_piece(), _slot: slot });
+                let piece =
+                    Bytes::from_owner(Piece { bytes: self.take_piece(), _slot: slot, _quota: self.quota.clone() });
+                let slow_after = SLOW_PIECE_TIME.mul_f64(piece.len().div_ceil(PIECE_BYTES) as f64);
                 // The slot was free, so the channel is empty. The caller notices if it is closed.
                 drop(pieces.try_send(Ok(Some(piece))));
-                check.as_mut().reset(Instant::now() + SLOW_PIECE_TIME);
+                check.as_mut().reset(Instant::now() + slow_after);
             }
         }
         Ok(())
@@ -171,13 +175,20 @@ impl Download {
     }
 
     /// Removes the next piece from the first buffer.
-    fn take_piece(&mut self) -> Vec<u8> {
-        let buffer = &mut self.buffers[0].bytes;
-        let piece = buffer[..buffer.len().min(PIECE_BYTES)].to_vec();
-        buffer.advance(piece.len());
-        if buffer.is_empty() {
-            self.buffers.pop_front();
-        }
+    ///
+    /// A fast client gets the entire buffer, which saves a copy and many wakeups. That memory cannot be taken back if
+    /// the client slows down, so this requires a share that only a few downloads can have.
+    fn take_piece(&mut self) -> Bytes {
+        let mut buffer = self.buffers.pop_front().expect("the caller has checked for a buffer");
+        let piece = if self.fast_bytes >= CHUNK_BYTES && self.quota.share() >= WINDOW_CHUNKS_MAX * CHUNK_BYTES {
+            buffer.charge.attach(buffer.bytes)
+        } else {
+            let piece = Bytes::copy_from_slice(&buffer.bytes.split_to(buffer.bytes.len().min(PIECE_BYTES)));
+            if !buffer.bytes.is_empty() {
+                self.buffers.push_front(buffer);
+            }
+            piece
+        };
         self.position += piece.len() as u64;
         self.fast_bytes += piece.len();
         if self.fast_bytes >= CHUNK_BYTES {
