@@ -146,7 +146,7 @@ fn audited(action: PendingActions, result: Result<(), ObjectError<Failure>>) -> 
         Ok(()) => action.finish(AuditOutcome::Ok, None),
         Err(ObjectError::BucketExists(_) | ObjectError::NoSuchBucket(_)) => action.discard(),
         Err(ObjectError::BucketNotEmpty(_) | ObjectError::BucketHasNewerObject(_)) => {
-            action.finish(AuditOutcome::Failed, Some("not_empty"))
+            action.finish(AuditOutcome::Failed, Some("not_empty"));
         }
         Err(ObjectError::ConfigTooLarge(_)) => action.finish(AuditOutcome::Failed, Some("too_large")),
         Err(ObjectError::Store(failure)) => action.fail(failure),
