@@ -117,10 +117,13 @@ fn slow_downloads_with_one_key_keep_a_quarter_of_the_budget_and_complete() {
 #[test]
 fn slow_uploads_hold_one_chunk_each_and_leave_memory_for_downloads() {
     let fixture = Fixture::start();
-    let mut uploads: Vec<_> = (0..13).map(|_| fixture.start_upload()).collect();
-    fixture.wait_for_charged_mebibytes(13.0..=13.0);
+    let mut uploads: Vec<_> = (0..11).map(|_| fixture.start_upload()).collect();
+    fixture.wait_for_charged_mebibytes(11.0..=11.0);
     fixture.client.request("PUT", "/media/excess", None, &fixture.content).expect(503);
     fixture.client.request("PUT", "/media/small", None, b"small").expect(200);
+    // These uploads are presigned, so they also leave memory for the owner of the key.
+    let put = format!("aws --endpoint-url {} s3 cp - s3://media/signed", fixture.s3.endpoint(0));
+    fixture.s3.run(&format!("head -c 2000000 /dev/zero | {put}")).expect_code(0);
     fixture.finish_upload(&mut uploads[0]);
     uploads[0] = fixture.start_upload();
     assert!(fixture.client.request("GET", "/media/slow", None, b"").expect(200).body == fixture.content);
