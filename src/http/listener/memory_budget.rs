@@ -71,7 +71,7 @@ impl HttpMemoryBudget {
         self.try_charge_within(client, bytes, limit)
     }
 
-    /// Like [`Self::try_charge`], but as if the budget had `limit` bytes. A lower limit means a lower priority.
+    /// Charges `bytes` to `client` as if the budget had `limit` bytes. A lower limit means a lower priority.
     #[must_use]
     pub fn try_charge_within(&self, client: &ClientIdentity, bytes: usize, limit: usize) -> Option<MemoryCharge> {
         let client_used = self.0.clients.get_or_create(client);
