@@ -8,8 +8,8 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any};
 
 use crate::bugs::SimBug;
-use crate::checkers::registers;
 use crate::checkers::violation::Checker;
+use crate::checkers::{disk_state, registers};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::input::{Requester, ShardInput, SimShardId};
@@ -47,10 +47,11 @@ pub(crate) fn send(
     partition: PartitionId,
     bytes: Bytes,
 ) -> bool {
+    let to = u16::try_from(peer.as_index()).expect("at most 50 nodes");
+    disk_state::record_forward(sim, shard_id.node, to, parse_frame(&bytes));
     if sim.network.is_stream_full() {
         return false;
     }
-    let to = u16::try_from(peer.as_index()).expect("at most 50 nodes");
     sim.trace(|| {
         Some(format!(
             "n{} sends to n{} {partition} {}",

@@ -440,3 +440,20 @@ fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
         assert_eq!(shard(&cluster, 3).counters().gets, u64::from(bug.is_some()));
     }
 }
+
+/// H7 (joining owners defer). The current owners are considered up, but no forwarded put reaches them.
+#[test]
+fn joining_owner_coordinates_only_sloppy_puts_when_owners_time_out() {
+    let (mut cluster, k) = (three_owners_of(4), address("k"));
+    let stalls = joint_phase_exchanges(&cluster);
+    cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Put));
+    change_layout(&mut cluster, &[0, 1, 3]);
+    run_handoff(&mut cluster);
+    assert_eq!(owners(&cluster, 3, locate(&cluster, &k).0), [0, 1, 2, 3]);
+
+    cluster.put(3, &put_request(&k, 1, "strict", &Bytes::new())).unwrap_failure();
+    assert_eq!(shard(&cluster, 3).counters().puts, 0);
+    cluster.put(3, &sloppy_put(&k, 2, "sloppy", &Bytes::new())).unwrap_put();
+    assert_eq!(shard(&cluster, 3).counters().fallback_coordinations, 1);
+    assert_eq!(values(&cluster.get(0, &k, 2).unwrap_get()), ["sloppy"]);
+}

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, decode_verified};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaRole};
-use quorate_protocol::types::{NodeId, PartitionId, WriteId};
+use quorate_protocol::types::{NodeId, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::{Dot, VersionVector};
-use quorate_protocol::wire::{Frame, Kind, PutReply};
+use quorate_protocol::wire::{Frame, Kind, PutReply, PutRequest};
 
 use super::history::ItemHistory;
 use super::violation::{Checker, Violation};
@@ -233,17 +233,31 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
     sim.report_violation(Checker::Durability, message);
 }
 
-/// Checks that a node that has just coordinated a write to `partition` is not a new owner that is still catching up:
-/// checker 7, H7 (joining owners defer).
+/// Records for [`check_coordinator`] that node `from` forwards `frame` to node `to`, if the frame is a sloppy put.
+pub(crate) fn record_forward(sim: &mut SimCluster, from: u16, to: u16, frame: Frame) {
+    if frame.kind() == Some(Kind::Put)
+        && let Ok(put) = PutRequest::decode(frame.body)
+        && put.strictness == Strictness::Sloppy
+    {
+        sim.oracle.sloppy_forwards.insert((put.write_id, from, to));
+    }
+}
+
+/// Checks that a node that has just coordinated a write to `partition` is not a new owner that is still catching up,
+/// unless the write is sloppy and the node first sent it to every current owner: checker 7, H7 (joining owners defer).
 ///
-/// The rule applies only while a current owner is reachable, so it is checked only in simulation runs without failures.
+/// A node skips owners that it considers down, so the rule is checked only in simulation runs without failures.
 pub(crate) fn check_coordinator(sim: &mut SimCluster, node_idx: u16, partition: PartitionId) {
     let has_failures = sim.options.nemesis.kinds != [Fault::ChangeLayout]
         || sim.options.network.garbage > 0
         || sim.stats.unreachable_verdicts > 0
         || sim.nodes.iter().any(|node| node.removed || node.is_degraded());
     let Some(shard) = shard_of(&sim.nodes[usize::from(node_idx)], partition).filter(|_| !has_failures) else { return };
-    if shard.moves().iter().any(|status| status.partition == partition && status.role == ReplicaRole::Joining) {
+    let write = sim.oracle.newest_write.expect("the node has just coordinated a write");
+    let was_tried = |owner: &NodeId| sim.oracle.sloppy_forwards.contains(&(write, node_idx, sim.index_of(*owner)));
+    if shard.moves().iter().any(|status| status.partition == partition && status.role == ReplicaRole::Joining)
+        && !shard.replica_config(partition).current().owners().iter().all(was_tried)
+    {
         sim.report_violation(
             Checker::Owners,
             format!("n{} coordinated a write while joining {partition}", node_idx + 1),

@@ -99,6 +99,10 @@ pub(crate) struct Oracle {
     pub(crate) versions_max: usize,
     /// The dots that first appeared in the latest commit.
     pub(crate) newest: Vec<Dot>,
+    /// The write that the last dot in `newest` belongs to.
+    pub(crate) newest_write: Option<WriteId>,
+    /// The sloppy puts that nodes have forwarded, as `(write, sender, receiver)`.
+    pub(crate) sloppy_forwards: BTreeSet<(WriteId, u16, u16)>,
     /// The number of replicas that must acknowledge a write to guarantee that a retry is recognized as a duplicate.
     /// `None` if there is no such guarantee, because the simulation does not ensure that R replicas reply and remember
     /// their writes.
@@ -562,6 +566,7 @@ impl Oracle {
         };
         item.record(version, write_context);
         self.newest.push(version.dot);
+        self.newest_write = Some(version.write_id);
         Ok(())
     }
 }
