@@ -53,7 +53,7 @@ fn write_header(page: &mut HtmlPage, report: &Report) {
     page.line("<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"/>");
     page.line("<meta name=\"color-scheme\" content=\"light dark\"/>");
     page.line(&format!("<title>{}</title>", escape(&title)));
-    page.line(&format!("<style>\n{STYLE}</style>"));
+    page.line(&format!("<style>\n{}{STYLE}</style>", quorate_report::PALETTE_CSS));
     page.line("</head>");
     page.line("<body>");
     page.line("<header>");

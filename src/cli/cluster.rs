@@ -25,6 +25,7 @@ use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, HostPort, TableName};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
+use quorate_report::{data_loss, label};
 use tokens::RotateTokensArgs;
 use tokio::task::JoinSet;
 
@@ -35,10 +36,8 @@ use super::request::{parse_timeout, replica_count_parser};
 
 mod admin;
 mod change;
-mod data_loss;
 mod desired;
 mod diff;
-mod label;
 mod members;
 mod name_value;
 mod plan;

@@ -67,7 +67,7 @@ fn inspect(args: &InspectArgs, connector: &Connector) -> anyhow::Result<CommandO
     })?;
     let now = wall_clock_now();
     if args.json {
-        output::print_json(&report::to_json(&address, &inspection, now))?;
+        output::print_json(&quorate_report::inspection::to_json(&address, &inspection, now))?;
     } else {
         let (width, colors) = (output::terminal_width(), Colors::for_stdout());
         let text = report::to_text(&address, &inspection, partitions, now, width, colors);

@@ -24,6 +24,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use quorate_report::{escape, member_status, units};
 
 mod access;
 mod audit;
@@ -59,20 +60,17 @@ mod top;
 mod address;
 mod confirm;
 mod connection;
-mod escape;
 mod examples;
 mod exit_code;
 mod help;
 mod init_process;
 mod jsonl;
 mod log;
-mod member_status;
 mod output;
 mod progress_bar;
 mod request;
 mod signals;
 mod text_table;
-mod units;
 
 use connection::Connector;
 use exit_code::CommandOutcome;

@@ -9,21 +9,10 @@ use quorate_client::{Context, Revision, Versions, WriteResult};
 pub(super) use quorate_model::json::format_time;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::plural;
+pub(super) use quorate_report::cell::TextStyle;
 use serde_json::{Value as Json, json};
 
 use super::escape;
-
-/// The emphasis or color of text on a terminal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TextStyle {
-    Bold,
-    Dim,
-    Good,
-    /// Yellow, for a condition that an operator should check.
-    Warn,
-    /// Red, for a condition that requires action.
-    Bad,
-}
 
 /// A setting that enables or disables ANSI colors in the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,37 +1,27 @@
 //! `quorate status`: shows each node's report on itself and its peers.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions};
-use quorate_http::{LastBackup, NodeCondition, PurgeCondition};
 use quorate_protocol::ring::Roster;
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{HostPort, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
+use quorate_report::condition::NodeCondition;
+use quorate_report::findings::{backup_lines, horizon_line, is_member, last_backups, problems};
+use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use super::connection::{Connector, block_on};
 use super::exit_code::CommandOutcome;
-use super::member_status::{MemberLiveness, MemberStatus};
+use super::output;
 use super::output::{Colors, TextStyle};
 use super::request::parse_timeout;
-use super::text_table::{TableCell, TableColumn, TextTable};
-use super::{member_status, output, units};
+use super::text_table::TextTable;
 
 /// The default timeout of the status request to each node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Threshold for the warning in `quorate status` that tombstone garbage collection is late, as a multiple of the
-/// tombstone retention time `purge_after`.
-///
-/// Tombstones are removed up to a cutoff time, and the warning appears when the age of the cutoff exceeds this
-/// threshold. A single restart raises that age to about 2.3 times `purge_after`.
-const HORIZON_LATE_FACTOR: u64 = 3;
-/// The age from which a backup is highlighted. It equals the threshold of the alert `QuorateBackupTooOld`.
-const BACKUP_LATE_AGE: Duration = Duration::from_hours(26);
 
 /// Show the health of every node.
 ///
@@ -138,25 +128,6 @@ async fn query_nodes(
     tasks.join_all().await
 }
 
-/// The columns of the status table. A narrow terminal drops the columns with the highest numbers first.
-const COLUMNS: [TableColumn; 15] = [
-    TableColumn::text("NODE", 0),
-    TableColumn::text("ZONE", 4),
-    TableColumn::text("STATE", 0),
-    TableColumn::number("PARTITIONS", 3),
-    TableColumn::number("STORED", 1),
-    TableColumn::number("LIVE", 6),
-    TableColumn::number("OBSOLETE", 3),
-    TableColumn::number("HINTS", 2),
-    TableColumn::number("REPAIR AGE", 1),
-    TableColumn::number("UPTIME", 6),
-    TableColumn::number("PEERS", 5),
-    TableColumn::text("VERSION", 7),
-    TableColumn::text("DURABILITY", 8),
-    TableColumn::number("SHARDS", 9),
-    TableColumn::text("ADDRESS", 10),
-];
-
 fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> String {
     let mut lines = Vec::new();
     if let Some(view) = view {
@@ -206,157 +177,6 @@ fn header_lines(view: &ViewReply, members: &[MemberStatus], width: Option<usize>
     };
     lines.push(colors.paint(style, &format!("{responding} of {} responding", plural(count, "node"))));
     lines
-}
-
-/// Returns whether a queried address should count as a cluster member. The client profile may still list a member that
-/// was removed.
-fn is_member(member: &MemberStatus, view: Option<&ViewReply>) -> bool {
-    // For an unresponsive address, `node` is set only if the roster lists it.
-    member.status.is_ok() || member.node.is_some() || view.is_none()
-}
-
-fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
-    let zone = if member.zone.is_empty() { TableCell::none() } else { TableCell::new(member.zone.clone()) };
-    vec![
-        TableCell::new(member.label()),
-        zone,
-        member.state(all),
-        member.status_cell(|status| TableCell::new(format!("{}/{}", status.partitions, status.partitions_total))),
-        member.status_cell(|status| TableCell::new(units::bytes(status.stored_bytes))),
-        member.status_cell(|status| TableCell::new(units::bytes(status.live_bytes))),
-        member.status_cell(|status| TableCell::new(units::bytes(status.obsolete_bytes))),
-        member.status_cell(member_status::hints_cell),
-        member.status_cell(member_status::repair_age_cell),
-        member.status_cell(|status| TableCell::new(units::age(Duration::from_secs(status.uptime_s)))),
-        member.status_cell(member_status::peers_cell),
-        member.status_cell(|status| TableCell::new(status.version.clone())),
-        member.status_cell(|status| TableCell::new(status.durability.clone())),
-        member.status_cell(|status| TableCell::new(status.shards.to_string())),
-        TableCell::new(member.address.to_string()),
-    ]
-}
-
-/// Returns the status line that shows how far tombstone garbage collection has advanced and what holds it back. The
-/// line is based on the report of the member that is furthest ahead.
-fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
-    let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));
-    let purge = conditions.max_by_key(|purge| (purge.admitted, purge.epoch))?;
-    let age = |millis| units::age(Duration::from_millis(millis));
-    let horizon = purge.horizon_age_ms.map_or_else(|| "none yet".to_owned(), |millis| format!("{} old", age(millis)));
-    let is_late = purge.horizon_age_ms.is_some_and(|millis| millis / HORIZON_LATE_FACTOR > purge.purge_after_ms);
-    let blockers: Vec<_> = purge.blocked_by.iter().map(|blocker| blocker.message.as_str()).collect();
-    let cause = match &purge.slowest_clock {
-        _ if !blockers.is_empty() => format!("; held back because {}", blockers.join(", ")),
-        _ if is_late && purge.epochs_to_go > 1 => {
-            format!("; delayed for {} more epochs by a restart, repair or layout change", purge.epochs_to_go)
-        }
-        Some(node) if is_late => format!("; catching up, unless the clock of {node} is behind"),
-        _ => String::new(),
-    };
-    let style = if is_late { TextStyle::Warn } else { TextStyle::Dim };
-    Some((style, format!("purge horizon: {horizon} (purge_after {}){cause}", age(purge.purge_after_ms))))
-}
-
-/// Returns the newest backup of each repository that any node reports, or `None` if no node has read them.
-fn last_backups(members: &[MemberStatus]) -> Option<Vec<LastBackup>> {
-    let mut reports = members.iter().filter_map(|member| member.status.as_ref().ok()?.backups.as_ref()).peekable();
-    reports.peek()?;
-    let (mut backups, mut seen) = (reports.flatten().collect::<Vec<_>>(), BTreeSet::new());
-    backups.sort_by_key(|backup| Reverse(backup.started));
-    Some(backups.into_iter().filter(|backup| seen.insert(&backup.repository)).cloned().map(LastBackup::from).collect())
-}
-
-fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
-    let line = |style, text: &str| (style, format!("last verified backup: {text}"));
-    let describe = |LastBackup { repository, id, age_ms }: &LastBackup| {
-        let age = Duration::from_millis(*age_ms);
-        let style = if age > BACKUP_LATE_AGE { TextStyle::Warn } else { TextStyle::Dim };
-        line(style, &format!("{} old ({id} in {repository})", units::age(age)))
-    };
-    match last_backups(members).as_deref() {
-        None => vec![line(TextStyle::Dim, "unknown")],
-        Some([]) => vec![line(TextStyle::Dim, "none; see `quorate backup --help`")],
-        Some(backups) => backups.iter().map(describe).collect(),
-    }
-}
-
-/// Returns the warnings below the status table, such as broken connections and full disks.
-fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
-    let mut messages = Vec::new();
-    for member in members {
-        match &member.status {
-            Err(reason) if !is_member(member, view) => {
-                let text =
-                    format!("the profile lists {}, which is no longer a member's address: {reason}", member.address);
-                messages.push((TextStyle::Dim, text));
-            }
-            Ok(status) => add_node_problems(status, &member.address, &mut messages),
-            Err(reason) => {
-                let (name, address) = (member.label(), &member.address);
-                messages.push((TextStyle::Bad, format!("{name} ({address}) is not responding: {reason}")));
-            }
-        }
-    }
-    messages
-}
-
-fn add_node_problems(status: &NodeStatus, address: &HostPort, messages: &mut Vec<(TextStyle, String)>) {
-    let name = &status.name;
-    for peer in status.peers.iter().filter(|peer| !peer.connected) {
-        let reason = peer.error.as_deref().unwrap_or("not connected yet");
-        messages.push((TextStyle::Bad, format!("{name} cannot reach {} ({}): {reason}", peer.name, peer.address)));
-    }
-    messages.extend(status.resolve_errors.iter().map(|error| (TextStyle::Warn, format!("{name} {error}"))));
-    // The failure detector can consider a peer suspect or unreachable while its connection is still open.
-    for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.liveness, "" | "alive")) {
-        let text = format!("{name} reports {} ({}) as {}", peer.name, peer.address, peer.liveness);
-        messages.push((TextStyle::Bad, text));
-    }
-    if !matches!(&*status.disk_level, "" | "normal") {
-        let (free, reserve) = (units::bytes(status.disk_free), units::bytes(status.disk_reserve));
-        let text =
-            format!("the disk of {name} is nearly full ({free} free, {reserve} reserved); the node rejects new values");
-        messages.push((TextStyle::Bad, text));
-    }
-    if status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
-        let text = format!(
-            "{name} has an empty or restored data directory: it rejects requests until it reaches a member that kept \
-             its disk, or all members"
-        );
-        messages.push((TextStyle::Bad, text));
-    }
-    if status.s3_plain_http {
-        messages.push((TextStyle::Warn, format!("{name} serves the S3 API to other hosts without TLS")));
-    }
-    if status.unverified {
-        let text = format!(
-            "{name} may be missing acknowledged writes: it does not count toward read quorums until anti-entropy \
-             with all other owners has completed"
-        );
-        messages.push((TextStyle::Warn, text));
-    }
-    let error = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
-    if error > HLC_AHEAD_MAX {
-        let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
-        let text = format!(
-            "the clock of {name} is {} {direction} most members; until it is corrected, other owners coordinate \
-             writes to last-writer-wins tables and requests with a TTL",
-            units::age(error)
-        );
-        messages.push((TextStyle::Bad, text));
-    }
-    for peer in status.peers.iter().filter(|peer| peer.connected) {
-        let Some(difference) = &peer.error else { continue };
-        messages
-            .push((TextStyle::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
-    }
-    if status.cluster.is_none() {
-        let text = format!(
-            "{name} ({address}) is waiting for `quorate cluster create` or `quorate cluster change --add`, or \
-             to rejoin through its seeds"
-        );
-        messages.push((TextStyle::Good, text));
-    }
 }
 
 /// Wraps text at word boundaries to `width` columns and indents the continuation lines.
@@ -428,12 +248,10 @@ fn status_json(status: &NodeStatus) -> Json {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
     use quorate_protocol::ring::{Layout, Member, RingParameters};
-    use quorate_protocol::types::{ClusterId, NodeId, WallTime};
-    use quorate_protocol::wire::{BackupStatus, PurgeSummary};
+    use quorate_protocol::types::{ClusterId, NodeId};
+    use quorate_report::test_util::{member, peer, status};
 
-    use super::super::member_status::tests::{member, peer, status};
     use super::*;
 
     fn view() -> ViewReply {
@@ -533,43 +351,6 @@ mod tests {
             assert_eq!(to_text(None, &members, None, Colors::NONE).contains("without TLS"), s3_plain_http);
             assert_eq!(to_json(None, &members)["nodes"][0]["s3_plain_http"], s3_plain_http);
         }
-    }
-
-    #[test]
-    fn horizon_line_gives_the_age_and_the_cause_of_a_delay() {
-        let line = |hours: u64, epochs_to_go, blocked_by| {
-            let purge = Some(PurgeSummary {
-                admitted: true,
-                purge_after: Duration::from_secs(3_600),
-                horizon_age: Some(Duration::from_secs(hours * 3_600)),
-                status: PurgeStatus { epochs_to_go, blocked_by, ..PurgeStatus::default() },
-            });
-            horizon_line(&[member(1, Ok(NodeStatus { purge, peers: vec![peer(3, "alive")], ..status() }))]).unwrap().1
-        };
-        assert!(!line(1, 1, Vec::new()).contains(';'));
-        assert!(!line(2, 7, Vec::new()).contains(';'));
-        assert!(line(5, 7, Vec::new()).contains("; delayed for 7 more epochs"));
-        let stalled = line(5, 1, vec![(NodeId::new(3), PurgeBlocker::Unreachable)]);
-        assert!(stalled.starts_with("purge horizon: 5h old") && stalled.ends_with("n3 is unreachable"), "{stalled}");
-    }
-
-    #[test]
-    fn backup_lines_show_the_newest_report_of_each_repository() {
-        let backup = |repository: &str, hours: u64| BackupStatus {
-            repository: repository.to_owned(),
-            id: "b".to_owned(),
-            started: WallTime::from_millis((100 - hours) * 3_600_000),
-            age_ms: hours * 3_600_000,
-        };
-        let reports = [None, Some(vec![]), Some(vec![backup("/x", 25), backup("/y", 72)]), Some(vec![backup("/x", 2)])];
-        let members = reports.map(|backups| member(1, Ok(NodeStatus { backups, ..status() })));
-        assert!(backup_lines(&members[..1])[0].1.ends_with("unknown"));
-        assert!(backup_lines(&members[..2])[0].1.contains("none"));
-        let expected = [(TextStyle::Dim, "2h old (b in /x)"), (TextStyle::Warn, "3d old (b in /y)")];
-        assert_eq!(
-            backup_lines(&members),
-            expected.map(|(style, end)| (style, format!("last verified backup: {end}")))
-        );
     }
 
     #[test]

@@ -15,7 +15,8 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use quorate_client::{Client, ClientOptions, ClusterUsage, TableAdmin, TableChangeResult, TableSize, Usage};
 use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{ConflictPolicy, TableName, TableOwner, plural};
+use quorate_protocol::types::{ConflictPolicy, TableName, plural};
+use quorate_report::tables::{COLUMNS, conflicts_label, listed_tables, table_row};
 use serde_json::json;
 
 use super::address::parse_table_name;
@@ -23,9 +24,9 @@ use super::cluster::{ConflictPolicyArg, MemberArgs};
 use super::confirm::confirm;
 use super::connection::{Connector, block_on};
 use super::exit_code::{CommandOutcome, UsageError};
+use super::output;
 use super::output::Colors;
-use super::text_table::{TableCell, TableColumn, TextTable};
-use super::{output, units};
+use super::text_table::TextTable;
 
 /// Create, configure, list and drop tables.
 ///
@@ -344,51 +345,16 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
         output::print_json(&tables_json(&all, &usage))?;
         return Ok(CommandOutcome::Success);
     }
-    let columns = [
-        TableColumn::text("TABLE", 0),
-        TableColumn::text("CONFLICTS", 0),
-        TableColumn::text("TTL", 0),
-        TableColumn::number("VERSIONS", 1),
-        TableColumn::number("ITEMS", 0),
-        TableColumn::number("SIZE", 0),
-    ];
-    let rows = listed_tables(&all, &usage).into_iter().map(|(name, usage)| {
-        let settings = all.settings(name);
-        let ttl = settings
-            .ttl()
-            .map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
-        let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
-        let (items, size) = (TableCell::new(usage.live_items.to_string()), TableCell::new(units::bytes(usage.bytes)));
-        vec![TableCell::new(name), TableCell::new(conflicts_label(name, &settings)), ttl, versions, items, size]
-    });
+    let rows =
+        listed_tables(&all, &usage.tables).into_iter().map(|(name, usage)| table_row(name, &all.settings(name), usage));
     let rows: Vec<_> = rows.collect();
     if rows.is_empty() {
         output::print_stderr("found no table with items or settings");
         return Ok(CommandOutcome::Success);
     }
-    let (lines, _) = TextTable::new(&columns, rows).render(output::terminal_width(), Colors::for_stdout());
+    let (lines, _) = TextTable::new(&COLUMNS, rows).render(output::terminal_width(), Colors::for_stdout());
     output::print((lines.join("\n") + "\n").as_bytes())?;
     Ok(CommandOutcome::Success)
-}
-
-/// Returns a table's conflict policy, or `linearizable` for a table that has no conflicts.
-fn conflicts_label(name: &str, settings: &TableSettings) -> &'static str {
-    match parse_table_name(name) {
-        Ok(name) if name.is_linearizable() => "linearizable",
-        _ => settings.conflicts.as_str(),
-    }
-}
-
-/// Returns the tables that have settings or live items. A dropped table has only tombstones, and is left out.
-fn listed_tables<'a>(all: &'a Tables, usage: &'a ClusterUsage) -> BTreeMap<&'a str, Usage> {
-    let mut listed: BTreeMap<_, _> = all.iter().map(|(name, ..)| (name, Usage::default())).collect();
-    for (name, usage) in &usage.tables {
-        if usage.live_items > 0 || listed.contains_key(name.as_str()) {
-            listed.insert(name.as_str(), *usage);
-        }
-    }
-    listed.retain(|name, _| TableOwner::of(name.as_bytes()) != TableOwner::Node);
-    listed
 }
 
 /// Builds the output of `table list --json`, keyed by table name.
@@ -409,7 +375,7 @@ fn tables_json(all: &Tables, usage: &ClusterUsage) -> serde_json::Value {
         (name.to_owned(), fields)
     };
     json!({
-        "tables": listed_tables(all, usage).into_iter().map(table).collect::<BTreeMap<_, _>>(),
+        "tables": listed_tables(all, &usage.tables).into_iter().map(table).collect::<BTreeMap<_, _>>(),
         "other": { "items": usage.other.live_items, "bytes": usage.other.bytes },
         "missing_partitions": usage.missing.len(),
     })

@@ -8,56 +8,14 @@
 //!
 //! Lines are never wrapped, because a wrapped table is unreadable.
 
+pub(super) use quorate_report::cell::{TableCell, TableColumn};
+
 use super::output::{Colors, TextStyle};
 
 /// The number of spaces between two columns.
 const COLUMN_GAP: usize = 2;
 /// The minimum width to which a column is truncated.
 const COLUMN_WIDTH_MIN: usize = 4;
-
-/// The definition of a column in a text table: its header, its alignment and how early a narrow terminal hides it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct TableColumn {
-    pub(super) header: &'static str,
-    /// The order in which columns are dropped on a narrow terminal: highest first, and never if 0.
-    pub(super) drop_priority: u8,
-    /// Whether the cells are right-aligned, as numbers are.
-    pub(super) right_aligned: bool,
-}
-
-impl TableColumn {
-    /// Creates a left-aligned column.
-    pub(super) const fn text(header: &'static str, drop_priority: u8) -> Self {
-        Self { header, drop_priority, right_aligned: false }
-    }
-
-    /// Creates a right-aligned column.
-    pub(super) const fn number(header: &'static str, drop_priority: u8) -> Self {
-        Self { header, drop_priority, right_aligned: true }
-    }
-}
-
-/// The text and optional color of one cell in a text table.
-#[derive(Debug, Clone, Default)]
-pub(super) struct TableCell {
-    pub(super) text: String,
-    pub(super) style: Option<TextStyle>,
-}
-
-impl TableCell {
-    pub(super) fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), style: None }
-    }
-
-    pub(super) fn styled(text: impl Into<String>, style: TextStyle) -> Self {
-        Self { text: text.into(), style: Some(style) }
-    }
-
-    /// Returns the placeholder `-` for a value that is unknown or not applicable.
-    pub(super) fn none() -> Self {
-        Self::styled("-", TextStyle::Dim)
-    }
-}
 
 /// A table that renders as aligned text for a terminal.
 #[derive(Debug)]

@@ -92,7 +92,6 @@ pub use listener::rejection::S3ErrorEncoder;
 pub use listener::unix_socket::SOCKET_MODE;
 pub use listener::{Listeners, bind};
 pub use log_limit::RateLimitedLog;
-pub use routes::status::{BlockingMember, LastBackup, NodeCondition, PurgeCondition};
 pub use state::Backend;
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 

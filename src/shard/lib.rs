@@ -64,7 +64,8 @@ mod transfer;
 
 pub use env::{CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId};
 pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason};
-pub use rebalance::{ABSENT_AFTER, MoveStatus};
+pub use quorate_protocol::types::limits::ABSENT_AFTER;
+pub use rebalance::MoveStatus;
 pub use registers::RegisterStats;
 pub use requests::{PEERS_MAX, PeerTiming, RequestStats, SlowRequest, TABLES_MAX, TableRequestStats, Verb, VerbStats};
 

@@ -33,8 +33,6 @@ const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of times that a replica configuration is sent to a stale peer. A peer that cannot adopt it by then
 /// requests it later.
 const RESENDS_MAX: u8 = 10;
-/// Time after which a partition move stops waiting for an unreachable owner, provided that the other owners suffice.
-pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
 /// Tracks a peer that has an outdated list of a partition's owners, so that the current list can be resent if the peer
 /// does not adopt it.

@@ -6,7 +6,7 @@ use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{CompactRequest, TableChange};
-use quorate_server::audit::first_address;
+use quorate_report::audit::first_address;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 

@@ -18,6 +18,7 @@ use quorate_pki::{Credentials, Role};
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::HostPort;
 use quorate_protocol::wire::NodeState;
+use quorate_report::progress::settled_partitions;
 
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
@@ -28,7 +29,6 @@ use super::diff::describe_latest_change;
 use super::members::{broadcast_metadata, propagation_summary, query_all};
 use super::name_value::NameValue;
 use super::plan::{newly_dead, render_plan};
-use super::progress::settled_partitions;
 use super::{data_loss, desired, reachability};
 
 /// Add, remove or reweight nodes while the cluster is running.

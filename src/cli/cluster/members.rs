@@ -7,46 +7,12 @@ use anyhow::ensure;
 use futures_util::future::join_all;
 use quorate_client::AdminClient;
 use quorate_pki::Credentials;
-use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, RingParameters};
-use quorate_protocol::types::{NodeId, PartitionId, plural};
-use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
+use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member};
+use quorate_protocol::types::{NodeId, plural};
+use quorate_report::member_report::MemberReport;
 use tokio::task::JoinSet;
 
 use super::label::labels_of;
-
-/// A cluster member's report of its status and the partition replicas that it stores, used to plan and follow a
-/// rebalance. All fields are `None` if the member did not respond.
-#[derive(Debug, Default)]
-pub(super) struct MemberReport {
-    pub(super) status: Option<NodeStatus>,
-    pub(super) moves: Option<NodeMoves>,
-    /// The partition count, replication factor and hash seed of the member's cluster, or `None` if it has not joined
-    /// one.
-    pub(super) parameters: Option<RingParameters>,
-}
-
-impl MemberReport {
-    /// Returns the status of this member's replica of a partition, if it reported one.
-    pub(super) fn copy(&self, partition: PartitionId) -> Option<&PartitionCopy> {
-        self.moves.as_ref()?.copies.iter().find(|copy| copy.partition == partition)
-    }
-
-    /// Returns whether this member and the partition assignment `layout` belong to the same cluster. Comparing their
-    /// hash ring parameters is enough, because every cluster has its own random hash seed.
-    pub(super) fn is_same_cluster(&self, layout: &Layout) -> bool {
-        self.parameters == Some(layout.parameters())
-    }
-}
-
-/// The explanation for a member that does not respond although [`is_alive_to_peers`] holds. It follows the name.
-pub(super) const ALIVE_TO_PEERS: &str = "is alive to its peers, but this host cannot reach its advertised address; \
-    unless it has just failed, run the command from the cluster's network";
-
-/// Returns whether any member that responded is connected to `node` and considers it alive.
-pub(super) fn is_alive_to_peers(reports: &BTreeMap<NodeId, MemberReport>, node: NodeId) -> bool {
-    let mut peers = reports.values().filter_map(|report| report.status.as_ref()).flat_map(|status| &status.peers);
-    peers.any(|peer| peer.node == node && peer.connected && peer.liveness == "alive")
-}
 
 /// Asks all cluster members concurrently for their status and the state of their partition replicas.
 ///
@@ -144,7 +110,7 @@ pub(super) fn propagation_summary(
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{LayoutNode, Roster};
+    use quorate_protocol::ring::{Layout, LayoutNode, RingParameters, Roster};
 
     use super::*;
 

@@ -8,13 +8,13 @@ use anyhow::ensure;
 use quorate_protocol::ring::{ClusterMetadata, Layout, is_too_coarse};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::NodeStatus;
+use quorate_report::member_report::{ALIVE_TO_PEERS, MemberReport, is_alive_to_peers};
 
 use super::super::output::Colors;
 use super::super::text_table::{TableCell, TableColumn, TextTable};
 use super::super::{output, units};
 use super::data_loss;
 use super::label::{label_of, labels_of};
-use super::members::{ALIVE_TO_PEERS, MemberReport, is_alive_to_peers};
 
 const COLUMNS: [TableColumn; 6] = [
     TableColumn::text("NODE", 0),

@@ -1,9 +1,4 @@
 //! `quorate cluster progress`: shows the progress of a rebalance and what blocks it.
-//!
-//! - A partition is *settled* when an owner on the newest layout reports that it is not moving. All owners then have
-//!   their copies, including those that do not respond.
-//! - A replica is *pending* until its new owner has it.
-//! - A member is *leaving* until it has drained and recorded its own removal.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,18 +9,13 @@ use clap::Args;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{HostPort, NodeId};
-use state::ChangeProgress;
-pub(super) use state::settled_partitions;
-use text::ProgressTrend;
+use quorate_report::progress::{ChangeProgress, ProgressTrend};
 
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::admin::{MemberArgs, dial_any};
 use super::members::query_all;
-
-mod state;
-mod text;
 
 /// Show the progress of a rebalance and what blocks it.
 ///
@@ -123,6 +113,3 @@ async fn watch(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -140,8 +140,8 @@ impl NodeSamples {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cli::member_status::tests::{member, status};
     use crate::cli::top::rates::OperationRates;
+    use quorate_report::test_util::{member, status};
 
     pub(in crate::cli::top) fn rates(requests: u32, p99_ms: u64) -> NodeRates {
         let (started, p99) = (f64::from(requests), Some(Duration::from_millis(p99_ms)));

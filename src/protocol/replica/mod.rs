@@ -4,6 +4,7 @@ mod actors;
 mod change_log;
 mod copy;
 mod digest_index;
+pub mod inspection;
 mod key;
 mod listing;
 mod page;

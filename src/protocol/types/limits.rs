@@ -63,3 +63,5 @@ const _: () = assert!(IMPORTED_ITEM_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(VERSIONS_WARN < VERSIONS_MAX);
 const _: () = assert!(VECTOR_ENTRIES_KEPT < VECTOR_ENTRIES_WARN);
 const _: () = assert!(VECTOR_ENTRIES_MAX * 24 < 128 * 1024 - KEY_BYTES_MAX - SORT_KEY_BYTES_MAX);
+/// Time after which a partition move stops waiting for an unreachable owner, provided that the other owners suffice.
+pub const ABSENT_AFTER: std::time::Duration = std::time::Duration::from_secs(60);

@@ -27,13 +27,12 @@ use tokio::time::Instant;
 use crate::state::NodeShared;
 
 mod describe;
-mod entry;
 pub(crate) mod frames;
 #[cfg(test)]
 mod tests;
 pub(crate) mod writer;
 
-pub use entry::{AuditEntry, AuditEvent, AuditOutcome, AuditRole, first_address};
+pub use quorate_report::audit::{AuditEntry, AuditEvent, AuditOutcome, AuditRole};
 
 /// Maximum number of entries that wait for the table. Clients may fill half of the queue and their refused attempts a
 /// quarter, so that neither can displace an administrator's entries.

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions};
 use quorate_protocol::types::{Address, Expiry, Strictness};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
+use quorate_report::audit::address;
 use tokio::time::{Instant, sleep};
 
 use super::AuditEntry;
-use super::entry::address;
 use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 

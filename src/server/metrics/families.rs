@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorate_http::PurgeCondition;
 use quorate_model::objects::BucketUsage;
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
+use quorate_report::condition::PurgeCondition;
 use quorate_shard::{PEERS_MAX, REQUEST_KIND_LABELS, RequestStats, TableRequestStats, Verb, VerbStats};
 
 use super::samples::Samples;

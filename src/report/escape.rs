@@ -1,4 +1,4 @@
-//! Escapes control characters in values that are printed to a terminal.
+//! Escapes control characters in values that are shown on a terminal or a web page.
 //!
 //! Stored values are untrusted. Unescaped, a value could move the cursor, overwrite earlier lines, set the window
 //! title, or make the terminal send input to the shell.
@@ -6,7 +6,8 @@
 use std::fmt::Write as _;
 
 /// Converts a value to text, escaping control characters and invalid UTF-8 in the form `\x1b` or `\u{202e}`.
-pub(super) fn escape_bytes(bytes: &[u8]) -> String {
+#[must_use]
+pub fn escape_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {

@@ -1,4 +1,9 @@
 //! Computes the progress of a rebalance from the members' reports.
+//!
+//! - A partition is *settled* when an owner on the newest layout reports that it is not moving. All owners then have
+//!   their copies, including those that do not respond.
+//! - A replica is *pending* until its new owner has it.
+//! - A member is *leaving* until it has drained and recorded its own removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,32 +12,38 @@ use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::wire::PartitionCopy;
 use serde_json::{Value as Json, json};
 
-use crate::cli::cluster::data_loss;
-use crate::cli::cluster::members::{MemberReport, is_alive_to_peers};
+use crate::data_loss;
+use crate::member_report::{MemberReport, is_alive_to_peers};
+
+mod text;
+
+pub use text::ProgressTrend;
 
 /// A partition replica that has not finished moving to its new owner.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct PendingTransfer {
-    pub(super) partition: PartitionId,
-    pub(super) to: NodeId,
+pub struct PendingTransfer {
+    /// The partition that moves.
+    pub partition: PartitionId,
+    /// The new owner.
+    pub to: NodeId,
     /// Whether the new owner has started to copy the partition.
-    pub(super) started: bool,
-    pub(super) waits_for: BTreeSet<NodeId>,
+    started: bool,
+    waits_for: BTreeSet<NodeId>,
 }
 
 /// A member that is handing off its data before it leaves the cluster, with the number of partition replicas and hints
 /// that it still stores.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct LeavingMember {
-    pub(super) node: NodeId,
-    pub(super) copies: usize,
-    pub(super) hints: u64,
+struct LeavingMember {
+    node: NodeId,
+    copies: usize,
+    hints: u64,
 }
 
 /// The reason why a reachable node on the cluster's member list is not acting as a member: its data directory is empty,
 /// or it belongs to another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NonMemberReason {
+enum NonMemberReason {
     /// The node's data directory is empty: it never joined, or it lost its disk.
     NotJoined,
     /// The node belongs to another cluster.
@@ -41,31 +52,36 @@ pub(super) enum NonMemberReason {
 
 /// The cluster-wide progress of a rebalance.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct ChangeProgress {
+pub struct ChangeProgress {
     /// The total number of partition replicas to transfer in a rebalance, including finished transfers. A replica that
     /// is missing from its assigned node counts even if the assignment did not change.
-    pub(super) copies: usize,
-    pub(super) pending: Vec<PendingTransfer>,
-    pub(super) bytes: u64,
-    pub(super) bytes_transferred: u64,
+    copies: usize,
+    /// The unfinished transfers, in partition order.
+    pub pending: Vec<PendingTransfer>,
+    bytes: u64,
+    /// The bytes that have reached their new owners.
+    pub bytes_transferred: u64,
     /// The number of partitions whose data is fully transferred, but which no replica has yet reported as finished
     /// rebalancing.
-    pub(super) unsettled: usize,
+    unsettled: usize,
     /// The number of partitions that are blocked until an administrator passes `--accept-loss`.
-    pub(super) awaiting_loss_approval: usize,
+    awaiting_loss_approval: usize,
     /// The number of partition replicas that remain on nodes to which the partition is no longer assigned.
-    pub(super) draining: usize,
-    pub(super) leaving: Vec<LeavingMember>,
+    draining: usize,
+    leaving: Vec<LeavingMember>,
     /// The members that the latest membership change removes and that have finished handing off their data.
-    pub(super) left: Vec<NodeId>,
-    pub(super) unresponsive: Vec<NodeId>,
+    left: Vec<NodeId>,
+    /// The members that sent no report.
+    pub unresponsive: Vec<NodeId>,
     /// The unresponsive members that other members still reach.
-    pub(super) alive_to_peers: Vec<NodeId>,
-    pub(super) non_members: Vec<(NodeId, NonMemberReason)>,
+    alive_to_peers: Vec<NodeId>,
+    non_members: Vec<(NodeId, NonMemberReason)>,
 }
 
 impl ChangeProgress {
-    pub(super) fn new(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> Self {
+    /// Computes the progress toward the newest layout in `metadata`.
+    #[must_use]
+    pub fn new(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> Self {
         let (layout, settled) = (metadata.layout(), settled_partitions(metadata.layout(), reports));
         let mut progress = Self::default();
         // The layout may still list a removed member, but the rebalance does not wait for it.
@@ -178,16 +194,21 @@ impl ChangeProgress {
             })
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    /// Returns whether the rebalance is complete.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
         self.pending.is_empty() && self.unsettled == 0 && self.draining == 0 && self.leaving.is_empty()
     }
 
     /// Returns the number of replicas that have reached their new owners.
-    pub(super) fn moved(&self) -> usize {
+    #[must_use]
+    pub fn moved(&self) -> usize {
         self.copies - self.pending.len()
     }
 
-    pub(super) fn to_json(&self, metadata: &ClusterMetadata) -> Json {
+    /// Builds the output of `cluster progress --json`.
+    #[must_use]
+    pub fn to_json(&self, metadata: &ClusterMetadata) -> Json {
         let roster = metadata.roster();
         let names =
             |nodes: &mut dyn Iterator<Item = NodeId>| nodes.map(|node| roster.name_of(node)).collect::<Vec<_>>();
@@ -221,12 +242,13 @@ impl ChangeProgress {
 
 /// Returns the partitions that have finished moving to the nodes that `layout` assigns them to. A report from one
 /// replica is enough, provided that its node already uses `layout`.
-pub(in crate::cli::cluster) fn settled_partitions(
-    layout: &Layout,
-    reports: &BTreeMap<NodeId, MemberReport>,
-) -> BTreeSet<PartitionId> {
+#[must_use]
+pub fn settled_partitions(layout: &Layout, reports: &BTreeMap<NodeId, MemberReport>) -> BTreeSet<PartitionId> {
     let moves =
         reports.values().filter(|reports| reports.is_same_cluster(layout)).filter_map(|reports| reports.moves.as_ref());
     let copies = moves.filter(|moves| moves.layout == layout.id()).flat_map(|moves| &moves.copies);
     copies.filter(|copy| copy.role == "owner" && !copy.is_moving).map(|copy| copy.partition).collect()
 }
+
+#[cfg(test)]
+mod tests;

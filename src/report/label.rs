@@ -7,19 +7,22 @@ use quorate_protocol::ring::{Member, MemberRegistry};
 use quorate_protocol::types::NodeId;
 
 /// Returns whether `name` is the member's name or node ID.
-pub(super) fn matches_name(member: &Member, name: &str) -> bool {
+#[must_use]
+pub fn matches_name(member: &Member, name: &str) -> bool {
     member.name == name || member.id.to_string() == name
 }
 
 /// Returns a member's name, or its node ID if the name is unknown or now belongs to another member.
-pub(super) fn label_of(registry: &MemberRegistry, node: NodeId) -> String {
+#[must_use]
+pub fn label_of(registry: &MemberRegistry, node: NodeId) -> String {
     let is_free = |name: &str| registry.members().all(|other| other.id == node || other.name != name);
     let name = registry.member(node).map(|member| member.name.clone());
     name.filter(|name| is_free(name)).unwrap_or_else(|| node.to_string())
 }
 
 /// Lists the names of several members in sorted order, as in `n1, n2 and n3`.
-pub(super) fn labels_of(registry: &MemberRegistry, nodes: impl IntoIterator<Item = NodeId>) -> String {
+#[must_use]
+pub fn labels_of(registry: &MemberRegistry, nodes: impl IntoIterator<Item = NodeId>) -> String {
     let mut labels: Vec<String> = nodes.into_iter().map(|node| label_of(registry, node)).collect();
     labels.sort_unstable();
     let last = labels.pop().unwrap_or_default();

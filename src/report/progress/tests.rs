@@ -1,11 +1,12 @@
 //! Tests of the state and text of `cluster progress`.
 
+use std::time::Duration;
+
 use quorate_protocol::ring::{Layout, LayoutNode, Member, MemberRegistry, Removal, RemovedBy, RingParameters, Roster};
 use quorate_protocol::types::BootGeneration;
 use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
 use super::*;
-use crate::cli::cluster::members::MemberReport;
 
 fn member(id: u16) -> Member {
     Member {

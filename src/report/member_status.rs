@@ -1,13 +1,12 @@
-//! The status of a member for `status` and `top`, combining its own report with its peers' failure detectors.
+//! The status of a member, combining its own report with its peers' failure detectors.
 
 use std::time::Duration;
 
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::NodeStatus;
 
-use super::output::TextStyle;
-use super::text_table::TableCell;
-use super::units;
+use crate::cell::{TableCell, TableColumn, TextStyle};
+use crate::units;
 
 /// The time without a completed anti-entropy repair after which a node's status shows a warning. Replicas normally run
 /// anti-entropy about every ten seconds.
@@ -17,21 +16,28 @@ const REPAIR_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
 /// The identity and reported status of a cluster member, or of a node that has not joined yet.
 #[derive(Debug)]
-pub(super) struct MemberStatus {
-    pub(super) name: Option<String>,
-    pub(super) node: Option<NodeId>,
-    pub(super) address: HostPort,
-    pub(super) zone: String,
+pub struct MemberStatus {
+    /// The node's name, if it is known.
+    pub name: Option<String>,
+    /// The node's ID, if it is known.
+    pub node: Option<NodeId>,
+    /// The address of the control port.
+    pub address: HostPort,
+    /// The failure zone, which may be empty.
+    pub zone: String,
     /// The node's status report, or the error from requesting it.
-    pub(super) status: Result<NodeStatus, String>,
+    pub status: Result<NodeStatus, String>,
 }
 
 /// The gossip failure detector's verdict on a cluster member, ordered from worst to best: unreachable, suspect or
 /// alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum MemberLiveness {
+pub enum MemberLiveness {
+    /// The suspicion has timed out.
     Unreachable,
+    /// A probe has failed.
     Suspect,
+    /// The member answers probes.
     Alive,
 }
 
@@ -45,7 +51,9 @@ impl MemberLiveness {
         }
     }
 
-    pub(super) const fn as_str(self) -> &'static str {
+    /// Returns the name of the verdict.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",
             Self::Suspect => "suspect",
@@ -55,20 +63,24 @@ impl MemberLiveness {
 }
 
 impl MemberStatus {
-    pub(super) fn label(&self) -> String {
+    /// Returns the name, or `?` if it is unknown.
+    #[must_use]
+    pub fn label(&self) -> String {
         self.name.clone().unwrap_or_else(|| "?".to_owned())
     }
 
     /// Returns the most pessimistic verdict that the failure detector of any other node reports for this member, or
     /// `None` if no node reports one.
-    pub(super) fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
+    #[must_use]
+    pub fn liveness<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> Option<MemberLiveness> {
         let node = self.node?;
         let peers = all.into_iter().filter_map(|other| other.status.as_ref().ok()).flat_map(|status| &status.peers);
         peers.filter(|peer| peer.node == node).filter_map(|peer| MemberLiveness::parse(&peer.liveness)).min()
     }
 
     /// Formats a member's condition for the STATE column of the status table, such as `alive, disk full`.
-    pub(super) fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> TableCell {
+    #[must_use]
+    pub fn state<'a>(&self, all: impl IntoIterator<Item = &'a Self>) -> TableCell {
         let peer_view = self.liveness(all);
         let Ok(status) = &self.status else {
             return match peer_view {
@@ -104,14 +116,58 @@ impl MemberStatus {
     }
 
     /// Builds a table cell from the member's status report, or a placeholder if the member did not respond.
-    pub(super) fn status_cell(&self, cell: impl FnOnce(&NodeStatus) -> TableCell) -> TableCell {
+    #[must_use]
+    pub fn status_cell(&self, cell: impl FnOnce(&NodeStatus) -> TableCell) -> TableCell {
         self.status.as_ref().map_or_else(|_| TableCell::none(), cell)
     }
 }
 
+/// The columns of the status table. A narrow terminal drops the columns with the highest numbers first.
+pub const COLUMNS: [TableColumn; 15] = [
+    TableColumn::text("NODE", 0),
+    TableColumn::text("ZONE", 4),
+    TableColumn::text("STATE", 0),
+    TableColumn::number("PARTITIONS", 3),
+    TableColumn::number("STORED", 1),
+    TableColumn::number("LIVE", 6),
+    TableColumn::number("OBSOLETE", 3),
+    TableColumn::number("HINTS", 2),
+    TableColumn::number("REPAIR AGE", 1),
+    TableColumn::number("UPTIME", 6),
+    TableColumn::number("PEERS", 5),
+    TableColumn::text("VERSION", 7),
+    TableColumn::text("DURABILITY", 8),
+    TableColumn::number("SHARDS", 9),
+    TableColumn::text("ADDRESS", 10),
+];
+
+/// Formats a member's status with one cell for each of [`COLUMNS`].
+#[must_use]
+pub fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
+    let zone = if member.zone.is_empty() { TableCell::none() } else { TableCell::new(member.zone.clone()) };
+    vec![
+        TableCell::new(member.label()),
+        zone,
+        member.state(all),
+        member.status_cell(|status| TableCell::new(format!("{}/{}", status.partitions, status.partitions_total))),
+        member.status_cell(|status| TableCell::new(units::bytes(status.stored_bytes))),
+        member.status_cell(|status| TableCell::new(units::bytes(status.live_bytes))),
+        member.status_cell(|status| TableCell::new(units::bytes(status.obsolete_bytes))),
+        member.status_cell(hints_cell),
+        member.status_cell(repair_age_cell),
+        member.status_cell(|status| TableCell::new(units::age(Duration::from_secs(status.uptime_s)))),
+        member.status_cell(peers_cell),
+        member.status_cell(|status| TableCell::new(status.version.clone())),
+        member.status_cell(|status| TableCell::new(status.durability.clone())),
+        member.status_cell(|status| TableCell::new(status.shards.to_string())),
+        TableCell::new(member.address.to_string()),
+    ]
+}
+
 /// Formats the status table's REPAIR AGE cell: the time since anti-entropy last brought all of a node's partitions in
 /// sync with the other replicas.
-pub(super) fn repair_age_cell(status: &NodeStatus) -> TableCell {
+#[must_use]
+pub fn repair_age_cell(status: &NodeStatus) -> TableCell {
     let Some(age) = status.repair_age_ms.map(Duration::from_millis) else {
         return match status.unrepaired_partitions {
             0 => TableCell::none(),
@@ -127,7 +183,8 @@ pub(super) fn repair_age_cell(status: &NodeStatus) -> TableCell {
 }
 
 /// Formats the status table's HINTS cell: the number and size of a node's hints, and the number of its key hints.
-pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
+#[must_use]
+pub fn hints_cell(status: &NodeStatus) -> TableCell {
     let records = format!("{} ({})", units::count(status.hints as f64), units::bytes(status.hint_bytes));
     let keys =
         format!("{} {}", units::count(status.key_hints as f64), if status.key_hints == 1 { "key" } else { "keys" });
@@ -140,7 +197,8 @@ pub(super) fn hints_cell(status: &NodeStatus) -> TableCell {
 }
 
 /// Formats the status table's PEERS cell: how many of its peers a node is connected to, and how many it has.
-pub(super) fn peers_cell(status: &NodeStatus) -> TableCell {
+#[must_use]
+pub fn peers_cell(status: &NodeStatus) -> TableCell {
     let connected = status.peers.iter().filter(|peer| peer.connected).count();
     let text = format!("{connected}/{}", status.peers.len());
     match status.peers.len() - connected {
@@ -151,63 +209,9 @@ pub(super) fn peers_cell(status: &NodeStatus) -> TableCell {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use quorate_protocol::types::{BootGeneration, ClusterId};
-    use quorate_protocol::wire::PeerStatus;
-
+mod tests {
     use super::*;
-
-    /// Returns the status report of a healthy node.
-    pub(in crate::cli) fn status() -> NodeStatus {
-        NodeStatus {
-            node: NodeId::new(1),
-            name: "n1".to_owned(),
-            version: "0.1.0".to_owned(),
-            cluster: Some(ClusterId::new(7)),
-            layout: None,
-            role: "member".to_owned(),
-            partitions: 64,
-            partitions_total: 64,
-            shards: 1,
-            durability: "sync".to_owned(),
-            unverified: false,
-            disk_level: "normal".to_owned(),
-            disk_free: 1 << 40,
-            disk_reserve: 1 << 30,
-            stored_bytes: 1_288_490_189,
-            live_bytes: 1 << 30,
-            obsolete_bytes: 3 << 20,
-            hints: 0,
-            hint_bytes: 0,
-            key_hints: 0,
-            repair_age_ms: Some(6_000),
-            unrepaired_partitions: 0,
-            clock_skew_ms: 0,
-            uptime_s: 7_200,
-            resolve_errors: Vec::new(),
-            s3_plain_http: false,
-            backups: None,
-            purge: None,
-            generation: BootGeneration::new(1),
-            peers: Vec::new(),
-        }
-    }
-
-    pub(in crate::cli) fn peer(node: u128, liveness: &str) -> PeerStatus {
-        PeerStatus {
-            node: NodeId::new(node),
-            name: format!("n{node}"),
-            address: ([127, 0, 0, 1], 1).into(),
-            connected: liveness == "alive",
-            error: None,
-            liveness: liveness.to_owned(),
-        }
-    }
-
-    pub(in crate::cli) fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
-        let (name, address) = (Some(format!("n{node}")), ([127, 0, 0, 1], 1).into());
-        MemberStatus { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
-    }
+    use crate::test_util::{member, peer, status};
 
     #[test]
     fn state_combines_own_report_with_liveness_from_peers() {

@@ -8,27 +8,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::bail;
 use quorate_protocol::ring::{ClusterMetadata, Layout, MemberRegistry, Removal, RemovedBy, ReplicaSet};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
 
-use super::label::labels_of;
-use super::members::MemberReport;
+use crate::label::labels_of;
+use crate::member_report::MemberReport;
+
+/// The refusal of a removal that may lose acknowledged writes. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct DataLossError(String);
 
 /// Returns the members that were removed with `--dead`. Members that drained and left are excluded.
-pub(super) fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (NodeId, &Removal)> {
+pub fn dead_members(registry: &MemberRegistry) -> impl Iterator<Item = (NodeId, &Removal)> {
     let removed = registry.all_members().filter_map(|member| Some((member.id, registry.removal(member.id)?)));
     removed.filter(|(_, removal)| removal.by != RemovedBy::Itself)
 }
 
 /// Returns the members that were removed as dead without `--accept-loss`. With that flag, an administrator accepts
 /// losing the writes that only dead members stored.
-pub(super) fn awaiting_loss_approval(registry: &MemberRegistry) -> impl Iterator<Item = NodeId> {
+pub fn awaiting_loss_approval(registry: &MemberRegistry) -> impl Iterator<Item = NodeId> {
     dead_members(registry).filter(|(_, removal)| !removal.accept_loss).map(|(node, _)| node)
 }
 
 /// Records that the administrator accepts the possible data loss of every member that was removed as dead.
-pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
+#[must_use]
+pub fn accept_all(registry: MemberRegistry) -> MemberRegistry {
     let accepted = |(node, removal): (NodeId, &Removal)| (node, Removal { accept_loss: true, ..removal.clone() });
     let all: Vec<(NodeId, Removal)> = dead_members(&registry).map(accepted).collect();
     all.into_iter().fold(registry, |registry, (node, removal)| registry.with_removal(node, removal))
@@ -36,7 +41,8 @@ pub(super) fn accept_all(registry: MemberRegistry) -> MemberRegistry {
 
 /// Returns the replica nodes that put a partition at risk of data loss, because they are dead or may have lost
 /// acknowledged writes. The result is empty if enough intact replicas remain or an administrator has accepted the loss.
-pub(super) fn unapproved_missing_owners(
+#[must_use]
+pub fn unapproved_missing_owners(
     registry: &MemberRegistry,
     layout: &Layout,
     partition: PartitionId,
@@ -55,12 +61,12 @@ pub(super) fn unapproved_missing_owners(
 ///
 /// `settled` holds the partitions that have finished rebalancing. For all other partitions, the check also covers the
 /// nodes that replicated them before the rebalance.
-pub(super) fn check_data_loss(
+pub fn check_data_loss(
     current: &ClusterMetadata,
     registry: &MemberRegistry,
     settled: &BTreeSet<PartitionId>,
     reports: &BTreeMap<NodeId, MemberReport>,
-) -> anyhow::Result<()> {
+) -> Result<(), DataLossError> {
     let missing_owners_of = |partition: PartitionId| {
         let before = current.previous_layout().filter(|_| !settled.contains(&partition));
         let is_unverified = |node: NodeId| {
@@ -89,7 +95,7 @@ pub(super) fn check_data_loss(
         true => String::new(),
         false => format!(" and unverified or empty members ({})", labels_of(registry, unverified)),
     };
-    bail!(
+    Err(DataLossError(format!(
         "acknowledged writes may be lost in {partitions}: dead members ({}){unverified} held {} of {replicas}; \
          nothing was changed; bring back the members that are not removed yet and wait until all are \
          verified, or pass --accept-loss",
@@ -97,5 +103,5 @@ pub(super) fn check_data_loss(
         worst.len(),
         replicas = plural(replicas, "replica"),
         partitions = plural(affected.len(), "partition")
-    )
+    )))
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 const KIB: f64 = 1024.0;
 
 /// Formats a byte count with a binary unit: `512 B`, `3.4 KiB`, `1.2 GiB`.
-pub(super) fn bytes(count: u64) -> String {
+#[must_use]
+pub fn bytes(count: u64) -> String {
     let mut value = count as f64;
     if count < 1024 {
         return format!("{count} B");
@@ -21,7 +22,8 @@ pub(super) fn bytes(count: u64) -> String {
 }
 
 /// Formats a duration in its largest unit, rounding down: `0s`, `45s`, `3m`, `2h`, `5d`.
-pub(super) fn age(time: Duration) -> String {
+#[must_use]
+pub fn age(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -32,7 +34,8 @@ pub(super) fn age(time: Duration) -> String {
 }
 
 /// Formats a latency: `85 us`, `1.4 ms`, `2.5 s`.
-pub(super) fn latency(time: Duration) -> String {
+#[must_use]
+pub fn latency(time: Duration) -> String {
     let micros = time.as_secs_f64() * 1e6;
     if micros < 999.5 {
         return format!("{micros:.0} us");
@@ -44,7 +47,8 @@ pub(super) fn latency(time: Duration) -> String {
 }
 
 /// Formats a count or rate compactly: `0`, `0.3`, `12`, `4.3k`, `1.2M`.
-pub(super) fn count(value: f64) -> String {
+#[must_use]
+pub fn count(value: f64) -> String {
     match value {
         value if value < 0.05 => "0".to_owned(),
         value if value < 9.95 && value.fract() > 0.0 => format!("{value:.1}"),

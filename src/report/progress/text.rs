@@ -4,51 +4,61 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::limits::ABSENT_AFTER;
 use quorate_protocol::types::{NodeId, plural};
-use quorate_shard::ABSENT_AFTER;
 
-use super::super::super::units;
-use super::super::data_loss;
-use super::super::label::{label_of, labels_of};
-use super::super::members::ALIVE_TO_PEERS;
-use super::state::{ChangeProgress, NonMemberReason, PendingTransfer};
+use super::{ChangeProgress, NonMemberReason, PendingTransfer};
+use crate::label::{label_of, labels_of};
+use crate::member_report::ALIVE_TO_PEERS;
+use crate::{data_loss, units};
 
 /// The maximum number of unfinished partition transfers that `cluster progress` lists individually.
 const LISTED_PARTITIONS_MAX: usize = 8;
 
 /// Rebalance measurements that need repeated polling: throughput and the duration of outages.
 #[derive(Debug, Default)]
-pub(super) struct ProgressTrend {
+pub struct ProgressTrend {
     /// The bytes transferred and the time elapsed since polling started.
-    pub(super) throughput: Option<(u64, Duration)>,
+    pub throughput: Option<(u64, Duration)>,
     /// The time for which each unresponsive member has not responded.
-    pub(super) unresponsive: BTreeMap<NodeId, Duration>,
+    pub unresponsive: BTreeMap<NodeId, Duration>,
 }
 
 impl ChangeProgress {
-    pub(super) fn to_text(&self, metadata: &ClusterMetadata, trend: &ProgressTrend) -> String {
-        let mut lines = vec![self.summary(metadata, trend.throughput)];
-        if !self.is_done() {
-            lines.extend(self.transfer_lines(metadata));
-        }
-        lines.extend(self.departure_lines(metadata));
-        lines.extend(
-            self.unresponsive.iter().map(|node| self.unresponsive_line(metadata, *node, trend.unresponsive.get(node))),
-        );
-        lines.extend(self.non_members.iter().map(|(node, reason)| non_member_line(metadata, *node, *reason)));
-        lines.join("\n") + "\n"
-    }
-
-    fn summary(&self, metadata: &ClusterMetadata, throughput: Option<(u64, Duration)>) -> String {
+    /// Builds the output of `cluster progress`.
+    #[must_use]
+    pub fn to_text(&self, metadata: &ClusterMetadata, trend: &ProgressTrend) -> String {
         let layout = metadata.layout();
         let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };
-        let mut parts = vec![format!("layout {}{by}: ", layout.id())];
+        let summary = format!("layout {}{by}: {}", layout.id(), self.summary(metadata, trend.throughput));
+        [vec![summary], self.move_lines(metadata), self.member_lines(metadata, trend)].concat().join("\n") + "\n"
+    }
+
+    /// Describes the unfinished transfers and the members that leave.
+    #[must_use]
+    pub fn move_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
+        let transfers = if self.is_done() { Vec::new() } else { self.transfer_lines(metadata) };
+        [transfers, self.departure_lines(metadata)].concat()
+    }
+
+    /// Returns advice about each member that does not respond or has not joined.
+    #[must_use]
+    pub fn member_lines(&self, metadata: &ClusterMetadata, trend: &ProgressTrend) -> Vec<String> {
+        let unresponsive =
+            self.unresponsive.iter().map(|node| self.unresponsive_line(metadata, *node, trend.unresponsive.get(node)));
+        unresponsive
+            .chain(self.non_members.iter().map(|(node, reason)| non_member_line(metadata, *node, *reason)))
+            .collect()
+    }
+
+    /// Returns the totals of the rebalance as one line.
+    #[must_use]
+    pub fn summary(&self, metadata: &ClusterMetadata, throughput: Option<(u64, Duration)>) -> String {
         if self.is_done() {
-            parts.push("all replicas are in place".to_owned());
-            return parts.concat();
+            return "all replicas are in place".to_owned();
         }
         let started = self.pending.iter().filter(|pending| pending.started).count();
-        parts.push(match self.copies {
+        let mut parts = vec![match self.copies {
             0 => "in progress".to_owned(),
             copies => format!(
                 "{} of {} moved, {started} in progress, {} waiting; {} of {}",
@@ -58,14 +68,14 @@ impl ChangeProgress {
                 units::bytes(self.bytes_transferred),
                 units::bytes(self.bytes)
             ),
-        });
+        }];
         if let Some((bytes, time)) = throughput.filter(|(bytes, _)| *bytes > 0) {
             let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
             let rate = (bytes.saturating_mul(1_000) / millis).max(1);
             let left = Duration::from_secs((self.bytes - self.bytes_transferred) / rate);
             parts.push(format!(", {}/s, about {} left", units::bytes(rate), units::age(left)));
         }
-        if layout.is_paused() {
+        if metadata.layout().is_paused() {
             parts.push("; paused, continue with `quorate cluster resume`".to_owned());
         }
         parts.concat()

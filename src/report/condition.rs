@@ -1,0 +1,180 @@
+//! The JSON form of a node's status.
+
+use std::time::Duration;
+
+use quorate_protocol::purge::PurgeBlocker;
+use quorate_protocol::types::NodeId;
+use quorate_protocol::wire::{BackupStatus, NodeStatus};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// A node's health and resource usage, with the same fields as in `quorate status --json`.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct NodeCondition {
+    version: String,
+    role: String,
+    partitions: u32,
+    shards: u16,
+    durability: String,
+    unverified: bool,
+    /// The level of free disk space: `normal`, `reserve` or `emergency`.
+    disk: String,
+    disk_free_bytes: u64,
+    disk_reserve_bytes: u64,
+    stored_bytes: u64,
+    /// The size of the current records of the node's items, before compression.
+    live_bytes: u64,
+    /// The estimated part of `stored_bytes` that compaction would free.
+    obsolete_bytes: u64,
+    hints: u64,
+    hint_bytes: u64,
+    /// The number of keys whose writes other owners have missed. They are not included in `hints`.
+    key_hints: u64,
+    /// The milliseconds since anti-entropy last found every partition on this node to match its other replicas. Null
+    /// until all partitions have matched once.
+    repair_age_ms: Option<u64>,
+    /// The number of partitions that have not yet been compared with all of their other owners.
+    unrepaired_partitions: u32,
+    /// The offset in milliseconds between this node's clock and the clocks of most cluster members. It is positive if
+    /// this node is ahead.
+    clock_skew_ms: i64,
+    uptime_s: u64,
+    generation: u64,
+    /// The lookup errors of the host names in the node's `advertise` and `seeds` settings.
+    resolve_errors: Vec<String>,
+    /// Whether the node serves the S3 API without TLS on an address other than loopback.
+    s3_plain_http: bool,
+    /// The state of tombstone purging. Null until the node is a member.
+    purge: Option<PurgeCondition>,
+    /// The last verified backup of each repository, newest first. The node reads them once a minute. Null until it has.
+    backups: Option<Vec<LastBackup>>,
+}
+
+impl From<NodeStatus> for NodeCondition {
+    fn from(status: NodeStatus) -> Self {
+        Self {
+            purge: PurgeCondition::of(&status),
+            backups: status.backups.map(|backups| backups.into_iter().map(LastBackup::from).collect()),
+            version: status.version,
+            role: status.role,
+            partitions: status.partitions,
+            shards: status.shards,
+            durability: status.durability,
+            unverified: status.unverified,
+            disk: status.disk_level,
+            disk_free_bytes: status.disk_free,
+            disk_reserve_bytes: status.disk_reserve,
+            stored_bytes: status.stored_bytes,
+            live_bytes: status.live_bytes,
+            obsolete_bytes: status.obsolete_bytes,
+            hints: status.hints,
+            hint_bytes: status.hint_bytes,
+            key_hints: status.key_hints,
+            repair_age_ms: status.repair_age_ms,
+            unrepaired_partitions: status.unrepaired_partitions,
+            clock_skew_ms: status.clock_skew_ms,
+            uptime_s: status.uptime_s,
+            generation: status.generation.as_u64(),
+            resolve_errors: status.resolve_errors,
+            s3_plain_http: status.s3_plain_http,
+        }
+    }
+}
+
+/// The last verified backup in one repository.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct LastBackup {
+    /// The name of the repository.
+    pub repository: String,
+    /// The backup's ID.
+    pub id: String,
+    /// The milliseconds since the backup began.
+    pub age_ms: u64,
+}
+
+impl From<BackupStatus> for LastBackup {
+    fn from(BackupStatus { repository, id, age_ms, .. }: BackupStatus) -> Self {
+        Self { repository, id, age_ms }
+    }
+}
+
+/// The progress of tombstone garbage collection and what delays it, as reported in a node's status.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Purge")]
+pub struct PurgeCondition {
+    /// Whether the node may take part in replication. False while it has an empty or restored data directory and has
+    /// not learned the current round of tombstone garbage collection.
+    pub admitted: bool,
+    /// The number of the cluster-wide tombstone garbage collection round that the node has reached.
+    pub epoch: u32,
+    /// The `purge_after` setting in milliseconds, which is the age at which tombstones normally become removable.
+    pub purge_after_ms: u64,
+    /// The age in milliseconds of the garbage collection cutoff: tombstones older than the cutoff are removed. Null
+    /// until the cluster has a cutoff.
+    pub horizon_age_ms: Option<u64>,
+    /// The number of garbage collection rounds that must finish without disruption before more tombstones can be
+    /// removed: 1, or more after a restart, repair or ring change.
+    pub epochs_to_go: u32,
+    /// The members that hold up the next round of tombstone garbage collection.
+    pub blocked_by: Vec<BlockingMember>,
+    /// The name of the member that reported the earliest wall-clock time. Tombstones newer than that time cannot be
+    /// removed.
+    pub slowest_clock: Option<String>,
+}
+
+/// A member that delays tombstone garbage collection because it has not reported finishing the current cluster-wide
+/// round.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct BlockingMember {
+    /// The member's name.
+    pub node: String,
+    /// The reason why the member delays tombstone garbage collection: `unreachable`, `not_admitted`, `member_list`,
+    /// `unverified`, `rebalancing`, `exchange`, `hints` or `requests`.
+    pub reason: &'static str,
+    /// A human-readable explanation of why the member delays tombstone garbage collection.
+    pub message: String,
+}
+
+impl PurgeCondition {
+    /// Returns a node's progress in tombstone garbage collection, or `None` if the node is not a cluster member.
+    #[must_use]
+    pub fn of(node: &NodeStatus) -> Option<Self> {
+        let summary = node.purge.as_ref()?;
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let blockers = summary.status.blocked_by.iter();
+        Some(Self {
+            admitted: summary.admitted,
+            epoch: summary.status.state.epoch.as_u32(),
+            purge_after_ms: millis(summary.purge_after),
+            horizon_age_ms: summary.horizon_age.map(millis),
+            epochs_to_go: summary.status.epochs_to_go,
+            blocked_by: blockers.filter_map(|(member, blocker)| BlockingMember::new(node, *member, *blocker)).collect(),
+            slowest_clock: summary.status.slowest_clock.map(|(member, _)| member_name(node, member)),
+        })
+    }
+}
+
+impl BlockingMember {
+    fn new(status: &NodeStatus, member: NodeId, blocker: PurgeBlocker) -> Option<Self> {
+        let node = member_name(status, member);
+        let (reason, message) = match blocker {
+            PurgeBlocker::Pending => return None,
+            PurgeBlocker::Unreachable => ("unreachable", format!("{node} is unreachable")),
+            PurgeBlocker::NotAdmitted => ("not_admitted", format!("{node} has not learned the purge epoch")),
+            PurgeBlocker::MemberList => ("member_list", format!("{node} has a different list of members")),
+            PurgeBlocker::Unverified => ("unverified", format!("{node} is unverified")),
+            PurgeBlocker::Rebalancing(partition) => ("rebalancing", format!("{partition} is moving on {node}")),
+            PurgeBlocker::Exchange(partition, peer) => {
+                ("exchange", format!("{node} has not compared {partition} with {}", member_name(status, peer)))
+            }
+            PurgeBlocker::Hints => ("hints", format!("{node} has undelivered hints")),
+            PurgeBlocker::Requests => ("requests", format!("{node} has unfinished requests")),
+        };
+        Some(Self { node, reason, message })
+    }
+}
+
+fn member_name(status: &NodeStatus, member: NodeId) -> String {
+    let mut names = status.peers.iter().map(|peer| (peer.node, &peer.name)).chain([(status.node, &status.name)]);
+    names.find(|(id, _)| *id == member).map_or_else(|| member.to_string(), |(_, name)| name.clone())
+}

@@ -1,0 +1,121 @@
+//! Sample reports for tests.
+
+use bytes::Bytes;
+use quorate_protocol::replica::inspection::{InspectedReplica, Inspection, ReplicaContents, ReplicaReport};
+use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::{
+    ActorId, Address, BootGeneration, ClusterId, Expiry, Hlc, NodeId, PartitionId, WallTime, WriteId,
+};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
+use quorate_protocol::wire::{NodeStatus, PeerStatus};
+
+use crate::member_status::MemberStatus;
+
+/// Returns the status report of a healthy node.
+#[must_use]
+pub fn status() -> NodeStatus {
+    NodeStatus {
+        node: NodeId::new(1),
+        name: "n1".to_owned(),
+        version: "0.1.0".to_owned(),
+        cluster: Some(ClusterId::new(7)),
+        layout: None,
+        role: "member".to_owned(),
+        partitions: 64,
+        partitions_total: 64,
+        shards: 1,
+        durability: "sync".to_owned(),
+        unverified: false,
+        disk_level: "normal".to_owned(),
+        disk_free: 1 << 40,
+        disk_reserve: 1 << 30,
+        stored_bytes: 1_288_490_189,
+        live_bytes: 1 << 30,
+        obsolete_bytes: 3 << 20,
+        hints: 0,
+        hint_bytes: 0,
+        key_hints: 0,
+        repair_age_ms: Some(6_000),
+        unrepaired_partitions: 0,
+        clock_skew_ms: 0,
+        uptime_s: 7_200,
+        resolve_errors: Vec::new(),
+        s3_plain_http: false,
+        backups: None,
+        purge: None,
+        generation: BootGeneration::new(1),
+        peers: Vec::new(),
+    }
+}
+
+/// Returns the status of a peer, which is connected if it is alive.
+#[must_use]
+pub fn peer(node: u128, liveness: &str) -> PeerStatus {
+    PeerStatus {
+        node: NodeId::new(node),
+        name: format!("n{node}"),
+        address: ([127, 0, 0, 1], 1).into(),
+        connected: liveness == "alive",
+        error: None,
+        liveness: liveness.to_owned(),
+    }
+}
+
+/// Returns a member that is named after its ID.
+#[must_use]
+pub fn member(node: u128, status: Result<NodeStatus, String>) -> MemberStatus {
+    let (name, address) = (Some(format!("n{node}")), ([127, 0, 0, 1], 1).into());
+    MemberStatus { name, node: Some(NodeId::new(node)), address, zone: String::new(), status }
+}
+
+/// A time three minutes after the sample versions were written.
+pub const NOW: WallTime = WallTime::from_millis(1_700_000_180_000);
+
+/// Writes a version without a value to `item`.
+pub fn add_version(item: &mut Siblings, counter: u64, context: &CausalContext, tombstone: bool) {
+    let version = Version {
+        dot: Dot::new(ActorId::new(7), counter),
+        hlc: Hlc::ZERO.tick(WallTime::from_millis(1_700_000_000_000)),
+        write_id: WriteId::new(counter.into()),
+        tombstone,
+        expires_at: Expiry::NEVER,
+        context_hash: 0,
+        policy_flipped: false,
+        replaceable: false,
+        preserved_time: None,
+        checksum: 0,
+        value: Bytes::new(),
+    };
+    item.put(context, version, ConflictPolicy::Siblings);
+}
+
+fn replica(name: &str, primary: bool, response: Result<ReplicaContents, &str>) -> InspectedReplica {
+    let report = |content| ReplicaReport { contents: content, unverified: false, hinted: !primary };
+    let response = response.map(report).map_err(str::to_owned);
+    InspectedReplica { node: NodeId::new(1), name: name.to_owned(), primary, report: response }
+}
+
+/// Returns an inspection in which n1 has two siblings, n2 only the first, n3 does not respond, and n4 stores a
+/// hint.
+#[must_use]
+pub fn inspection() -> Inspection {
+    let mut first = Siblings::default();
+    add_version(&mut first, 4, &CausalContext::default(), false);
+    let mut both = first.clone();
+    add_version(&mut both, 5, &CausalContext::default(), true);
+    let replicas = vec![
+        replica("n1", true, Ok(ReplicaContents::Item(both.clone(), vec![12, 0]))),
+        replica("n2", true, Ok(ReplicaContents::Item(first, vec![12]))),
+        replica("n3", true, Err("there is no connection")),
+        replica("n4", false, Ok(ReplicaContents::Item(both, vec![12, 0]))),
+        replica("n5", false, Ok(ReplicaContents::Absent)),
+    ];
+    let hash = KeyHash::from_bits(0x3f2a << 48);
+    Inspection { hash, partition: PartitionId::new(15), replicas, not_queried: vec!["n6".to_owned()] }
+}
+
+/// Returns the address of the inspected item.
+#[must_use]
+pub fn address() -> Address {
+    Address::new("carts".into(), "alice".into(), "".into()).expect("the address is valid")
+}
