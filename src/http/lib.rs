@@ -92,7 +92,7 @@ pub use listener::rejection::S3ErrorEncoder;
 pub use listener::unix_socket::SOCKET_MODE;
 pub use listener::{Listeners, bind};
 pub use log_limit::RateLimitedLog;
-pub use state::Backend;
+pub use state::{Backend, MemberQuery};
 pub use stats::{HttpCounters, HttpStats, RouteStats};
 
 #[cfg(test)]

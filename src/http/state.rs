@@ -9,9 +9,10 @@ use quorate_model::item_store::Attempt;
 use quorate_model::registers::RegisterSession;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
-use quorate_protocol::types::TableName;
+use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::{NodeId, TableName};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
+use quorate_protocol::wire::{Failure, Frame, InspectRequest, Kind, NodeStatus};
 
 use crate::access::ListenerKind;
 use crate::identity::ClientIdentity;
@@ -57,6 +58,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// belong to a cluster yet.
     fn view(&self) -> Option<Arc<View>>;
 
+    /// Returns the cluster metadata, including the secrets of the access policy, or `None` if there is no cluster yet.
+    fn metadata(&self) -> Option<Arc<ClusterMetadata>>;
+
+    /// Returns the reply of a member, which may be this node. The caller must have checked the client's access.
+    ///
+    /// # Errors
+    /// Returns a human-readable reason if the member refuses the query or does not reply within a second.
+    fn query_member(&self, node: NodeId, query: MemberQuery) -> impl Future<Output = Result<Frame, String>> + Send;
+
     /// Checks whether the node is ready to serve requests.
     ///
     /// # Errors
@@ -72,6 +82,19 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Returns the maximum value size that the node accepts, in bytes.
     fn value_bytes_max(&self) -> usize;
+}
+
+/// A read-only request from the web console to one member.
+#[derive(Debug, Clone)]
+pub enum MemberQuery {
+    /// The member's health.
+    Status,
+    /// The state and size of its partitions.
+    Moves,
+    /// Its settings and round-trip times.
+    Details,
+    /// The metadata of its copy of an item.
+    Inspect(InspectRequest),
 }
 
 /// The node interface, access checks and limits that all request handlers of one HTTP listener share.

@@ -18,7 +18,7 @@ use quorate_protocol::ring::{ClusterMetadata, KeyHash, ReplicaRole, partition_of
 use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId, TableKindError, TableName};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeMoves, NodeStatsReply, NodeStatus,
+    Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeDetails, NodeMoves, NodeStatsReply, NodeStatus,
     PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
 };
 use quorate_shard::DiskLevel;
@@ -30,6 +30,7 @@ use crate::access::AccessControl;
 use crate::audit::AuditLog;
 use crate::backups::BackupCache;
 use crate::clock::Clock;
+use crate::cluster::member_queries::MemberQueries;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::limits::admission::{Admission, AdmissionPermit, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
@@ -43,6 +44,30 @@ use crate::s3::BucketConfigCache;
 use crate::shard::inbox::{Inbox, ReplyTo, ShardInput};
 use crate::shard::reachability::Reachability;
 use crate::shard::status::ShardReport;
+
+/// The settings that the web console shows without authentication. None is a path or a private address, and none can
+/// change while the node runs.
+const PUBLIC_SETTINGS: &[&str] = &[
+    "advertise",
+    "shards",
+    "durability",
+    "interval",
+    "value_bytes_max",
+    "read_quorum",
+    "write_quorum",
+    "request_timeout",
+    "purge_after",
+    "drain_time",
+    "s3.tls",
+    "s3.transfer_memory",
+    "storage.memory",
+    "storage.block_cache",
+    "storage.item_cache",
+    "storage.write_buffers",
+    "storage.read_threads",
+    "storage.hint_bytes_max",
+    "storage.disk_reserve",
+];
 
 /// The state that all threads of a node share.
 #[derive(Debug)]
@@ -76,6 +101,8 @@ pub(crate) struct NodeShared {
     pub(crate) merged_policies: AtomicUsize,
     /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
+    /// The unanswered requests of the web console to other members.
+    pub(crate) member_queries: MemberQueries,
     /// The write IDs for this node's own writes to linearizable items.
     pub(crate) register_session: RegisterSession,
     /// Memory budgets for client streams, which cover unread replies and partially received frames.
@@ -144,6 +171,7 @@ impl NodeShared {
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
             peer_clocks: PeerClocks::default(),
+            member_queries: MemberQueries::default(),
             register_session: RegisterSession::default(),
             budgets: SessionBudgets {
                 replies: MemoryBudget::new(REPLY_BYTES_MAX),
@@ -532,6 +560,23 @@ impl NodeShared {
     /// Returns the latest published statistics of each shard.
     pub(crate) fn counts(&self) -> NodeStatsReply {
         NodeStatsReply { shards: self.cached_reports().map(|(shard, report)| report.counts(shard)).collect() }
+    }
+
+    /// Returns the name and round-trip time of each peer to which this node has an open gossip connection.
+    pub(crate) fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
+        let links = self.links();
+        let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
+        let name = |node| view.map(|view| view.roster.name_of(node)).unwrap_or_default();
+        peers.map(|(node, peer)| (name(node), peer.connection().rtt())).collect()
+    }
+
+    /// Returns the settings and round-trip times for this node's page in the web console.
+    pub(crate) fn details(&self) -> NodeDetails {
+        let settings = self.config.effective().into_iter().filter(|(name, _)| PUBLIC_SETTINGS.contains(name));
+        NodeDetails {
+            settings: settings.map(|(name, value)| (name.to_owned(), value)).collect(),
+            round_trips: self.round_trips(self.view().as_deref()),
+        }
     }
 
     fn peers(&self, view: &View) -> Vec<PeerStatus> {

@@ -266,7 +266,7 @@ fn key_inspect_shows_siblings_stale_replicas_hints_and_unreachable_nodes() {
 }
 
 #[test]
-fn inspect_rejects_node_certificates_and_malformed_requests() {
+fn inspect_rejects_malformed_requests() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     cluster.http(0).put(&item_path("seen", "key"), None, b"value").expect(200);
     let control = cluster.ports.control(0);
@@ -294,17 +294,6 @@ fn inspect_rejects_node_certificates_and_malformed_requests() {
             }
         }
     });
-    // Stop n3 and connect with its certificate.
-    cluster.nodes[2].signal(Signal::TERM);
-    cluster.nodes[2].wait();
-    let member = cluster.credentials("n3");
-    let rejected = wait_for("n1 accepts a new connection from n3", || {
-        runtime.block_on(async {
-            let mut conn = RawConnection::connect(&member, shard).await?;
-            Ok(conn.expect_failure(&frame(Kind::Inspect, 3, &wellformed[..])).await)
-        })
-    });
-    assert_eq!(rejected.code, FailureCode::NotAllowed, "a node may not inspect items: {rejected:?}");
     cluster.assert_running(&[0, 1]);
 }
 

@@ -10,7 +10,7 @@ use quorate_model::registers::test_util::evaluate;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::register::RegisterState;
-use quorate_protocol::ring::{Member, RingParameters, Roster};
+use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, TableName, WallTime,
 };
@@ -22,7 +22,7 @@ use quorate_protocol::wire::{
 };
 
 use crate::system::wall_clock;
-use crate::{Backend, ClientIdentity, HttpCounters};
+use crate::{Backend, ClientIdentity, HttpCounters, MemberQuery};
 
 /// An override for the fake node's next reply.
 #[derive(Debug, Clone)]
@@ -332,6 +332,14 @@ impl Backend for FakeBackend {
 
     fn view(&self) -> Option<Arc<View>> {
         self.view.clone()
+    }
+
+    fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
+        None
+    }
+
+    async fn query_member(&self, _: NodeId, _: MemberQuery) -> Result<Frame, String> {
+        Err("timed out".to_owned())
     }
 
     fn readiness(&self) -> Result<(), String> {

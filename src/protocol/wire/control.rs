@@ -242,6 +242,15 @@ pub struct NodeMoves {
     pub copies: Vec<PartitionCopy>,
 }
 
+/// The facts about a node that the web console shows in addition to its [`NodeStatus`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodeDetails {
+    /// The name and TOML value of each setting that may be shown without authentication.
+    pub settings: Vec<(String, String)>,
+    /// The name and round-trip time of each connected peer.
+    pub round_trips: Vec<(String, Duration)>,
+}
+
 /// An administrator's request about the compaction of all of a node's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompactRequest {

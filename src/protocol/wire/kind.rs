@@ -211,6 +211,10 @@ kinds! {
     Rejoin = 96,
     /// A [`super::RejoinReply`], followed by the cluster metadata.
     RejoinReply = 97,
+    /// Requests a member's settings and round-trip times for the web console.
+    Details = 98,
+    /// A [`super::NodeDetails`].
+    DetailsReply = 99,
 }
 
 impl Kind {
@@ -226,7 +230,7 @@ impl Kind {
         match self.access_rule() {
             AccessRule::Roles(roles) => roles.contains(&sender),
             // Nodes relay the other requests of clients, but never these.
-            _ if matches!(self, Self::Inspect | Self::ChangeTable | Self::CheckTableAdmin | Self::RecordBackup) => {
+            _ if matches!(self, Self::ChangeTable | Self::CheckTableAdmin | Self::RecordBackup) => {
                 sender != SenderRole::Node
             }
             AccessRule::Authenticated | AccessRule::Filtered | AccessRule::Table(_) | AccessRule::ReadEverything => {
@@ -276,12 +280,14 @@ impl Kind {
             | Self::BulkRepair
             | Self::EpochCheck
             | Self::Rejoin
+            | Self::Details
             | Self::PurgeGossip
             | Self::Members => AccessRule::Roles(&[SenderRole::Node]),
             Self::Error
             | Self::Pong
             | Self::EpochCheckReply
             | Self::RejoinReply
+            | Self::DetailsReply
             | Self::MembersReply
             | Self::Created
             | Self::CompactReply

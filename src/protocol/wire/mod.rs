@@ -35,8 +35,8 @@ pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, WireError};
 pub use control::{
     AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, DiskEpoch, EpochCheck, EpochCheckReply, Hello,
-    NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest, ReachTarget,
-    RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply, decode_control,
+    NodeDetails, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest,
+    ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply, decode_control,
     decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{

@@ -364,7 +364,7 @@ fn discarded_frame_is_skipped_and_next_frame_is_intact() {
 fn frame_kinds_are_restricted_by_sender_role() {
     for kind in Kind::ALL {
         assert_eq!(Kind::from_u8(kind.as_u8()), Some(*kind));
-        let people_only = matches!(kind, Kind::Inspect);
+        let people_only = matches!(kind, Kind::ChangeTable);
         assert!(!(people_only && kind.is_allowed_from(SenderRole::Node)));
         let replica_only = matches!(kind, Kind::Read | Kind::PreRead | Kind::Merge);
         assert!(!(replica_only && kind.is_allowed_from(SenderRole::Client)));

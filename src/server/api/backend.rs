@@ -10,11 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_http::{Backend, ClientIdentity, HttpCounters};
+use quorate_http::{Backend, ClientIdentity, HttpCounters, MemberQuery};
 use quorate_model::item_store::Attempt;
 use quorate_pki::{ReloadableCredentials, Role};
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{NodeId, TableName};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
@@ -142,7 +143,7 @@ impl NodeBackend {
             request_bytes: self.shared.admission.bytes() as u64,
             storage: self.shared.storage_stats.snapshot(),
             disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
-            quic: QuicStats { round_trips: self.round_trips(view.as_deref()), ..self.stats.snapshot() },
+            quic: QuicStats { round_trips: self.shared.round_trips(view.as_deref()), ..self.stats.snapshot() },
             http: self.shared.http.stats(),
             objects: self.shared.objects.stats(self.shared.transfers.used()),
             process: self.shared.process.stats(),
@@ -164,14 +165,6 @@ impl NodeBackend {
         let name = |node: &NodeId| view.map(|view| view.roster.name_of(*node)).unwrap_or_default();
         let moves = reports.flat_map(|report| report.moves.clone());
         moves.map(|movement| (role_name(movement.role), movement.waits_for.iter().map(name).collect())).collect()
-    }
-
-    /// Returns the name and round-trip time of each peer to which this node has an open gossip connection.
-    fn round_trips(&self, view: Option<&View>) -> Vec<(String, Duration)> {
-        let links = self.shared.links();
-        let peers = links.iter().filter_map(|(node, link)| Some((*node, link.peer()?)));
-        let name = |node| view.map(|view| view.roster.name_of(node)).unwrap_or_default();
-        peers.map(|(node, peer)| (name(node), peer.connection().rtt())).collect()
     }
 }
 
@@ -205,6 +198,14 @@ impl Backend for NodeBackend {
 
     fn view(&self) -> Option<Arc<View>> {
         self.shared.view()
+    }
+
+    fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
+        self.shared.metadata()
+    }
+
+    async fn query_member(&self, node: NodeId, query: MemberQuery) -> Result<Frame, String> {
+        crate::cluster::member_queries::send(&self.shared, node, query).await
     }
 
     fn readiness(&self) -> Result<(), String> {

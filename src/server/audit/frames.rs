@@ -133,6 +133,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::Reach
         | Kind::ReachReply
         | Kind::BulkRepair
+        | Kind::Details
+        | Kind::DetailsReply
         | Kind::Rejoin
         | Kind::RejoinReply => return None,
     };

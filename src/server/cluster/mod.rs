@@ -6,6 +6,7 @@
 //! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
 //! | `membership` | The membership state machine behind a lock |
 //! | `gossip` | The driver of that state machine, which sends its datagrams over the control links |
+//! | `member_queries` | Read-only requests to other members, for the web console |
 //! | `seeds` | Discovery of members whose addresses have changed |
 //! | `reach` | The reachability check that precedes the creation or a change of the cluster |
 //! | `epoch` | Persistence and exchange of disk epochs, which detect a replaced, rolled-back or cloned disk |
@@ -16,6 +17,7 @@ pub(crate) mod authorize;
 pub(crate) mod clock_skew;
 pub(crate) mod epoch;
 pub(crate) mod gossip;
+pub(crate) mod member_queries;
 pub(crate) mod membership;
 pub(crate) mod peer_clocks;
 pub(crate) mod reach;

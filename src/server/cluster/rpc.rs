@@ -186,6 +186,8 @@ impl ControlHandler {
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, encode_control(&shared.status())))),
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
+            Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
+            Some(Kind::Inspect) => self.handle_inspect(peer, frame, responder).map(|()| None),
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::Metadata(Box::new(metadata), Some(reply_tx));
@@ -290,6 +292,17 @@ impl ControlHandler {
         let request: EpochCheck = decode_control(&frame.body, "epoch check").map_err(bad_input)?;
         let command = |reply_tx| ControlCommand::EpochCheck(node, request, reply_tx);
         self.submit(responder, command, |check_reply| Ok((Kind::EpochCheckReply, encode_control(&check_reply))));
+        Ok(())
+    }
+
+    fn handle_inspect(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+        let text = "only nodes can inspect items on the control port; send the request to a shard port";
+        let node = peer.node().ok_or_else(|| Failure::new(FailureCode::Unsupported, text))?;
+        let (shared, responder, body) = (self.0.shared.clone(), responder.defer(), frame.body.clone());
+        tokio::spawn(async move {
+            let reply = super::member_queries::inspect(&shared, node, body).await;
+            responder.send(&shared, reply.map(|frame| (frame.kind().unwrap_or(Kind::Error), frame.body)));
+        });
         Ok(())
     }
 
@@ -471,6 +484,7 @@ impl LinkOwner for ControlLink {
             // resent.
             drop(self.cx.commands.try_send(ControlCommand::EpochCheckReply(self.node, check_reply)));
         }
+        self.cx.shared.member_queries.handle_reply(self.node, frame);
     }
 
     fn on_down(&self, reason: &str) {

@@ -5,7 +5,7 @@ use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, PreferenceList, partition_of};
 use quorate_protocol::types::{Address, Durability};
 use quorate_protocol::version::ItemHeader;
-use quorate_protocol::wire::{InspectReply, InspectResult, Kind};
+use quorate_protocol::wire::{InspectReply, InspectResult};
 
 use super::cluster::{TestCluster, address, put_request};
 
@@ -111,13 +111,4 @@ fn inspect_on_fallback_returns_its_hints() {
     assert!(kept.hinted);
     assert_eq!(decode_header(&kept).1, [4]);
     assert!(cluster.nodes[fallback].disk.hints().iter().all(|(key, _)| ItemKey::is_hint(key)));
-}
-
-#[test]
-fn only_clients_and_admins_may_inspect() {
-    use quorate_protocol::wire::SenderRole;
-    assert!(Kind::Inspect.is_allowed_from(SenderRole::Client) && Kind::Inspect.is_allowed_from(SenderRole::Admin));
-    assert!(
-        !Kind::Inspect.is_allowed_from(SenderRole::Node) && !Kind::InspectReply.is_allowed_from(SenderRole::Client)
-    );
 }
