@@ -149,6 +149,7 @@ struct ApiErrorDetails {
     write_id: Option<WriteId>,
     token: Bytes,
     retry_after_ms: u32,
+    no_effect: bool,
 }
 
 impl ApiError {
@@ -192,6 +193,12 @@ impl ApiError {
         Self { code: ErrorCode::Failed(FailureCode::NotApplied), message, ..self }
     }
 
+    /// Records that this request did not apply its write to a linearizable item, and never will.
+    pub(crate) fn without_effect(mut self) -> Self {
+        self.details.no_effect = true;
+        self
+    }
+
     /// Attaches the ID of the failed write to the error.
     pub(crate) fn with_write_id(mut self, write_id: WriteId) -> Self {
         self.details.write_id = Some(write_id);
@@ -207,6 +214,7 @@ impl ApiError {
             stored: None,
             write_id: None,
             retry_after_ms: None,
+            no_effect: None,
             outcome: None,
             current: None,
         }
@@ -219,11 +227,12 @@ impl ApiError {
 
     /// Returns the JSON form of the error. `view` supplies the names of the nodes that stored copies.
     pub(crate) fn to_json(&self, view: Option<&View>) -> ErrorJson {
-        let ApiErrorDetails { stored, write_id, retry_after_ms, .. } = &*self.details;
+        let ApiErrorDetails { stored, write_id, retry_after_ms, no_effect, .. } = &*self.details;
         ErrorJson {
             stored: (!stored.is_empty()).then(|| StoredJson::new(stored, view)),
             write_id: write_id.map(|id| id.to_string()),
             retry_after_ms: (*retry_after_ms > 0).then_some(*retry_after_ms),
+            no_effect: no_effect.then_some(true),
             ..self.to_basic_json()
         }
     }
@@ -281,11 +290,13 @@ impl From<WriteError<Self>> for ApiError {
                 cause.with_write_id(write_id)
             }
             WriteError::OutcomeUnknown { write_id, cause } => {
-                let text = format!(
-                    "the outcome of the write is unknown: {cause}; repeat it with the same write ID, or send \
-                     POST ?resolve={write_id}"
-                );
-                Self::failed(FailureCode::OutcomeUnknown, text).with_write_id(write_id)
+                let summary = match cause.details.no_effect {
+                    true => "this request had no effect",
+                    false => "the outcome of the write is unknown",
+                };
+                let message =
+                    format!("{summary}: {cause}; repeat it with the same write ID, or send POST ?resolve={write_id}");
+                Self { code: ErrorCode::Failed(FailureCode::OutcomeUnknown), message, ..cause }.with_write_id(write_id)
             }
         }
     }
@@ -333,6 +344,10 @@ pub(crate) struct ErrorJson {
     /// The time to wait before retrying, in milliseconds. More precise than the `Retry-After` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u32>,
+    /// True if this request did not apply its write to a .cas table, and never will. An `outcome_unknown` then refers
+    /// only to other requests with the same write ID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_effect: Option<bool>,
     /// The cause of a `condition_failed` error: `condition_failed`, `not_a_number`, `out_of_bounds` or `canceled`.
     #[serde(skip_serializing_if = "Option::is_none")]
     outcome: Option<&'static str>,

@@ -176,6 +176,7 @@ impl<D: Backend> RegisterStore for HttpItemStore<D> {
             if let Some(code) = code {
                 attempts.record_failure(code);
             }
+            let error = if attempts.is_empty() { error.without_effect() } else { error };
             let error = attempts.classify(request.write_id, code, error);
             let should_retry = match code {
                 Some(FailureCode::Stopping | FailureCode::Uninitialized | FailureCode::DiskFull) => false,

@@ -113,7 +113,8 @@ fn failed_write_says_whether_it_may_apply() {
 
     server.backend.script(ScriptedReply::Unavailable(FailureCode::NotApplied));
     assert_eq!(server.send(&add()).assert_error(503, "not_applied", &["no majority"]).header("quorate-write-id"), None);
-    server.send(&repeat).assert_error(504, "outcome_unknown", &[id]);
+    assert_eq!(server.send(&repeat).assert_error(504, "outcome_unknown", &[id]).json()["error"]["no_effect"], true);
+    assert!(unknown.json()["error"]["no_effect"].is_null());
 
     server.backend.script(ScriptedReply::Lost);
     assert_eq!(server.send(&post(&format!("resolve={id}"))).assert_status(200).json()["outcome"], "canceled");

@@ -135,6 +135,12 @@ impl OpenAttempts {
         }
     }
 
+    /// Returns whether none of the attempts that were started here can apply.
+    #[must_use]
+    pub const fn is_empty(self) -> bool {
+        self.count == 0
+    }
+
     /// Classifies the error with which the write is given up. `code` is its failure code, if it has one.
     pub fn classify<E>(self, write_id: WriteId, code: Option<FailureCode>, cause: E) -> WriteError<E> {
         // A request that is invalid was invalid in earlier attempts too.
