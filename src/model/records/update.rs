@@ -81,7 +81,6 @@ impl RecordUpdate {
                 Some(FailureCode::TooManySiblings) => false,
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
                 Some(FailureCode::OutcomeUnknown) if is_own_id => true,
-                Some(FailureCode::Conflict) if is_own_id && attempt == Attempt::Repeat => true,
                 _ if may_be_congested(&error, delay) => {
                     unconfirmed = Some((value, mode, token));
                     false
@@ -113,11 +112,11 @@ impl RecordUpdate {
             Ok(read) => {
                 let mut current = Attributes::read(&read.versions)?;
                 current.purge(read.horizon);
-                Ok((self.apply_to(&current)?, WriteMode::Put, read.token))
+                Ok((self.apply_to(&current)?, WriteMode::Patch, read.token))
             }
             // The owners are unreachable. Fallback nodes store the change as a sibling, which a later read merges.
             Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {
-                Ok((self.encode_blind()?, WriteMode::Put, Bytes::new()))
+                Ok((self.encode_blind()?, WriteMode::Patch, Bytes::new()))
             }
             Err(error) => Err(error),
         }

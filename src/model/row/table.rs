@@ -75,7 +75,12 @@ where
             }
         }
         let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
-        let sort_key = family.sort_key(column, time, &cells, now)?;
+        // A retry must write the item of its first attempt, because another timestamp would add another cell.
+        let retried = existing.iter().find(|(_, item)| item.versions.iter().any(|it| it.write_id == write_id));
+        let sort_key = match retried {
+            Some((sort_key, _)) => sort_key.clone(),
+            None => family.sort_key(column, time, &cells, now)?,
+        };
         let expires_at = match family.ttl() {
             Some(ttl) => Expiry::relative(ttl)?,
             None => Expiry::NEVER,

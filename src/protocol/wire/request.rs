@@ -65,6 +65,9 @@ pub enum WriteMode {
     /// Read a quorum first, and replace the versions found with the value. Concurrent writes become siblings, unless
     /// they have no context either and reach the coordinator first.
     Replace,
+    /// Like `Put`, for a value that each attempt derives anew from a read. Attempts then differ in value and context,
+    /// so the write ID alone identifies a retry.
+    Patch,
 }
 
 impl WriteMode {
@@ -348,6 +351,7 @@ impl Body for PutRequest {
             WriteMode::Delete => 1,
             WriteMode::DeleteCurrent => 2,
             WriteMode::Replace => 3,
+            WriteMode::Patch => 4,
         });
         out.put_u8(self.w);
         out.put_u8(strictness_u8(self.strictness));
@@ -375,6 +379,7 @@ impl PutRequest {
                 1 => WriteMode::Delete,
                 2 => WriteMode::DeleteCurrent,
                 3 => WriteMode::Replace,
+                4 => WriteMode::Patch,
                 other => return Err(WireError::Field { what: "write mode", found: u64::from(other) }),
             },
             w: reader.u8("w")?,

@@ -34,7 +34,7 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
     (
         any_address(),
         any::<u128>(),
-        0..4,
+        0..5,
         any::<u8>(),
         any_strictness(),
         any_bytes(0..100),
@@ -42,7 +42,8 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
         any_bytes(0..500),
     )
         .prop_map(|(address, write_id, mode, w, strictness, token, checksum, value)| {
-            let modes = [WriteMode::Put, WriteMode::Delete, WriteMode::DeleteCurrent, WriteMode::Replace];
+            let modes =
+                [WriteMode::Put, WriteMode::Delete, WriteMode::DeleteCurrent, WriteMode::Replace, WriteMode::Patch];
             let mode = modes[usize::try_from(mode).unwrap()];
             let value = if mode.is_delete() { Bytes::new() } else { value };
             let expires_at = if mode.is_delete() { Expiry::NEVER } else { any_expiry(checksum) };

@@ -26,6 +26,9 @@
 //! This test uses only the context that the client *sent* (`PutState::client_context`). A context that the coordinator
 //! obtained from a pre-read may well cover the first attempt.
 //!
+//! The exception is [`WriteMode::Patch`], whose attempts each start with a read. Any earlier use of its ID makes it a
+//! retry.
+//!
 //! # Limitations
 //!
 //! A late attempt is executed as a new write in two cases:
@@ -38,7 +41,7 @@
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::types::limits::RECEIPTS_MAX;
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings};
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
 use super::operation::{ClientRequest, Operation};
 use super::replicate::Replicator;
@@ -57,6 +60,8 @@ enum WriteIdStatus {
     Forgotten,
     /// The put is a retry of the write with this dot.
     Retry(Dot),
+    /// The put is a [`WriteMode::Patch`], and an earlier attempt with this fingerprint created this dot.
+    PatchRetry(Dot, RequestFingerprint),
     /// The put reuses the ID of the earlier write with this dot. It is not a retry, because its causal context shows
     /// that the client has already seen that write.
     AlreadySeen(Dot),
@@ -82,9 +87,10 @@ pub(super) fn try_handle_retry(
     let status = write_id_status(cx, operation, item);
     let ClientRequest::Put(put) = &mut operation.request else { return false };
     let write_id = put.request.write_id;
-    let dot = match status {
+    let (dot, fingerprint) = match status {
         WriteIdStatus::Unused => return false,
-        WriteIdStatus::Retry(dot) => dot,
+        WriteIdStatus::Retry(dot) => (dot, put.fingerprint()),
+        WriteIdStatus::PatchRetry(dot, fingerprint) => (dot, fingerprint),
         WriteIdStatus::Forgotten => {
             let message = format!(
                 "cannot determine whether write ID {write_id} was already applied: the item has had more than \
@@ -107,7 +113,7 @@ pub(super) fn try_handle_retry(
             return true;
         }
     };
-    add_receipt(cx, put, dot, item);
+    add_receipt(cx, put, dot, fingerprint, item);
     // Store anything that was read from peers, which may include the first attempt itself. The local copy is about to
     // count toward W.
     let changed = existing.map_or(!item.is_empty(), |existing| existing.item != *item);
@@ -149,6 +155,9 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
     if prior_writes.is_empty() && item.receipts().may_have_evicted(write_id) {
         return WriteIdStatus::Forgotten;
+    }
+    if let (WriteMode::Patch, Some(&(dot, fingerprint))) = (put.request.mode, prior_writes.first()) {
+        return WriteIdStatus::PatchRetry(dot, fingerprint);
     }
     let has_unreplaced = || item.versions().iter().any(|version| put.client_context.covers(version.dot));
     let has_nothing_to_replace = || !has_unreplaced() && covers_context(cx, operation, item, &put.client_context);

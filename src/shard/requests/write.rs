@@ -12,7 +12,9 @@
 use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
-use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, VectorEntry, Version, VersionVector, checksum};
+use quorate_protocol::version::{
+    CausalContext, Dot, Receipt, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector, checksum,
+};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use super::lww::next_timestamp;
@@ -166,7 +168,7 @@ pub(super) fn apply_write(
     let replaced = item.replace_concurrent(hlc, |version| put.replaces_concurrent(version));
     cx.env_mut().counters.concurrent_overwrites += u64::from(replaced > 0);
     item.put(&context, version, initial_policy);
-    add_receipt(cx, put, dot, &mut item);
+    add_receipt(cx, put, dot, put.fingerprint(), &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);
     put.minted = Some((dot, token, live_version_count(&item, cx.now().wall_time)));
     let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
@@ -184,12 +186,17 @@ pub(super) fn apply_write(
 }
 
 /// Records the write ID and `dot` of a put in `item` if the put may be a retry, so that its other attempts take no
-/// effect.
-pub(super) fn add_receipt(cx: &ShardContext<'_>, put: &PutState, dot: Dot, item: &mut Siblings) {
+/// effect. `fingerprint` is that of the attempt that created `dot`.
+pub(super) fn add_receipt(
+    cx: &ShardContext<'_>,
+    put: &PutState,
+    dot: Dot,
+    fingerprint: RequestFingerprint,
+    item: &mut Siblings,
+) {
     if put.is_repeat && !cx.env().has_bug(InjectedBug::OmitReceipts) {
         let stamp = Hlc::at(above_cut(cx, cx.env().corrected_wall_time(cx.now())));
-        let receipt =
-            Receipt { write_id: put.request.write_id, fingerprint: put.fingerprint(), dot, stamp, covered_at: None };
+        let receipt = Receipt { write_id: put.request.write_id, fingerprint, dot, stamp, covered_at: None };
         item.add_receipt(receipt, cx.env().initial_policy(put.request.address.table()));
     }
 }

@@ -138,6 +138,21 @@ fn lww_write_survives_when_its_first_attempt_has_the_higher_timestamp() {
 }
 
 #[test]
+fn retried_patch_is_recognized_although_its_value_and_context_differ() {
+    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let patch = |value, context: &Bytes| {
+        let mut request = sloppy_put(&k, 1, value, context);
+        request.mode = WriteMode::Patch;
+        request
+    };
+    let first = cluster.repeat(0, &patch("v1", &Bytes::new())).unwrap_put();
+    let newer = cluster.put(0, &overwrite(&k, 2, "v2")).unwrap_put();
+    clear_change_logs(&mut cluster);
+    assert_eq!(cluster.repeat(1, &patch("v2 and v1", &newer.token)).unwrap_put().dot, first.dot);
+    assert_values(&mut cluster, &k, &["v2"]);
+}
+
+#[test]
 fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
     let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
     cluster.repeat(0, &overwrite(&k, 1, "v1")).unwrap_put();

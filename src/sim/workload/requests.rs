@@ -147,12 +147,14 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
 fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, mode: WriteMode) -> OperationKind {
     let write_id = choose_write_id(sim, session_idx, item);
     let value = match mode {
-        WriteMode::Put | WriteMode::Replace => sim.workload.unique_value(sim.workload.started, &sim.options.load),
+        WriteMode::Put | WriteMode::Patch | WriteMode::Replace => {
+            sim.workload.unique_value(sim.workload.started, &sim.options.load)
+        }
         WriteMode::Delete | WriteMode::DeleteCurrent => Bytes::new(),
     };
     let token = match mode {
         WriteMode::DeleteCurrent | WriteMode::Replace => Bytes::new(),
-        WriteMode::Put | WriteMode::Delete => {
+        WriteMode::Put | WriteMode::Patch | WriteMode::Delete => {
             sim.workload.sessions[session_idx].tokens.get(&item).cloned().unwrap_or_default()
         }
     };
@@ -177,7 +179,7 @@ pub(crate) fn new_write(
     let context_fingerprint = context.fingerprint();
     let context_source = match mode {
         WriteMode::DeleteCurrent | WriteMode::Replace => ContextSource::Coordinator,
-        WriteMode::Put | WriteMode::Delete => ContextSource::Client(context),
+        WriteMode::Put | WriteMode::Patch | WriteMode::Delete => ContextSource::Client(context),
     };
     let write =
         || WriteHistory { item, sent: Vec::new(), coordinators: Vec::new(), acked: Vec::new(), acked_after: (0, 0) };

@@ -213,8 +213,10 @@ impl ItemStore for MemoryStore {
         let mut item = state.items.get(&request.address).cloned().unwrap_or_default();
         let context = match request.mode {
             WriteMode::DeleteCurrent | WriteMode::Replace => CausalContext::of(&item),
-            WriteMode::Put | WriteMode::Delete if request.token.is_empty() => CausalContext::default(),
-            WriteMode::Put | WriteMode::Delete => {
+            WriteMode::Put | WriteMode::Patch | WriteMode::Delete if request.token.is_empty() => {
+                CausalContext::default()
+            }
+            WriteMode::Put | WriteMode::Patch | WriteMode::Delete => {
                 CausalContext::from_token(&request.token, &request.address, &KEYS).unwrap()
             }
         };
