@@ -86,6 +86,7 @@ mod digest_index;
 mod dir_identity;
 mod directory;
 mod flusher;
+mod format_file;
 mod hints;
 mod item_cache;
 mod meta;

@@ -11,6 +11,7 @@ use crate::blob_file::BlobFile;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::DirectoryError;
+use crate::format_file;
 use crate::meta::{self, MetaError, MetaStore};
 use crate::rebuild::{RebuildError, Rebuilder};
 use crate::space::load_replaced;
@@ -34,6 +35,12 @@ pub enum OpenError {
     /// Essential RocksDB files are corrupt or missing. The data must be restored from the other replicas.
     #[error("the RocksDB files in {} are corrupt: {message}; {}", path.display(), recovery_advice(path))]
     Corrupt { path: PathBuf, message: String },
+    /// The database has a newer format than this build supports. RocksDB has not opened it.
+    #[error(
+        "{} has storage format {found}, but this version supports only format {FORMAT}; a newer quorate wrote it, so \
+         use that version or a later one; the data is unchanged", path.display()
+    )]
+    FormatNewer { path: PathBuf, found: u16 },
     /// A column family has a newer format version than this build supports.
     #[error(
         "column family {family} in {} has format {found}, but this version supports only format {FORMAT}; a newer \
@@ -63,9 +70,9 @@ pub enum OpenError {
         "{} has an unknown column family {family:?}; another program or a newer quorate created it", path.display()
     )]
     FamilyUnknown { path: PathBuf, family: String },
-    /// The file that records how much of the write-ahead log was fsynced could not be read.
+    /// The sync watermark or the format file could not be read or created.
     #[error("failed to open {}: {source}; check the disk and start this node again", path.display())]
-    Watermark { path: PathBuf, source: std::io::Error },
+    File { path: PathBuf, source: std::io::Error },
     /// Fsynced writes were lost when an already booted node reopened its database. The next boot reports the loss.
     #[error("the write-ahead log in {} is corrupt; check the disk and restart this node", path.display())]
     RolledBack { path: PathBuf },
@@ -114,6 +121,7 @@ pub(crate) fn open_database(
     sync: SyncFn,
     stats: Arc<SharedStats>,
 ) -> Result<Database, OpenError> {
+    format_file::check(path)?;
     let options = tuning.db_options();
     let mut names = existing_families(&options, path)?;
     names.extend([CfName::Meta, CfName::Hints]);
@@ -130,11 +138,12 @@ pub(crate) fn open_database(
     let db =
         DB::open_cf_descriptors(&options, path, descriptors).map_err(|error| OpenError::from_rocksdb(path, error))?;
     let (watermark, synced) =
-        SyncWatermark::open(path).map_err(|source| OpenError::Watermark { path: path.join(WATERMARK_FILE), source })?;
+        SyncWatermark::open(path).map_err(|source| OpenError::File { path: path.join(WATERMARK_FILE), source })?;
     let database = Database::new(db, names, family_options, sync, watermark, stats);
     check_watermark(&database, synced)?;
     rebuild_corrupt_families(&database)?;
     check_formats(&database)?;
+    format_file::create(path)?;
     load_replaced(&database);
     Ok(database)
 }

@@ -7,7 +7,7 @@ use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
 
 use super::*;
-use crate::column_family::{CfName, FORMAT_KEY};
+use crate::column_family::{CfName, FORMAT, FORMAT_KEY};
 use crate::{BootError, CloseError, CommitError, DirectoryError, DiskIdentity, OpenError, ShardStorage};
 
 #[test]
@@ -207,6 +207,25 @@ fn older_format_is_rejected_with_advice_to_back_up() {
     rewrite_format(&open(temp_dir.path(), Durability::Os), Some(&2_u16.to_be_bytes()));
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
     assert!(error.contains("storage format 2") && error.contains("back up"), "{error}");
+}
+
+#[test]
+fn database_of_another_format_is_rejected_without_changing_a_file() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    boot_store(&mut open(temp_dir.path(), Durability::Os));
+    let database = temp_dir.path().join("rocksdb");
+    let files = || {
+        let paths = std::fs::read_dir(&database).unwrap().map(|entry| entry.unwrap().path());
+        paths.map(|path| (std::fs::read(&path).unwrap(), path)).collect::<std::collections::BTreeSet<_>>()
+    };
+    assert_eq!(std::fs::read_to_string(database.join("FORMAT")).unwrap(), format!("{FORMAT}\n"));
+    for (format, expected) in [("999\n", "a newer quorate"), ("7\n", "storage format 7"), ("", "not hold a number")] {
+        std::fs::write(database.join("FORMAT"), format).unwrap();
+        let before = files();
+        let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert!(files() == before, "format {format:?} changed the files");
+    }
 }
 
 #[test]
