@@ -33,7 +33,7 @@ use crate::pem::{PemError, read_certificates, read_key};
 use crate::provider::provider;
 use crate::verifier::{ExpectedNode, NodeVerifier, PeerError, RoleVerifier};
 
-/// The ALPN protocol name for QUIC. A new major version of the wire protocol gets a new name.
+/// The ALPN protocol name for QUIC. It never changes, because the `Hello` frames negotiate the protocol version.
 pub const ALPN_QUIC: &[u8] = b"quorate/1";
 /// The ALPN protocol name of the HTTP listeners.
 pub const ALPN_HTTP: &[u8] = b"http/1.1";

@@ -19,9 +19,7 @@ use quorate_pki::tls::SERVER_NAME;
 use quorate_pki::{Identity, PeerError, Role};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{
-    Frame, FrameDecoder, Header, Hello, Kind, SenderRole, WireError, decode_control, encode_control,
-};
+use quorate_protocol::wire::{Frame, FrameDecoder, Header, Hello, Kind, SenderRole, WireError, encode_control};
 use tokio::time::{Instant, timeout_at};
 
 use crate::close_code::describe_close;
@@ -182,7 +180,7 @@ async fn read_hello(receive: &mut RecvStream) -> Result<(Header, Hello), Session
     decoder.extend(&rest);
     let frame = decoder.next_frame()?.ok_or(WireError::Truncated("hello"))?;
     match frame.kind() {
-        Some(Kind::Hello) => Ok((frame.header, decode_control(&frame.body, "hello")?)),
+        Some(Kind::Hello) => Ok((frame.header, Hello::decode(&frame.body)?)),
         _ => Err(SessionError::NotHello(frame.header.kind)),
     }
 }

@@ -46,6 +46,12 @@ pub struct ProcessId {
 }
 
 impl Hello {
+    /// Decodes the message and ignores any bytes after it. A `Hello` is sent before a protocol version is negotiated,
+    /// so a later version can extend it only by appending fields.
+    pub fn decode(body: &[u8]) -> Result<Self, WireError> {
+        postcard::from_bytes(body).map_err(|_| WireError::Control("hello"))
+    }
+
     /// Returns the identity of the process that sent this message.
     #[must_use]
     pub const fn process_id(&self) -> ProcessId {

@@ -106,7 +106,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         RangeReply::decode(body.clone()).is_ok(),
         RangeDigestRequest::decode(body.clone()).is_ok(),
         RangeDigestReply::decode(body.clone()).is_ok(),
-        decode_control::<Hello>(body, "hello").is_ok(),
+        Hello::decode(body).is_ok(),
         decode_control::<ClusterSpec>(body, "create").is_ok(),
         decode_control::<NodeState>(body, "state").is_ok(),
         decode_control::<RekeyRequest>(body, "rekey").is_ok(),

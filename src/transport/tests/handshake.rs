@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_pki::tls::{ALPN_HTTP, SERVER_NAME, client_config as tls_client_config};
 use quorate_pki::{CertTime, Credentials, ExpectedNode, Identity, Role};
 use quorate_protocol::types::{ClusterId, DiskId, NodeId};
-use quorate_protocol::wire::{Hello, Kind};
+use quorate_protocol::wire::{Hello, Kind, encode_control};
 
 use super::fixture::*;
 use crate::*;
@@ -149,6 +149,20 @@ async fn connect_without_hello(fixture: &Fixture, server: &TestServer) -> quinn:
     let endpoint = bind(loopback(), None, None).unwrap();
     let config = fixture.client_config(client(), ConnectionPurpose::Client);
     endpoint.connect_with(config, server.address, SERVER_NAME).unwrap().await.unwrap()
+}
+
+#[tokio::test]
+async fn hello_of_a_later_version_with_more_fields_is_accepted() {
+    let fixture = Fixture::new();
+    let server = fixture.serve(echo);
+    let later = encode_control(&(Hello { version_max: u8::MAX, ..hello(None) }, "a new field"));
+    let connection = connect_without_hello(&fixture, &server).await;
+    let (mut send, mut receive) = connection.open_bi().await.unwrap();
+    send.write_chunk(frame(Kind::Hello, 0, later)).await.unwrap();
+    let expected = encode_control(&hello(Some(SERVER)));
+    let mut reply = vec![0; quorate_protocol::wire::HEADER_BYTES + expected.len()];
+    within("the reply", receive.read_exact(&mut reply)).await.unwrap();
+    assert!(reply.ends_with(&expected));
 }
 
 #[tokio::test]
