@@ -216,3 +216,23 @@ fn get_version(rest: &mut &[u8]) -> Option<MemberVersion> {
     let generation = BootGeneration::new(rest.try_get_u64().ok()?);
     Some(MemberVersion::new(generation, rest.try_get_u32().ok()?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_bytes_pin_the_datagram() {
+        let (node, version) = (NodeId::new(9), MemberVersion::new(BootGeneration::new(4), 5));
+        let digests = GossipDigests { roster: 6, layout: 7, table: 8 };
+        let mut datagram = DatagramBuilder::new(MessageKind::PingReq(node), 2, version, digests);
+        datagram.add(&MemberUpdate { node, version, state: MemberState::Suspect, accuser: NodeId::new(10) });
+        let hex = datagram.finish().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        let expected = concat!(
+            "010300000002000000000000000400000005000000000000000600000000000000070000000000000008",
+            "00000000000000000000000000000009",
+            "01000000000000000000000000000000090000000000000004000000050000000000000000000000000000000a"
+        );
+        assert_eq!(hex, expected);
+    }
+}

@@ -7,37 +7,40 @@
 //! ```text
 //!   QUORATE_FUZZ_ROUNDS=50000000 cargo nextest run --release -p quorate-protocol --test fuzz
 //! ```
+//!
+//! The valid messages are also golden tests: `encodings.txt` pins their bytes.
 
 #![expect(clippy::disallowed_methods, reason = "the environment selects seed and rounds")]
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
-use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeState};
+use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeReport, PurgeState, PurgeStatus};
 use quorate_protocol::register::{
     Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
 };
 use quorate_protocol::replica::{ChangeLog, DueIndex, ItemKey};
-use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster};
+use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings};
 use quorate_protocol::types::{
-    ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Histogram, Hlc, NodeId, PartitionId, Seconds,
-    Strictness, WallTime, WriteId,
+    ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WallTime,
+    WriteId,
 };
 use quorate_protocol::version::{
     CausalContext, ConflictPolicy, Dot, ItemHeader, Receipt, RequestFingerprint, Siblings, TokenKey, TokenKeys,
     Version, checksum,
 };
 use quorate_protocol::wire::{
-    AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, Decision, DiffReply, DiffRequest, DiskEpoch,
-    EncodedItems, EncodedPage, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder, GetReply,
-    GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult, KeysReply, Kind,
+    self, AbsentMember, Body, ClusterSpec, CompareReply, CompareRequest, Cursor, Decision, DiffReply, DiffRequest,
+    DiskEpoch, EncodedItems, EncodedPage, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, FrameDecoder,
+    GetReply, GetRequest, HEADER_BYTES, Header, Hello, InspectReply, InspectRequest, InspectResult, KeysReply, Kind,
     MergeReplies, MergeRequest, NodeState, NodeStatsReply, NodeStatus, OperationCounts, PageStatus, PreReadReply,
     PreReadRequest, PrepareRequest, PutReply, PutRequest, RangeDigestReply, RangeDigestRequest, RangeReply,
     RangeRequest, ReadReply, ReadRequest, ReadResult, ScanReply, ScanRequest, ScannedItem, ShardStatsReply,
-    StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, buckets_of,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    StoredCopies, StoredCopy, TableRecord, UpdateReply, UpdateRequest, ViewReply, Vote, WriteMode, decode_control,
+    decode_with_layout, encode_control, encode_with_layout,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -51,8 +54,17 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("the variable must be a number"))
 }
 
+/// Asserts that the hashes of `corpus` are the lines of `family` in `encodings.txt`.
+fn assert_pinned(family: &str, corpus: &[Vec<u8>]) {
+    let line = |(at, bytes): (usize, &Vec<u8>)| format!("{family} {at} {:016x}", xxhash_rust::xxh3::xxh3_64(bytes));
+    let found: Vec<_> = corpus.iter().enumerate().map(line).collect();
+    let pinned = include_str!("encodings.txt").lines().filter(|line| line.split(' ').next() == Some(family));
+    assert!(pinned.eq(found.iter().map(String::as_str)), "these differ from encodings.txt:\n{}", found.join("\n"));
+}
+
 /// Mutates the corpus and hands every result to the target, which must not panic.
-fn fuzz(corpus: &[Vec<u8>], target: impl Fn(&Bytes)) {
+fn fuzz(family: &str, corpus: &[Vec<u8>], target: impl Fn(&Bytes)) {
+    assert_pinned(family, corpus);
     let seed = number("QUORATE_FUZZ_SEED", 1);
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     for valid in corpus {
@@ -198,7 +210,7 @@ fn frames() {
     let header = Header::new(Kind::Put, 9, 100, LayoutId::new(1, 2));
     let one = Frame::new(header, body!(put()).into()).to_bytes().to_vec();
     let two = [one.clone(), Frame::new(header.as_forwarded(), Bytes::new()).to_bytes().to_vec()].concat();
-    fuzz(&[one, two], |bytes| {
+    fuzz("frames", &[one, two], |bytes| {
         let mut decoder = FrameDecoder::new(BYTES_MAX);
         for chunk in bytes.chunks(100) {
             decoder.extend(chunk);
@@ -220,7 +232,7 @@ fn client_requests() {
         use_quorum: true,
     };
     let inspect = InspectRequest { address: address() };
-    fuzz(&[body!(put()), body!(get), body!(scan), body!(inspect)], |bytes| {
+    fuzz("client_requests", &[body!(put()), body!(get), body!(scan), body!(inspect)], |bytes| {
         drop(InspectRequest::decode(bytes.clone()));
         if let Ok(put) = PutRequest::decode(bytes.clone()) {
             assert_eq!(body!(put).len(), bytes.len());
@@ -233,7 +245,7 @@ fn client_requests() {
 
 #[test]
 fn linearizable_writes_and_votes() {
-    let (now, receipt_window) = (WallTime::from_millis(5), std::time::Duration::from_secs(1));
+    let (now, receipt_window) = (WallTime::from_millis(5), Duration::from_secs(1));
     let clock = RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
     let (write_id, revision) = (WriteId::generate(now, 1), Revision::default());
     let [put, add] = [Change::put("1"), Change::add(1)]
@@ -249,15 +261,19 @@ fn linearizable_writes_and_votes() {
     let record = state.clone().into_proposal(&address(), known, &clock).to_record();
     let vote = Vote { granted: true, promised: ballot, record };
     assert_eq!(UpdateReply::decode_for(&put, reply.to_body()).as_ref(), Ok(&reply));
-    fuzz(&[body!(put), body!(add), body!(reply), body!(prepare), body!(vote)], |bytes| {
-        if let Ok(update) = UpdateRequest::decode(bytes.clone()) {
-            assert_eq!(update.to_body(), bytes);
-            state.clone().apply(&update, false, &clock);
-        }
-        drop(UpdateReply::decode_for(&put, bytes.clone()));
-        drop(PrepareRequest::decode(bytes.clone()));
-        drop(Vote::decode(bytes.clone()).map(|vote| Siblings::decode(&vote.record)));
-    });
+    fuzz(
+        "linearizable_writes_and_votes",
+        &[body!(put), body!(add), body!(reply), body!(prepare), body!(vote)],
+        |bytes| {
+            if let Ok(update) = UpdateRequest::decode(bytes.clone()) {
+                assert_eq!(update.to_body(), bytes);
+                state.clone().apply(&update, false, &clock);
+            }
+            drop(UpdateReply::decode_for(&put, bytes.clone()));
+            drop(PrepareRequest::decode(bytes.clone()));
+            drop(Vote::decode(bytes.clone()).map(|vote| Siblings::decode(&vote.record)));
+        },
+    );
 }
 
 #[test]
@@ -269,7 +285,7 @@ fn client_replies() {
     let inspect_reply = |found| InspectReply { result: found, unverified: true, hinted: false };
     let item_header = inspect_reply(InspectResult::Header(ItemHeader::extract(&item().to_record()).unwrap()));
     let unreadable = inspect_reply(InspectResult::Unreadable("why".to_owned()));
-    fuzz(&[body!(got), body!(put), body!(page), body!(item_header), body!(unreadable)], |bytes| {
+    fuzz("client_replies", &[body!(got), body!(put), body!(page), body!(item_header), body!(unreadable)], |bytes| {
         if let Ok(InspectReply { result: InspectResult::Header(item_header), .. }) = InspectReply::decode(bytes.clone())
         {
             let lengths = ItemHeader::value_lengths(&item_header);
@@ -298,7 +314,7 @@ fn replication() {
     let uses = [(dot(1, 4), RequestFingerprint::new(7, 1)), (dot(3, 9), RequestFingerprint::new(0, 0))];
     let pre_read_reply = PreReadReply::encode_frame(header, &uses, &found).slice(HEADER_BYTES..).to_vec();
     let corpus = [body!(merge), body!(read), body!(some), body!(found), body!(item_header), body!(partial), vec![1]];
-    fuzz(&[&corpus[..], &[body!(pre_read), pre_read_reply]].concat(), |bytes| {
+    fuzz("replication", &[&corpus[..], &[body!(pre_read), pre_read_reply]].concat(), |bytes| {
         if let Ok(merge) = MergeRequest::decode(bytes.clone()) {
             drop(quorate_protocol::replica::decode_verified(&merge.address, &merge.record));
         }
@@ -329,7 +345,7 @@ fn ranges() {
         RangeDigestRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9, grouping };
     let reply =
         RangeDigestReply { unverified: true, keys: KeysReply { status: PageStatus::More, items: vec![(key, 5); 3] } };
-    fuzz(&[body!(range), page, body!(digest_range), body!(reply)], |bytes| {
+    fuzz("ranges", &[body!(range), page, body!(digest_range), body!(reply)], |bytes| {
         if let Ok(range) = RangeRequest::decode(bytes.clone()) {
             drop(range.clone().within_prefix().after(&Cursor::after(range.until)));
         }
@@ -361,7 +377,7 @@ fn exchanges() {
     let items = (1..9).map(|at: u8| ListedItem::of(Bytes::from(vec![1, at, at, 3, 4, 5, 6, 7, 8]), &[at]));
     tree.finish_page(items.collect(), false, 6);
     let stored = tree.to_record(metadata).unwrap().to_vec();
-    fuzz(&[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
+    fuzz("exchanges", &[body!(compare), body!(compared), body!(keys), body!(listed), stored], |bytes| {
         drop(CompareRequest::decode(bytes.clone()));
         drop(CompareReply::decode(bytes.clone()));
         drop(DiffRequest::decode(bytes.clone()));
@@ -376,7 +392,7 @@ fn exchanges() {
 fn records_tokens_and_keys() {
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().to_vec();
     let (row, log_entry) = (DueIndex::Purge.row_key(9, &key).to_vec(), [&[5; 9][..], &[0, 0, 0, 1], &[4; 66]].concat());
-    fuzz(&[item().to_record().to_vec(), token().to_vec(), key, row, log_entry], |bytes| {
+    fuzz("records_tokens_and_keys", &[item().to_record().to_vec(), token().to_vec(), key, row, log_entry], |bytes| {
         if let Ok(item) = Siblings::decode(bytes) {
             assert_eq!(item.to_record(), bytes, "an accepted record is canonical");
         }
@@ -419,8 +435,8 @@ fn control() {
     let layout = Layout::verified(&view.roster, view.parameters, view.layout).unwrap();
     let failure = Failure { stored: stored().copies, ..Failure::new(FailureCode::QuorumNotMet, "1 of 2") };
     let state = NodeState { node: NodeId::new(1), name: "n1".to_owned(), spec: Some(spec.clone()) };
-    let times = Histogram::<Seconds>::default();
-    let verb = OperationCounts { started: 9, succeeded: 7, failed: 2, times: buckets_of(&times) };
+    let times = vec![wire::HistogramBucket { up_to: 1_000, count: 7 }; 3];
+    let verb = OperationCounts { started: 9, succeeded: 7, failed: 2, times };
     let shard = ShardStatsReply { gets: verb.clone(), puts: verb, ..ShardStatsReply::default() };
     let epochs = vec![DiskEpoch { process: 7, counter: 3 }; 3];
     let absent = AbsentMember { node: NodeId::new(4), timed_out: true, epochs: epochs.clone() };
@@ -445,8 +461,8 @@ fn control() {
         encode_control(&EpochCheckReply { unknown: epochs.clone(), absent: vec![absent; 2] }).to_vec(),
         encode_control(&EpochCheck { current: DiskEpoch { process: 9, counter: 2 }, previous: epochs }).to_vec(),
     ];
-    fuzz(&corpus, |bytes| {
-        drop(decode_control::<Hello>(bytes, "hello"));
+    fuzz("control", &corpus, |bytes| {
+        drop(Hello::decode(bytes));
         drop(decode_control::<Failure>(bytes, "error"));
         drop(decode_control::<NodeState>(bytes, "state"));
         drop(decode_control::<NodeStatus>(bytes, "status"));
@@ -463,4 +479,123 @@ fn control() {
             drop(Layout::resolve(spec.layout, record, &spec.roster, spec.parameters));
         }
     });
+}
+
+#[test]
+fn kind_and_failure_numbers_are_pinned() {
+    let kinds = Kind::ALL.iter().map(|kind| format!("kind {kind:?} {}", kind.as_u8()));
+    let codes = FailureCode::ALL.map(|code| format!("failure {} {}", code.as_str(), encode_control(&code)[0]));
+    let found = kinds.chain(codes).collect::<Vec<_>>().join("\n");
+    assert!(include_str!("encodings.txt").contains(&format!("\n\n{found}\n\n")), "not in encodings.txt:\n{found}");
+}
+
+#[test]
+fn write_modes_are_pinned() {
+    let modes = [WriteMode::Put, WriteMode::Delete, WriteMode::DeleteCurrent, WriteMode::Replace, WriteMode::Patch];
+    assert_pinned("write_modes", &modes.map(|mode| body!(PutRequest { mode, ..put() })));
+}
+
+#[test]
+fn handoff_and_transfer_messages_are_pinned() {
+    let (partition, record) = (PartitionId::new(3), item().to_record());
+    let known = ProposalId { ballot: Ballot::from_bits(7), counter: 1 };
+    let corpus = [
+        body!(wire::HintRequest { target: NodeId::new(4), address: address(), record: record.clone() }),
+        body!(MergeReplies { reply: wire::MergeReply { fsynced: true }, other_correlations: vec![5, 6] }),
+        body!(wire::PageRequest { partition, after: "a".into() }),
+        body!(wire::PageReply { more: true, items: vec![("b".into(), record)] }),
+        body!(wire::BulkRepair { partition }),
+        body!(wire::PeekRequest { address: address(), known }),
+    ];
+    assert_pinned("transfer", &corpus);
+}
+
+#[test]
+fn administrative_messages_are_pinned() {
+    let (node, timeout, name) = (NodeId::new(4), Duration::from_millis(1_500), || "t".to_owned());
+    let settings = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(2), versions: Some(3) };
+    let target = wire::ReachTarget { node, address: "kv.example:7400".parse().unwrap(), shard_ports: vec![7401] };
+    let copy = wire::PartitionCopy {
+        partition: PartitionId::new(3),
+        bytes: 5,
+        role: "owner".to_owned(),
+        unverified: false,
+        is_moving: true,
+        waits_for: vec![node],
+    };
+    let progress = wire::CompactionProgress {
+        total: 4,
+        done: 3,
+        failed: 2,
+        first_error: Some(name()),
+        reclaimed_bytes: 5,
+        finished: true,
+    };
+    let rotated = TokenKeys { current: TokenKey::new(2, [4; 16]), previous: Some(keys().current) };
+    let corpus = [
+        encode_control(&wire::TableChange { name: name(), expected: Some(Hlc::MAX), settings: Some(settings) }),
+        encode_control(&wire::TableAdminCheck { name: name(), starts_drop: true }),
+        encode_control(&wire::RejoinReply { spec: cluster_spec(), remembers_disk: true }),
+        encode_control(&wire::RekeyRequest { expected: keys(), keys: rotated }),
+        encode_control(&wire::ReachRequest { targets: vec![target], timeout }),
+        encode_control(&wire::RecordBackupRequest::new("s3://b", "id", timeout)),
+        encode_control(&wire::NodeMoves { layout: LayoutId::new(1, 2), copies: vec![copy] }),
+        encode_control(&[wire::CompactRequest::Start, wire::CompactRequest::Progress]),
+        encode_control(&progress),
+        encode_control(&PurgeReport { members: 2, wall_time: WallTime::from_millis(3), disturbed: true }),
+        encode_control(&node_status()),
+    ];
+    assert_pinned("administration", &corpus.map(Vec::from));
+}
+
+fn node_status() -> NodeStatus {
+    let (node, time) = (NodeId::new(1), WallTime::from_millis(2));
+    let peer = wire::PeerStatus {
+        node,
+        name: "n2".to_owned(),
+        address: "[::1]:7400".parse().unwrap(),
+        connected: true,
+        error: Some("error".to_owned()),
+        liveness: "alive".to_owned(),
+    };
+    let status = PurgeStatus {
+        state: PurgeState { cut: Hlc::MAX, ..PurgeState::default() },
+        epochs_to_go: 3,
+        blocked_by: vec![(node, PurgeBlocker::Requests)],
+        slowest_clock: Some((node, time)),
+    };
+    let (purge_after, horizon_age) = (Duration::from_secs(4), Some(Duration::from_secs(5)));
+    let backup = wire::BackupStatus { repository: "s3://b".to_owned(), id: "id".to_owned(), started: time, age_ms: 6 };
+    NodeStatus {
+        node,
+        name: "n1".to_owned(),
+        version: "0.2.0".to_owned(),
+        cluster: Some(ClusterId::new(7)),
+        layout: Some(LayoutId::new(8, 9)),
+        role: "member".to_owned(),
+        partitions: 10,
+        partitions_total: 11,
+        shards: 12,
+        durability: "sync".to_owned(),
+        unverified: true,
+        disk_level: "normal".to_owned(),
+        disk_free: 13,
+        disk_reserve: 14,
+        stored_bytes: 15,
+        live_bytes: 16,
+        obsolete_bytes: 17,
+        hints: 18,
+        hint_bytes: 19,
+        key_hints: 20,
+        repair_age_ms: Some(21),
+        unrepaired_partitions: 22,
+        clock_skew_ms: -23,
+        uptime_s: 24,
+        generation: BootGeneration::new(25),
+        peers: vec![peer],
+        resolve_errors: vec!["unknown".to_owned()],
+        s3_plain_http: false,
+        purge: Some(wire::PurgeSummary { admitted: true, purge_after, horizon_age, status }),
+        backups: Some(vec![backup]),
+    }
 }
