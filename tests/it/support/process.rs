@@ -16,6 +16,7 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_quorate");
 /// A restartable child process. All its runs append to the same log file.
 #[derive(Debug)]
 pub(crate) struct Process {
+    program: PathBuf,
     arguments: Vec<OsString>,
     directory: PathBuf,
     log: PathBuf,
@@ -32,6 +33,7 @@ impl Process {
     pub(crate) fn new(arguments: impl IntoIterator<Item = impl Into<OsString>>, directory: &Path, log: &Path) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
         Self {
+            program: PROGRAM.into(),
             arguments,
             directory: directory.to_owned(),
             log: log.to_owned(),
@@ -40,6 +42,11 @@ impl Process {
             log_offset: 0,
             child: None,
         }
+    }
+
+    /// Replaces the binary, effective at the next start.
+    pub(crate) fn set_program(&mut self, program: &str) {
+        self.program = program.into();
     }
 
     /// Adds an argument, effective at the next start.
@@ -65,11 +72,11 @@ impl Process {
         let output = OpenOptions::new().create(true).append(true).open(&self.log).expect("failed to open the log");
         let errors: File = output.try_clone().expect("failed to duplicate the log handle");
         let mut command = match self.files_max {
-            None => Command::new(PROGRAM),
+            None => Command::new(&self.program),
             Some(files_max) => {
                 // The shell sets the limit and then execs the binary, so the process ID stays the same.
                 let mut shell = Command::new("sh");
-                shell.args(["-c", &format!("ulimit -n {files_max} && exec \"$0\" \"$@\"")]).arg(PROGRAM);
+                shell.args(["-c", &format!("ulimit -n {files_max} && exec \"$0\" \"$@\"")]).arg(&self.program);
                 shell
             }
         };
