@@ -1,20 +1,16 @@
-//! Backup repositories: corrupt files, pruning, the stored format and another S3 server.
+//! Backup repositories: corrupt files, pruning and another S3 server.
 
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::SystemTime;
 
 use serde_json::{Value as Json, json};
 
 use crate::clock_skew::clock_shim;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_same, id, random_bytes};
-use crate::support::command::shell;
 use crate::support::s3::S3Client;
 use crate::support::s3_proxy::S3Request;
 use crate::wait_for;
-
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/backup-format-1");
 
 /// Replaces twenty items and an object, backs them up, and returns the ID of the backup.
 fn write_and_back_up(source: &Site, repository: &Repository, seed: u64) -> String {
@@ -209,45 +205,6 @@ fn prune_removes_an_unfinished_backup_after_seven_days() {
         prune.env("WALL_CLOCK_AHEAD", (days * 24 * 3600).to_string()).run().expect_code(0);
         assert_eq!(repository.files(""), expected, "after {days} days");
     }
-}
-
-#[test]
-fn format_1_fixture_restores() {
-    let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
-    shell(&format!("cp -r '{FIXTURE}/.' . && chmod 600 backup.key"), repository.dir.path()).expect_code(0);
-    let expected: Json = serde_json::from_slice(&fs::read(format!("{FIXTURE}/expected.json")).unwrap()).unwrap();
-    let mut contents: Vec<String> = serde_json::from_value(expected["contents"].clone()).unwrap();
-    // No TTL exceeds ten years, which the fixture may outlive.
-    let now = humantime::format_rfc3339(SystemTime::now()).to_string();
-    contents.retain(|line| line.split_once("\"expires_at\":\"").is_none_or(|(_, time)| *time > *now));
-
-    repository.run("verify --read-data");
-    let target = Site::small();
-    target.restore(&repository, "latest");
-    assert_same(&target.contents(), &contents);
-    S3Client::new(target.s3.http.address, &expected["key"]).request("GET", "/photos/tiny", None, &[]).expect(200);
-    target.cluster.http(0).with_token(expected["token"].as_str()).get("/v1/kv/default/empty").expect(200);
-}
-
-/// Writes the directory [`FIXTURE`], which must not exist: `cargo test --test it -- --ignored write_format_fixture`.
-///
-/// The fixture of a released format must never change. A new format gets a new directory and a new test.
-#[test]
-#[ignore = "writes to the source tree"]
-fn write_format_fixture() {
-    let (source, repository) = (Site::small(), Repository::local());
-    source.fill_with_every_kind();
-    source.fill("t", 0..3, 0);
-    source.run("lock released -- true");
-    source.run("access grant shop read table:default bucket:photos");
-    let (key, token) = (source.run("access key add shop --json").json(), source.run("access token add shop").text());
-    source.create(&repository);
-    source.fill("t", 2..4, 1);
-    source.run("delete k0 --table t");
-    source.create(&repository);
-    shell(&format!("mkdir '{FIXTURE}' && cp -r . '{FIXTURE}'"), repository.dir.path()).expect_code(0);
-    let expected = json!({ "contents": source.contents(), "key": key, "token": token.trim() });
-    fs::write(format!("{FIXTURE}/expected.json"), format!("{expected:#}\n")).unwrap();
 }
 
 /// A child process that is killed on drop.

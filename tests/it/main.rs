@@ -22,7 +22,8 @@
 //! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
 //! | `import_export` | Import and export of real data |
 //! | `backup`, `backup_restore` | Creating and restoring backups |
-//! | `backup_repository` | Verifying and pruning backups, corrupt repositories, and the repository format |
+//! | `backup_repository` | Verifying and pruning backups, and corrupt repositories |
+//! | `release_fixtures` | The data directories, backups and exports of released versions |
 //! | `backup_real_data` | A backup of real data under faults, restored into another cluster |
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
 //! | `ttl` | Expiry of values |
@@ -32,7 +33,7 @@
 //! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `rejoin` | Members that return with an empty disk |
-//! | `readiness` | `/readyz` and rolling restarts |
+//! | `readiness` | `/readyz`, rolling restarts and upgrades |
 //! | `port_mapping` | Clients that reach only one port of a seed |
 //! | `addresses` | Host names, members that change their addresses, and the reachability check |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
@@ -116,6 +117,7 @@ mod rebalance;
 mod rebalance_speed;
 mod records_rows;
 mod rejoin;
+mod release_fixtures;
 mod s3;
 mod sd_notify;
 mod sets;
