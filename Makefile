@@ -42,11 +42,11 @@ RELEASE := --release --package quorate --test it
 ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_)/)
-LONG_PROCESS := test(/^(bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/)
+LONG_PROCESS := test(/^(release_artifacts::|bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/)
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
-	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim
+	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -75,10 +75,16 @@ image: deps ## build a container image with docker, podman or buildah; IMAGE set
 	cargo build --release $(LOCKED)
 	deploy/image "$(or $(CARGO_TARGET_DIR),target)/release/quorate" "$(IMAGE)"
 
+release: deps-release ## build the package, a tarball, the image and the Python wheel in target/dist, with checksums
+	cargo build --release --locked
+	mkdir -p target
+	rm -rf target/dist
+	deploy/release "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/dist
+
 deps: ## install missing compilers and compile RocksDB, once per machine
 	@.ci/deps build
 
-deps-compilers deps-test deps-system deps-package deps-etcd deps-manifests deps-s3:
+deps-compilers deps-test deps-system deps-package deps-etcd deps-manifests deps-s3 deps-release:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.

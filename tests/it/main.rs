@@ -23,6 +23,7 @@
 //! | `import_export` | Import and export of real data |
 //! | `backup`, `backup_restore` | Creating and restoring backups |
 //! | `backup_repository` | Verifying and pruning backups, and corrupt repositories |
+//! | `release_artifacts` | The output of `make release` |
 //! | `release_fixtures` | The data directories, backups and exports of released versions |
 //! | `backup_real_data` | A backup of real data under faults, restored into another cluster |
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
@@ -117,6 +118,7 @@ mod rebalance;
 mod rebalance_speed;
 mod records_rows;
 mod rejoin;
+mod release_artifacts;
 mod release_fixtures;
 mod s3;
 mod sd_notify;
