@@ -125,11 +125,8 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     ("record get", &[("quorate record get ann --table carts", "Print the attributes, with concurrent updates merged")]),
-    ("record put", &[("quorate record put ann bread=1 --table carts", "Replace the record with a single attribute")]),
-    (
-        "record set",
-        &[("quorate record set ann bread=2 'milk=1 l' --table carts", "Set two attributes and keep the others")],
-    ),
+    ("record put", &[("quorate record put ann bread:=1 --table carts", "Replace the record with a single attribute")]),
+    ("record set", &[("quorate record set ann bread:=2 'milk=1 l' --table carts", "Set a number and a string")]),
     ("record unset", &[("quorate record unset ann milk --table carts", "Remove one attribute")]),
     (
         "row put",

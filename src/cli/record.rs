@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Record, WriteResult};
-use serde_json::json;
+use quorate_client::{AttributeValue, Attributes, Record, WriteResult};
+use serde::Serialize;
 
 use super::address::AddressArgs;
 use super::connection::Connector;
-use super::exit_code::{CommandOutcome, UsageError};
+use super::exit_code::CommandOutcome;
 use super::output;
 use super::put::parse_ttl;
 use super::request::{RequestArgs, replica_count_parser};
@@ -26,7 +26,7 @@ pub(crate) struct RecordArgs {
 /// The subcommands of `quorate record`.
 #[derive(Debug, Subcommand)]
 enum RecordCommand {
-    /// Print a record as NAME=VALUE lines.
+    /// Print a record as NAME=VALUE or NAME:=JSON lines.
     ///
     /// The exit code is 4 if the record does not exist. --json also shows the expiry time.
     Get(RecordGetArgs),
@@ -55,9 +55,9 @@ struct RecordGetArgs {
 struct RecordSetArgs {
     #[command(flatten)]
     address: AddressArgs,
-    /// Attributes to write.
-    #[arg(value_name = "NAME=VALUE", required = true)]
-    attributes: Vec<String>,
+    /// Attributes to write: NAME=VALUE for a string, or NAME:=JSON for any JSON value.
+    #[arg(value_name = "NAME=VALUE", required = true, value_parser = parse_attribute)]
+    attributes: Vec<(String, AttributeValue)>,
     #[command(flatten)]
     change: RecordWriteArgs,
 }
@@ -87,10 +87,18 @@ struct RecordWriteArgs {
     request: RequestArgs,
 }
 
+/// The output of `quorate record get --json`. Building a `serde_json::Value` instead would round numbers.
+#[derive(Serialize)]
+struct RecordJson {
+    attributes: Attributes,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at: Option<String>,
+}
+
 /// Runs `quorate record`.
 ///
 /// # Errors
-/// Fails if an attribute is not in the form `NAME=VALUE` or the request fails.
+/// Fails if the address is invalid or the request fails.
 pub(crate) fn run(args: &RecordArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     match &args.command {
         RecordCommand::Get(args) => get(args, connector),
@@ -115,28 +123,36 @@ fn get(args: &RecordGetArgs, connector: &Connector) -> anyhow::Result<CommandOut
         return Ok(CommandOutcome::NotFound);
     };
     if args.request.json {
-        let mut output = json!({ "attributes": attributes.to_json() });
-        if let Some(expiry) = attributes.expires_at() {
-            output["expires_at"] = output::format_time(expiry).into();
-        }
-        output::print_json(&output)?;
+        let record = RecordJson { expires_at: attributes.expires_at().map(output::format_time), attributes };
+        output::print(format!("{}\n", serde_json::to_string(&record)?).as_bytes())?;
     } else {
-        let lines: Vec<_> = attributes.iter().map(|(name, value)| [name.as_bytes(), b"=", value].concat()).collect();
-        output::print_lines(lines.into_iter().map(Into::into).collect::<Vec<_>>().iter(), None)?;
+        let lines: Vec<_> = attributes.iter().map(|(name, value)| format_attribute(name, value).into()).collect();
+        output::print_lines(lines.iter(), None)?;
     }
     Ok(CommandOutcome::Success)
 }
 
+/// Formats an attribute as `NAME=TEXT` if that is one unambiguous line, and otherwise as `NAME:=JSON`.
+fn format_attribute(name: &str, value: &AttributeValue) -> String {
+    match value.parse::<String>() {
+        Ok(text) if !name.ends_with(':') && !text.contains(char::is_control) => format!("{name}={text}"),
+        _ => format!("{name}:={}", value.as_json()),
+    }
+}
+
+/// Parses `NAME=TEXT` or `NAME:=JSON`, the syntax of `HTTPie`.
+fn parse_attribute(text: &str) -> Result<(String, AttributeValue), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE for a string, or NAME:=JSON")?;
+    Ok(match name.strip_suffix(':') {
+        Some(name) => (name.to_owned(), AttributeValue::from_json(value).map_err(|error| error.to_string())?),
+        None => (name.to_owned(), value.into()),
+    })
+}
+
 fn set(args: &RecordSetArgs, connector: &Connector, replace: bool) -> anyhow::Result<CommandOutcome> {
-    let split = |text: &'_ String| {
-        let (name, value) =
-            text.split_once('=').ok_or_else(|| format!("invalid attribute {text:?}; expected NAME=VALUE"))?;
-        Ok((name.to_owned(), value.to_owned()))
-    };
-    let attributes = args.attributes.iter().map(split).collect::<Result<Vec<_>, _>>().map_err(UsageError)?;
     update(&args.address, &args.change, connector, |record| {
         let record = if replace { record.replace_all() } else { record };
-        attributes.iter().fold(record, |record, (name, value)| record.set(name, value.clone()))
+        args.attributes.iter().fold(record, |record, (name, value)| record.set(name, value.clone()))
     })
 }
 

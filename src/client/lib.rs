@@ -161,7 +161,7 @@ pub use keys::KeysPage;
 pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use policy_session::PolicySession;
-pub use quorate_model::records::{Attributes, RecordError};
+pub use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
 pub use quorate_pki::Credentials;

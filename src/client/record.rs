@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore as _, QuorumOptions};
-use quorate_model::records::{Attributes, RecordUpdate};
+use quorate_model::records::{AttributeValue, Attributes, RecordUpdate};
 use quorate_protocol::types::{Address, Strictness};
 
 use crate::error::ClientError;
@@ -18,9 +17,11 @@ use crate::versions::WriteResult;
 /// ```no_run
 /// # async fn example(client: &quorate_client::Client, cart: quorate_protocol::types::Address)
 /// #     -> Result<(), Box<dyn std::error::Error>> {
-/// client.record(cart.clone()).set("bread", "2").remove("milk").send().await?;
+/// let tags = quorate_client::AttributeValue::new(&["gift", "urgent"])?;
+/// client.record(cart.clone()).set("bread", 2).set("tags", tags).remove("milk").send().await?;
 /// if let Some(attributes) = client.record(cart).get().await? {
-///     println!("{:?} loaves", attributes.get("bread"));
+///     let loaves: u32 = attributes.get("bread").ok_or("no bread")?.parse()?;
+///     println!("{loaves} loaves");
 /// }
 /// # Ok(())
 /// # }
@@ -44,8 +45,8 @@ impl<'a> Record<'a> {
         Self { shared, address, changes: RecordUpdate::default(), options, ttl: None, timeout }
     }
 
-    /// Makes this update set a named attribute of the item to the given value.
-    pub fn set(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
+    /// Sets an attribute to a string, an integer, a boolean or any other [`AttributeValue`].
+    pub fn set(mut self, name: impl Into<String>, value: impl Into<AttributeValue>) -> Self {
         self.changes.set(name, value);
         self
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use axum::http::StatusCode;
-use quorate_model::records::{ATTRIBUTES_MAX, NAME_BYTES_MAX};
+use quorate_model::records::{ATTRIBUTES_MAX, DEPTH_MAX, NAME_BYTES_MAX};
 use quorate_model::row::FAMILY_BYTES_MAX;
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 use quorate_protocol::wire::FailureCode;
@@ -97,7 +97,7 @@ impl OpenApiDocument {
                 "responses": {"Error": {
                     "description": "The request failed. The message gives the cause and the remedy.",
                     "headers": {ETAG: {"schema": header_schema(ETAG)}, WRITE_ID: {"schema": header_schema(WRITE_ID)}},
-                    "content": {JSON: {"schema": {"$ref": "#/components/schemas/Error"}}},
+                    "content": {JSON: {"schema": schema_ref("Error")}},
                 }},
                 "securitySchemes": {
                     "token": {"type": "http", "scheme": "bearer", "description": "From `quorate access token add`."},
@@ -139,6 +139,8 @@ impl Schemas {
         self.response.subschema_for::<E>();
         let mut all = self.request.take_definitions(true);
         all.extend(self.response.take_definitions(true));
+        all.insert("Attributes".into(), attributes_schema());
+        all.insert("RecordUpdate".into(), record_update_schema());
         all.into()
     }
 }
@@ -234,11 +236,13 @@ impl OperationSpec {
             (Route::Record, method) => Self {
                 summary: match method {
                     "PUT" => "Replace all attributes of a record",
-                    _ => "Update attributes of a record; null removes an attribute, and omitted ones are unchanged",
+                    _ => "Set or remove attributes of a record, and keep the others",
                 },
                 query: Some(&parameter_names::RECORD_UPDATE),
                 headers: parameter_names::MODEL_HEADERS,
-                body: Some(json!({JSON: {"schema": attributes_schema(method == "PATCH")}})),
+                body: Some(
+                    json!({JSON: {"schema": schema_ref(if method == "PUT" { "Attributes" } else { "RecordUpdate" })}}),
+                ),
                 ..Self::write(schemas)
             },
             (Route::Row | Route::Cell, "DELETE") => Self {
@@ -422,25 +426,32 @@ impl OperationSpec {
     }
 }
 
-/// The pattern of canonical base64: padded, with all unused trailing bits zero.
-const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
-
-/// Returns the schema of a request body that contains record attributes.
-fn attributes_schema(may_be_null: bool) -> Json {
-    let base64 = json!({
-        "type": "object",
-        "required": ["base64"],
-        "properties": {"base64": {"type": "string", "pattern": BASE64}},
-        "additionalProperties": false,
-    });
-    let mut values = vec![json!({"type": "string"}), base64];
-    values.extend(may_be_null.then(|| json!({"type": "null"})));
+/// Returns the schema of a record's `PUT` body.
+fn attributes_schema() -> Json {
     json!({
+        "description": format!("Attributes by name. Each is any JSON value, nested up to {DEPTH_MAX} levels deep."),
         "type": "object",
         "propertyNames": {"minLength": 1, "maxLength": NAME_BYTES_MAX},
-        "additionalProperties": {"anyOf": values},
+        "additionalProperties": true,
         "maxProperties": ATTRIBUTES_MAX,
     })
+}
+
+/// Returns the schema of a record's `PATCH` body.
+fn record_update_schema() -> Json {
+    json!({
+        "description": "The attributes to set and the names to remove. A name cannot be in both.",
+        "type": "object",
+        "properties": {
+            "set": schema_ref("Attributes"),
+            "remove": {"type": "array", "items": {"type": "string", "minLength": 1, "maxLength": NAME_BYTES_MAX}},
+        },
+        "additionalProperties": false,
+    })
+}
+
+fn schema_ref(name: &str) -> Json {
+    json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
 fn text_content() -> Vec<(&'static str, Json)> {

@@ -5,9 +5,9 @@
 //! when the record is read and before its next write. Replicas never do this, because values are opaque to them.
 //!
 //! ```text
-//!   value       1 u8 | flags u8 | seen u64 | [stamp] | count u32 | attribute* | count u32 | history* | evicted u64
+//!   value       2 u8 | flags u8 | seen u64 | [stamp] | count u32 | attribute* | count u32 | history* | evicted u64
 //!               flags: 1 = replaced entirely by this write, 2 = by an earlier write, whose stamp follows `seen`
-//!   attribute   name len u8 | name | flags u8 | [stamp] | [value len u32 | value]
+//!   attribute   name len u8 | name | flags u8 | [stamp] | [JSON len u32 | JSON text]
 //!               flags: 1 = removed, 2 = changed by an earlier write, whose stamp follows
 //!   stamp       HLC u64 | value hash u32 | actor u64 | counter u64
 //!   history     HLC u64 | actor u64 | counter u64
@@ -51,9 +51,9 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use quorate_protocol::types::{ActorId, Hlc, WallTime};
 use quorate_protocol::version::{Dot, VectorEntry, VersionVector};
-use serde_json::{Map, Value};
+use serde::{Serialize, Serializer};
 
-use crate::json;
+pub use self::value::{AttributeValue, AttributeValueError, DEPTH_MAX};
 use crate::timestamp::{StampedValue, WriteStamp};
 
 /// The maximum number of named attributes to which one update may grow an item. Concurrent updates together may exceed
@@ -68,7 +68,7 @@ pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
 /// The expiry time that represents a version without a TTL.
 const NEVER: WallTime = WallTime::from_millis(u64::MAX);
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const REPLACED_BY_THIS_WRITE: u8 = 1;
 const REPLACED_EARLIER: u8 = 2;
 const REMOVED: u8 = 1;
@@ -121,7 +121,7 @@ pub struct Attributes {
 struct AttributeState {
     stamp: WriteStamp,
     /// The attribute's value, or `None` if the attribute was removed.
-    value: Option<Bytes>,
+    value: Option<AttributeValue>,
 }
 
 /// The changes to apply to an item's named attributes in one write. If an attribute is changed twice, the last change
@@ -130,12 +130,12 @@ struct AttributeState {
 pub struct RecordUpdate {
     /// Whether the update replaces the item's entire attribute map, removing every attribute that it does not set.
     pub replace: bool,
-    by_name: BTreeMap<String, Option<Bytes>>,
+    by_name: BTreeMap<String, Option<AttributeValue>>,
 }
 
 impl RecordUpdate {
     /// Sets an attribute to `value`.
-    pub fn set(&mut self, name: impl Into<String>, value: impl Into<Bytes>) {
+    pub fn set(&mut self, name: impl Into<String>, value: impl Into<AttributeValue>) {
         self.by_name.insert(name.into(), Some(value.into()));
     }
 
@@ -166,7 +166,7 @@ impl RecordUpdate {
 
     fn encode(
         &self,
-        mut changed: BTreeMap<&String, &Option<Bytes>>,
+        mut changed: BTreeMap<&String, &Option<AttributeValue>>,
         current: &Attributes,
     ) -> Result<Bytes, RecordError> {
         let is_invalid = |name: &&&String| name.is_empty() || name.len() > NAME_BYTES_MAX;
@@ -204,8 +204,8 @@ impl RecordUpdate {
                 put_stamp(&mut out, *stamp);
             }
             if let Some(value) = value {
-                out.put_u32(u32::try_from(value.len()).unwrap_or(u32::MAX));
-                out.put_slice(value);
+                out.put_u32(u32::try_from(value.as_json().len()).unwrap_or(u32::MAX));
+                out.put_slice(value.as_json().as_bytes());
             }
         }
         out.put_u32(u32::try_from(current.history.len()).unwrap_or(u32::MAX));
@@ -294,12 +294,12 @@ impl Attributes {
 
     /// Returns the value of the attribute `name`, if it exists.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&Bytes> {
+    pub fn get(&self, name: &str) -> Option<&AttributeValue> {
         self.by_name.get(name)?.value.as_ref()
     }
 
     /// Iterates over the attributes in name order.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &AttributeValue)> {
         self.by_name.iter().filter_map(|(name, state)| Some((name.as_str(), state.value.as_ref()?)))
     }
 
@@ -314,12 +314,6 @@ impl Attributes {
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
         Some(self.expiry).filter(|until| (WallTime::from_millis(1)..NEVER).contains(until))
-    }
-
-    /// Returns the attributes as a JSON object, such as `{"color": "red", "photo": {"base64": "/wA="}}`.
-    #[must_use]
-    pub fn to_json(&self) -> Map<String, Value> {
-        self.iter().map(|(name, value)| (name.to_owned(), json::to_json(value))).collect()
     }
 
     /// Returns the hybrid logical clock timestamp of the latest change to the attribute map.
@@ -351,7 +345,8 @@ impl Attributes {
             let stamp = if flags & STAMPED == 0 { write_stamp } else { take_stamp(buf)? };
             let value = if flags & REMOVED == 0 {
                 let len = usize::try_from(buf.try_get_u32().ok()?).ok()?;
-                Some(take_bytes(buf, len)?)
+                // A client can store any bytes as a plain value, and this text is copied into responses.
+                Some(AttributeValue::from_json(str::from_utf8(&take_bytes(buf, len)?).ok()?).ok()?)
             } else {
                 None
             };
@@ -368,6 +363,13 @@ impl Attributes {
         let history = VersionVector::from_sorted(entries.collect::<Option<_>>()?)?;
         let evicted = take_hlc(buf)?;
         buf.is_empty().then_some(Self { replaced_at, by_name, history, evicted, expiry: NEVER })
+    }
+}
+
+/// Serializes the attributes as a JSON object.
+impl Serialize for Attributes {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
     }
 }
 
@@ -401,3 +403,4 @@ fn take_bytes(buf: &mut Bytes, len: usize) -> Option<Bytes> {
 #[cfg(test)]
 mod tests;
 mod update;
+mod value;

@@ -120,7 +120,7 @@ impl ColumnFamily {
 /// The key of a column family's format version record. It sorts before all other keys.
 pub(crate) const FORMAT_KEY: &[u8] = &[0];
 /// The storage format version that this build writes, and the only one that it reads.
-pub(crate) const FORMAT: u16 = 8;
+pub(crate) const FORMAT: u16 = 9;
 
 /// Decodes a format version record, or returns `None` if it is malformed.
 pub(crate) fn parse_format(record: &[u8]) -> Option<u16> {

@@ -247,11 +247,11 @@ fn record_update_drops_removal_markers_below_the_horizon() {
     let http = cluster.http(0);
     let update = |body: &str| http.request("PATCH", "/v1/record/default/k", &[], body.as_bytes()).expect(200);
     let has_marker = || String::from_utf8_lossy(&http.get(STRICT_ITEM).expect(200).body).contains("coupon");
-    update(r#"{"bread": "1", "coupon": "1"}"#);
-    update(r#"{"coupon": null}"#);
+    update(r#"{"set": {"bread": "1", "coupon": "1"}}"#);
+    update(r#"{"remove": ["coupon"]}"#);
     assert!(has_marker());
     wait_for("an update drops the marker", || {
-        update(r#"{"milk": "1"}"#);
+        update(r#"{"set": {"milk": "1"}}"#);
         if has_marker() { Err("the record still has the marker".to_owned()) } else { Ok(()) }
     });
     assert_eq!(http.get("/v1/record/default/k").expect(200).json()["attributes"], json!({"bread": "1", "milk": "1"}));

@@ -202,7 +202,7 @@ fn restore_keeps_write_times_and_table_settings() {
     run("row put row f:price=new --versions 3");
     run("record set ann city=old");
     run("record set other city=new");
-    run("record set other zip=1");
+    run("record set other zip:=[18446744073709551616.10,{}] note:=null");
     cluster.http(0).put("/v1/kv/default/ann?sibling=true", None, &run("get other").stdout).expect(200);
     let read = || {
         let item = cluster.http(1).request("GET", "/v1/kv/default/other", &[("accept", "application/json")], &[]);

@@ -20,6 +20,9 @@ def before_call(context, case, kwargs):
     for name in ("r", "w"):
         if name in query:
             query[name] = min(int(query[name]), REPLICAS)
+    # An attribute cannot be both set and removed.
+    if case.method.upper() == "PATCH" and "remove" in case.body:
+        case.body["remove"] = [name for name in case.body["remove"] if name not in case.body.get("set", {})]
     # A key listing scans all partitions in turn, which is slow on a busy machine.
     if case.path.startswith("/v1/keys/"):
         query["timeout_ms"] = TIMEOUT_MS_MAX

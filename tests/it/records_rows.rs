@@ -26,7 +26,7 @@ fn cart(number: usize) -> Address {
 
 async fn read_cart(client: &Client, number: usize) -> Result<serde_json::Value, String> {
     let read = client.record(cart(number)).r(3).strict().get().await;
-    Ok(read.map_err(|error| error.to_string())?.map(|attributes| attributes.to_json()).into())
+    Ok(read.map_err(|error| error.to_string())?.map(|attributes| serde_json::json!(attributes)).into())
 }
 
 async fn add_to_cart(client: &Client, number: usize, item: &str, note: &str) -> Result<(), String> {
@@ -99,6 +99,10 @@ fn record_commands_update_attributes_and_reject_plain_values() {
     record(&["set", "ann", "bread=2"]).expect_code(0);
     record(&["unset", "ann", "milk", "never there"]).expect_code(0);
     assert_eq!(record(&["get", "ann"]).expect_code(0).text(), "bread=2\nformula=a=b\n");
+    record(&["put", "ann", "a:=[0.10, 1e999]", "b:=null", "c=1\n2"]).expect_code(0);
+    assert_eq!(record(&["get", "ann"]).expect_code(0).text(), "a:=[0.10,1e999]\nb:=null\nc:=\"1\\n2\"\n");
+    assert!(record(&["get", "ann", "--json"]).expect_code(0).text().contains(r#"{"a":[0.10,1e999],"b":null,"#));
+    record(&["set", "ann", "a:=text"]).expect_code(2).expect_stderr(&["not valid JSON"]);
     record(&["put", "ann", "wine="]).expect_code(0);
     let found = record(&["get", "ann", "--json"]).expect_code(0).json();
     assert_eq!(found, serde_json::json!({"attributes": {"wine": ""}}));
@@ -317,7 +321,7 @@ fn http_and_command_line_share_rows_and_records() {
     );
     cluster.http(0).get("/v1/row/sensors/roof/Heat").expect_error(400, "bad_input", &["invalid column family name"]);
 
-    http(0, "PATCH", "/v1/record/default/ann", r#"{"bread": "2", "milk": "1 l"}"#);
+    http(0, "PATCH", "/v1/record/default/ann", r#"{"set": {"bread": "2", "milk": "1 l"}}"#);
     cluster.quorate().args(["record", "unset", "ann", "milk"]).run().expect_code(0);
     assert_eq!(http(1, "GET", "/v1/record/default/ann", ""), serde_json::json!({"attributes": {"bread": "2"}}));
 }

@@ -216,7 +216,7 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
             cluster.http(node).request(method, target, &[], body).expect(200);
         };
         request("PUT", &format!("/v1/kv/{table}/http{ttl}"), b"x");
-        request("PATCH", &format!("/v1/record/{table}/http%20record{ttl}"), br#"{"x": "1"}"#);
+        request("PATCH", &format!("/v1/record/{table}/http%20record{ttl}"), br#"{"set": {"x": "1"}}"#);
         request("PUT", &format!("/v1/record/{table}/http%20whole{ttl}"), br#"{"x": "1"}"#);
         request("PUT", &format!("/v1/cell/{table}/http%20row/heat/celsius{ttl}versions=1"), b"20");
     }
@@ -315,7 +315,7 @@ fn object_tables_reject_settings_and_direct_writes() {
     for (method, target, body) in [
         ("PUT", "/v1/kv/quorate.object-chunks/k", "v"),
         ("DELETE", "/v1/kv/quorate.object-chunks/k", ""),
-        ("PATCH", "/v1/record/quorate.object-chunks/k", r#"{"a": "1"}"#),
+        ("PATCH", "/v1/record/quorate.object-chunks/k", r#"{"set": {"a": "1"}}"#),
         ("PUT", "/v1/cell/quorate.object-chunks/k/a/b", "1"),
     ] {
         http.request(method, target, &[], body.as_bytes()).expect_error(400, "bad_input", &[reason]);

@@ -1,15 +1,16 @@
 //! `/v1/record/{table}/{key}[/{sort}]`: an item with named attributes that can be updated independently.
 //!
 //! ```text
-//!   GET, HEAD                              returns {"attributes": {"bread": "2", "photo": {"base64": "/wA="}}},
-//!                                          plus "expires_at" if the record has a TTL
-//!   PATCH   {"bread": "2", "milk": null}   sets bread, removes milk and keeps all other attributes
-//!   PUT     {"bread": "2"}                 replaces all attributes
+//!   GET, HEAD                                           returns {"attributes": {"bread": 2, "note": null}},
+//!                                                       plus "expires_at" if the record has a TTL
+//!   PATCH   {"set": {"bread": 2}, "remove": ["milk"]}   keeps all other attributes
+//!   PUT     {"bread": 2}                                replaces all attributes
 //! ```
 //!
 //! A record is deleted through `/v1/kv`, like any item. [`quorate_model::records`] describes the encoding and how
 //! concurrent updates are merged.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -18,11 +19,12 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::json;
-use quorate_model::records::{Attributes, RecordError, RecordUpdate};
+use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError, RecordUpdate};
 use quorate_protocol::types::WriteId;
 use quorate_protocol::wire::{FailureCode, GetRequest};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::Route;
@@ -39,16 +41,17 @@ use crate::{Backend, path, reply};
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Record")]
 pub(crate) struct RecordJson {
-    /// The attribute values by name. A value that is not valid UTF-8 is an object with a `base64` field.
-    attributes: Map<String, Value>,
+    /// The attributes by name. Each is any JSON value.
+    #[schemars(with = "Map<String, Value>")]
+    attributes: Attributes,
     /// The time at which the record expires. Absent if it has no TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
 }
 
 impl RecordJson {
-    fn new(attributes: &Attributes) -> Self {
-        Self { attributes: attributes.to_json(), expires_at: attributes.expires_at().map(json::format_time) }
+    fn new(attributes: Attributes) -> Self {
+        Self { expires_at: attributes.expires_at().map(json::format_time), attributes }
     }
 }
 
@@ -73,7 +76,7 @@ async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response
         return Err(ApiError::not_found(reply.token));
     }
     let charge = state.reply_memory.charge(client, reply::response_bytes(&reply, true))?;
-    Ok(reply::page_response(&RecordJson::new(&Attributes::read(&reply.versions)?), charge))
+    Ok(reply::page_response(&RecordJson::new(Attributes::read(&reply.versions)?), charge))
 }
 
 async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
@@ -91,7 +94,7 @@ async fn write_with_id<D: Backend>(
     address.table().require_ordinary("records")?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
     let client = client_identity(parts)?;
-    // Allow for base64, which makes a value a third longer.
+    // Allow for whitespace and escapes, which are not stored.
     let limit = 2 * state.backend.value_bytes_max();
     let buffered = read_body(state, parts, body, limit).await.map_err(|error| match error.code {
         ErrorCode::Failed(FailureCode::TooLarge) => {
@@ -101,7 +104,7 @@ async fn write_with_id<D: Backend>(
         }
         _ => error,
     })?;
-    let changes = parse_changes(&buffered.value, parts.method == Method::PUT)?;
+    let changes = if parts.method == Method::PUT { parse_put(&buffered.value) } else { parse_patch(&buffered.value) }?;
     let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
     let store = HttpItemStore::with_total_timeout(state, client, timeout);
@@ -109,21 +112,60 @@ async fn write_with_id<D: Backend>(
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
-/// Parses a JSON object of attributes into a record update. Unless `replace_all` is set, null removes an attribute.
-fn parse_changes(body: &[u8], replace_all: bool) -> Result<RecordUpdate, ApiError> {
-    let attributes: Map<String, Value> = serde_json::from_slice(body).map_err(|error| {
-        bad_input(format!("the body is not a JSON object of attributes ({error}); send {{\"name\": \"value\"}}"))
+/// The members of a JSON object, with unparsed values so that numbers are not rounded.
+type RawObject<'a> = BTreeMap<String, &'a RawValue>;
+
+/// Parses the body of a `PUT`, which is an object of attributes.
+fn parse_put(body: &[u8]) -> Result<RecordUpdate, ApiError> {
+    let attributes = serde_json::from_slice(body).map_err(|error| {
+        let error = error.to_string();
+        bad_input(format!("the body is not a JSON object of attributes ({error:.200}); send {{\"name\": \"value\"}}"))
     })?;
-    let mut changes = RecordUpdate::default();
-    changes.replace = replace_all;
-    for (name, value) in attributes {
-        match value {
-            Value::Null if !replace_all => changes.remove(name),
-            value => match json::from_json(&value) {
-                Ok(value) => changes.set(name, value),
-                Err(error) => return Err(bad_input(format!("invalid attribute {:?}: {error}", truncate(&name)))),
-            },
+    let mut changes = set_all(&attributes)?;
+    changes.replace = true;
+    Ok(changes)
+}
+
+/// Parses the body of a `PATCH`. It is not a JSON merge patch (RFC 7396), which cannot set an attribute to `null`.
+fn parse_patch(body: &[u8]) -> Result<RecordUpdate, ApiError> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct Patch<'a> {
+        #[serde(borrow)]
+        set: RawObject<'a>,
+        remove: BTreeSet<String>,
+    }
+
+    let invalid = |reason: &str| {
+        bad_input(format!(r#"invalid record update ({reason:.200}); send {{"set": {{"a": 1}}, "remove": ["b"]}}"#))
+    };
+    // Serde would also accept an array of the fields.
+    if !body.trim_ascii_start().starts_with(b"{") {
+        return Err(invalid("not a JSON object"));
+    }
+    let Patch { set, remove } = serde_json::from_slice(body).map_err(|error| invalid(&error.to_string()))?;
+    let mut changes = set_all(&set)?;
+    for name in remove {
+        if set.contains_key(&name) {
+            return Err(bad_input(format!("cannot both set and remove the attribute {:?}", truncate(&name))));
         }
+        changes.remove(name);
+    }
+    Ok(changes)
+}
+
+/// Returns an update that sets all of `attributes`.
+fn set_all(attributes: &RawObject<'_>) -> Result<RecordUpdate, ApiError> {
+    let mut changes = RecordUpdate::default();
+    for (name, json) in attributes {
+        let value = AttributeValue::from_json(json.get()).map_err(|error| {
+            let code = match error {
+                AttributeValueError::InvalidJson(_) => FailureCode::BadInput,
+                AttributeValueError::TooDeep => FailureCode::TooLarge,
+            };
+            ApiError::failed(code, format!("invalid attribute {:?}: {error}", truncate(name)))
+        })?;
+        changes.set(name, value);
     }
     Ok(changes)
 }

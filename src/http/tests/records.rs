@@ -16,24 +16,36 @@ fn patch(body: &serde_json::Value) -> TestRequest {
 fn patch_updates_attributes_and_put_replaces_them() {
     let server = TestServer::open();
     server.send(&get(CART)).assert_error(404, "not_found", &[]);
-    server.send(&patch(&json!({"bread": "2", "photo": {"base64": "/wA="}, "never": null}))).assert_status(200);
-    let json = server.send(&patch(&json!({"milk": "1 l", "photo": null}))).assert_status(200).json();
+    server.send(&patch(&json!({"set": {"bread": "2", "photo": 1}, "remove": ["never"]}))).assert_status(200);
+    let json = server.send(&patch(&json!({"set": {"milk": "1 l"}, "remove": ["photo"]}))).assert_status(200).json();
     assert_eq!(json["versions"], 1);
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"bread": "2", "milk": "1 l"}}));
-    server.send(&put(CART, r#"{"photo": {"base64": "/wA="}}"#)).assert_status(200);
+    server.send(&put(CART, r#"{"photo": null}"#)).assert_status(200);
     assert_eq!(server.backend.last_request().mode, Some(WriteMode::Replace));
-    assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"photo": {"base64": "/wA="}}}));
+    assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"photo": null}}));
     // A record is deleted like any other item.
     server.send(&call("DELETE", "/v1/kv/carts/ann")).assert_status(200);
     server.send(&get(CART)).assert_error(404, "not_found", &[]);
 }
 
 #[test]
+fn any_json_value_survives_later_updates_unchanged() {
+    let server = TestServer::open();
+    let attributes = r#"{"a":123456789012345678901234567890.10,"b":null,"c":{"z":[true,1e999],"base64":"%"}}"#;
+    server.send(&call("PATCH", CART).body(format!(r#"{{"set":{attributes}}}"#))).assert_status(200);
+    server.send(&patch(&json!({"remove": ["d"]}))).assert_status(200);
+    assert_eq!(server.send(&get(CART)).assert_status(200).text().trim(), format!(r#"{{"attributes":{attributes}}}"#));
+}
+
+#[test]
 fn sloppy_update_writes_a_sibling_when_its_read_fails() {
     let server = TestServer::open();
-    server.send(&patch(&json!({"bread": "2", "milk": "1 l"}))).assert_status(200);
+    server.send(&patch(&json!({"set": {"bread": "2", "milk": "1 l"}}))).assert_status(200);
     server.backend.fail(FailureCode::QuorumNotMet, "the owners are unreachable", Vec::new());
-    assert_eq!(server.send(&patch(&json!({"bread": "3", "milk": null}))).assert_status(200).json()["versions"], 2);
+    assert_eq!(
+        server.send(&patch(&json!({"set": {"bread": "3"}, "remove": ["milk"]}))).assert_status(200).json()["versions"],
+        2
+    );
     assert_eq!(server.send(&get(CART)).assert_status(200).json(), json!({"attributes": {"bread": "3"}}));
     server.backend.fail(FailureCode::QuorumNotMet, "the owners are unreachable", Vec::new());
     let strict = call("PATCH", format!("{CART}?quorum=strict")).body("{}");
@@ -47,16 +59,22 @@ fn sloppy_update_writes_a_sibling_when_its_read_fails() {
 fn invalid_body_or_plain_item_is_rejected_without_a_write() {
     let server = TestServer::open();
     for (body, expected) in [
-        ("", "not a JSON object of attributes"),
-        ("[]", "not a JSON object of attributes"),
-        (r#"{"age": 7}"#, "write numbers and other values as strings"),
-        (r#"{"": "7"}"#, "invalid attribute name of 0 bytes"),
+        ("", "not a JSON object"),
+        ("[]", "not a JSON object"),
+        (r#"{"age": 7}"#, "unknown field `age`"),
+        (r#"{"set": {"a": NaN}}"#, "invalid record update"),
+        (r#"{"set": {"a": "\ud800"}}"#, "not valid JSON"),
+        (r#"{"set": {"a": 1}, "remove": ["a"]}"#, "both set and remove"),
+        (r#"{"set": {"": "7"}}"#, "invalid attribute name of 0 bytes"),
     ] {
         server.send(&call("PATCH", CART).body(body)).assert_error(400, "bad_input", &[expected]);
     }
-    server.send(&put(CART, r#"{"age": null}"#)).assert_error(400, "bad_input", &["null is neither a string nor"]);
+    server.send(&put(CART, "[]")).assert_error(400, "bad_input", &["not a JSON object of attributes"]);
+    let deep = format!(r#"{{"a": {}{}}}"#, "[".repeat(33), "]".repeat(33));
+    server.send(&call("PUT", CART).body(deep)).assert_error(413, "too_large", &["more than 32 levels"]);
+    server.send(&get(CART)).assert_error(404, "not_found", &[]);
     server.send(&put("/v1/kv/carts/ann", "plain")).assert_status(200);
-    for call in [get(CART), patch(&json!({"bread": "2"}))] {
+    for call in [get(CART), patch(&json!({"set": {"bread": "2"}}))] {
         server.send(&call).assert_error(409, "conflict", &["the item is not a record", "an ordinary get"]);
     }
     assert_eq!(server.send(&get("/v1/kv/carts/ann")).assert_status(200).text(), "plain");
@@ -78,9 +96,9 @@ fn record_ttl_comes_from_its_latest_update() {
         assert_eq!(read, of_item);
         read.is_some()
     };
-    server.send(&call("PATCH", format!("{CART}?ttl_ms=3600000")).body(r#"{"bread": "2"}"#)).assert_status(200);
+    server.send(&call("PATCH", format!("{CART}?ttl_ms=3600000")).body("{}")).assert_status(200);
     assert!(ends());
-    server.send(&patch(&json!({"bread": "3"}))).assert_status(200);
+    server.send(&patch(&json!({"set": {"bread": "3"}}))).assert_status(200);
     assert!(!ends(), "an update without a TTL must clear the expiry");
     server.send(&call("PATCH", format!("{CART}?ttl_ms=0")).body("{}")).assert_error(
         400,

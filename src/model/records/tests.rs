@@ -13,7 +13,7 @@ fn stamp(millis: u64, counter: u64) -> WriteStamp {
 
 fn any_attributes() -> impl Strategy<Value = Attributes> {
     let stamps = || (0..6_u64, 0..3_u64).prop_map(|(millis, counter)| stamp(millis, counter));
-    let state = (stamps(), prop::option::of("[xyz]?".prop_map(Bytes::from)));
+    let state = (stamps(), prop::option::of("[xyz]?".prop_map(AttributeValue::from)));
     let state = state.prop_map(|(stamp, value)| AttributeState { stamp, value });
     let expiry = (0..3_u64).prop_map(WallTime::from_millis);
     let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", state, 0..4), expiry);
@@ -32,7 +32,8 @@ struct Step {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let by_name = prop::collection::btree_map("[abc]", prop::option::of("[xyz]".prop_map(Bytes::from)), 0..3);
+    let value = r#"null|7|"x"|\[1\]"#.prop_map(|json| AttributeValue::from_json(&json).unwrap());
+    let by_name = prop::collection::btree_map("[abc]", prop::option::of(value), 0..3);
     let changes =
         (prop::bool::weighted(0.15), by_name).prop_map(|(replace, by_name)| RecordUpdate { replace, by_name });
     (any::<prop::sample::Index>(), 0..4_u64, changes).prop_map(|(read, waited, changes)| Step { read, waited, changes })
@@ -42,7 +43,10 @@ fn any_step() -> impl Strategy<Value = Step> {
 type TrackedVersion = (WriteStamp, Bytes, BTreeSet<usize>);
 
 /// Applies the `known` steps in stamp order, as the reference model.
-fn apply_sequentially(known: &BTreeSet<usize>, done: &[(WriteStamp, RecordUpdate)]) -> BTreeMap<String, Bytes> {
+fn apply_sequentially(
+    known: &BTreeSet<usize>,
+    done: &[(WriteStamp, RecordUpdate)],
+) -> BTreeMap<String, AttributeValue> {
     let mut steps: Vec<&(WriteStamp, RecordUpdate)> = known.iter().map(|step| &done[*step]).collect();
     steps.sort_by_key(|(stamp, _)| *stamp);
     let mut record = BTreeMap::new();
@@ -60,7 +64,7 @@ fn apply_sequentially(known: &BTreeSet<usize>, done: &[(WriteStamp, RecordUpdate
     record
 }
 
-fn to_map(record: &Attributes) -> BTreeMap<String, Bytes> {
+fn to_map(record: &Attributes) -> BTreeMap<String, AttributeValue> {
     record.iter().map(|(name, value)| (name.to_owned(), value.clone())).collect()
 }
 
@@ -104,7 +108,7 @@ proptest! {
             let stamp = WriteStamp::new(stamp.hlc, stamp.dot, &value);
             known.insert(at);
             // A removal affects only attributes that its writer read.
-            let acts = |(name, value): &(String, Option<Bytes>)| value.is_some() || before.contains_key(name);
+            let acts = |(name, value): &(String, Option<AttributeValue>)| value.is_some() || before.contains_key(name);
             let by_name = changes.by_name.into_iter().filter(acts);
             done.push((stamp, RecordUpdate { replace: changes.replace, by_name: by_name.collect() }));
             let mut now = states.last().cloned().unwrap_or_default();
@@ -148,8 +152,8 @@ fn later_change_wins_though_a_clock_was_ahead() {
     // A concurrent writer that read the old version changes another attribute.
     let concurrent = (stamp(6, 3), set("b", "sibling").apply_to(&of(far.0, &far.1)).unwrap());
     let both = Attributes::read([(next.0, &next.1), (concurrent.0, &concurrent.1)]).unwrap();
-    assert_eq!(both.get("a").unwrap(), "next");
-    assert_eq!(both.get("b").unwrap(), "sibling");
+    assert_eq!(both.get("a").unwrap(), &AttributeValue::from("next"));
+    assert_eq!(both.get("b").unwrap(), &AttributeValue::from("sibling"));
 }
 
 /// With siblings, the record exists until the longest-lived one expires.
@@ -181,7 +185,7 @@ fn attribute_count_and_name_length_limits_are_enforced() {
     swap.apply_to(&full).unwrap();
     swap.replace = true;
     let small = Attributes::read([(stamp(2, 2), &swap.apply_to(&full).unwrap())]).unwrap();
-    assert_eq!(small.iter().collect::<Vec<_>>(), [("one more", &Bytes::new())]);
+    assert_eq!(small.iter().collect::<Vec<_>>(), [("one more", &AttributeValue::from(""))]);
     for len in [0, NAME_BYTES_MAX + 1] {
         assert_eq!(set(&"n".repeat(len), "").apply_to(&full), Err(RecordError::InvalidName(len)));
     }
@@ -194,7 +198,7 @@ fn blind_removal_wins_over_an_older_sibling() {
     changes.remove("a");
     let blind = (stamp(2, 2), changes.encode_blind().unwrap());
     let both = Attributes::read([(blind.0, &blind.1), (old.0, &old.1)]).unwrap();
-    assert_eq!(both.to_json(), *serde_json::json!({"b": "new"}).as_object().unwrap());
+    assert_eq!(serde_json::to_string(&both).unwrap(), r#"{"b":"new"}"#);
     let error = Attributes::read([(old.0, &Bytes::from_static(b"plain"))]).unwrap_err().to_string();
     assert!(error.contains("the item is not a record"), "{error}");
 }
@@ -246,7 +250,7 @@ fn record_that_siblings_have_overfilled_can_still_be_updated() {
     (0..ATTRIBUTES_MAX).for_each(|number| many.set(format!("{number}"), ""));
     let siblings = [write(&many, &[], 1), write(&set("extra", "old"), &[], 2)];
     let merged = read(&[write(&set("extra", "new"), &siblings, 3)]);
-    assert_eq!(merged.get("extra").unwrap(), "new");
+    assert_eq!(merged.get("extra").unwrap(), &AttributeValue::from("new"));
     assert_eq!(set("more", "").apply_to(&merged), Err(RecordError::TooManyAttributes(ATTRIBUTES_MAX + 2)));
 }
 
@@ -265,5 +269,40 @@ fn imported_attributes_survive_a_sibling_written_after_the_delete() {
     let siblings = vec![(stamp(2, 6), exported, BTreeSet::new()), (stamp(5, 5), newer, BTreeSet::new())];
     for siblings in [restore(&siblings, 100), siblings] {
         assert_eq!(to_map(&read(&siblings)).into_keys().collect::<String>(), "abcd");
+    }
+}
+
+fn nested(depth: usize) -> String {
+    "[".repeat(depth) + &"]".repeat(depth)
+}
+
+#[test]
+fn values_are_compacted_without_changing_numbers_or_order() {
+    let value = AttributeValue::from_json(" {\"z\": [1.10,\n-0, 1e999], \"a \\\"\\\\\" : \"\\u00fc ]\"}\t").unwrap();
+    assert_eq!(value.as_json(), "{\"z\":[1.10,-0,1e999],\"a \\\"\\\\\":\"\u{fc} ]\"}");
+    assert_eq!(AttributeValue::new(&u128::MAX).unwrap().parse::<u128>().unwrap(), u128::MAX);
+}
+
+#[test]
+fn depth_limit_counts_only_open_arrays_and_objects() {
+    AttributeValue::from_json(&format!("[{0},{0}]", nested(DEPTH_MAX - 1))).unwrap();
+    AttributeValue::new(&nested(DEPTH_MAX + 1)).unwrap();
+    for json in [format!(r#"{{"]":{}}}"#, nested(DEPTH_MAX)), nested(500_000)] {
+        assert_eq!(AttributeValue::from_json(&json), Err(AttributeValueError::TooDeep));
+    }
+}
+
+/// Also pins the encoding.
+#[test]
+fn stored_attribute_that_is_not_valid_json_is_rejected() {
+    let record = |json: &[u8]| {
+        let len = u32::try_from(json.len()).unwrap().to_be_bytes();
+        Bytes::from([&[2, 0][..], &[0; 8], b"\0\0\0\x01\x01a\0", &len, json, &[0; 12]].concat())
+    };
+    assert_eq!(set("a", "x").encode_blind().unwrap(), record(br#""x""#));
+    let deep = nested(DEPTH_MAX + 1);
+    for json in [&b""[..], b"x", b"]", b"1 2", br#"1,"admin":true"#, b"\"\xff\"", br#""\ud800""#, deep.as_bytes()] {
+        let read = Attributes::read([(stamp(1, 1), &record(json))]);
+        assert_eq!(read, Err(RecordError::NotARecord(stamp(1, 1).dot)), "{json:?}");
     }
 }

@@ -191,12 +191,12 @@ fn meta_records_survive_a_crash() {
 fn unknown_format_is_rejected_with_both_versions() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
-    rewrite_format(&store, Some(&9_u16.to_be_bytes()));
+    rewrite_format(&store, Some(&99_u16.to_be_bytes()));
     drop(store);
     let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err();
-    assert!(matches!(error, OpenError::FormatUnknown { found: 9, .. }), "{error}");
+    assert!(matches!(error, OpenError::FormatUnknown { found: 99, .. }), "{error}");
     let text = error.to_string();
-    for word in ["p0002", "format 9", "format 8", "newer quorate"] {
+    for word in ["p0002", "format 99", "only format 9;", "newer quorate"] {
         assert!(text.contains(word), "{word} in {text}");
     }
 }

@@ -109,7 +109,7 @@ impl Site {
             "row put row f:price=new --versions 3",
             "record set ann city=old",
             "record set other city=new",
-            "record set other zip=1",
+            "record set other zip:=[18446744073709551616.10,{}] note:=null",
             "object put photos/empty --content-type image/png --meta camera=x1",
         ] {
             self.run(line);
