@@ -42,10 +42,10 @@ RELEASE := --release --package quorate --test it
 ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_)/)
-LONG_PROCESS := test(/^(release_artifacts::|bench_report::|bench_run::two_builds_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/)
+LONG_PROCESS := test(/^(release_artifacts::|bench_report::|http_examples::go_|bench_run::two_builds_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/)
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
-	deps deps-compilers deps-test deps-system deps-package deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
+	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release
 
 help: ## list the targets
@@ -84,7 +84,7 @@ release: deps-release ## build the package, a tarball, the image and the Python 
 deps: ## install missing compilers and compile RocksDB, once per machine
 	@.ci/deps build
 
-deps-compilers deps-test deps-system deps-package deps-etcd deps-manifests deps-s3 deps-release:
+deps-compilers deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -161,7 +161,7 @@ manifests: deps-manifests ## validate the Kubernetes manifests with a real API s
 soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
-soak-system: deps-system ## the tests that are too long for the system tier
+soak-system: deps-system deps-go ## the tests that are too long for the system tier
 	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
 	$(NEXTEST) $(RELEASE) $(ALL) -E '$(LONG_PROCESS)'
 

@@ -38,6 +38,7 @@ const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an opt
     causal context. A write that passes this context replaces exactly the versions that the read returned. A write \
     without a context replaces the versions that a quorum read finds. Concurrent writes are kept as siblings, unless \
     the table uses last-writer-wins.\n\nPath segments are percent-encoded bytes: write a slash within a key as %2F. \
+    Generated clients should send `Accept: application/json`; without it, a read of one version returns raw bytes. \
     Unknown query parameters are rejected. Data requests need a bearer token or, over TLS, a client certificate of \
     the cluster. Its principal needs a grant on the table: read for GET and HEAD, and otherwise write. Each \
     operation of a batch is checked separately.\n\nA table whose name ends in .cas is \
@@ -99,10 +100,12 @@ impl OpenApiDocument {
                     "headers": {ETAG: {"schema": header_schema(ETAG)}, WRITE_ID: {"schema": header_schema(WRITE_ID)}},
                     "content": {JSON: {"schema": schema_ref("Error")}},
                 }},
-                "securitySchemes": {
-                    "token": {"type": "http", "scheme": "bearer", "description": "From `quorate access token add`."},
-                    "certificate": {"type": "mutualTLS", "description": "From `quorate cert client`."},
-                },
+                // `openapi-generator` reports a `mutualTLS` scheme as an error.
+                "securitySchemes": {"token": {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "description": "From `quorate access token add`. Not needed with a TLS client certificate.",
+                }},
             }),
         }
     }
@@ -139,8 +142,7 @@ impl Schemas {
         self.response.subschema_for::<E>();
         let mut all = self.request.take_definitions(true);
         all.extend(self.response.take_definitions(true));
-        all.insert("Attributes".into(), attributes_schema());
-        all.insert("RecordUpdate".into(), record_update_schema());
+        all.extend(handwritten_schemas().map(|(name, schema)| (name.to_owned(), schema)));
         all.into()
     }
 }
@@ -324,7 +326,7 @@ impl OperationSpec {
     fn info_operation(summary: &'static str, content: Vec<(&'static str, Json)>) -> Self {
         Self {
             summary,
-            successes: vec![ResponseSpec::ok("", content, &[])],
+            successes: vec![ResponseSpec::ok("The request succeeded.", content, &[])],
             errors: COMMON_ERRORS.to_vec(),
             ..Self::default()
         }
@@ -403,9 +405,9 @@ impl OperationSpec {
             AccessRule::Monitoring => {
                 self.errors.extend([FailureCode::Uninitialized, FailureCode::Unreadable].map(ErrorCode::Failed));
                 self.errors.push(ErrorCode::NotAuthenticated(""));
-                json!([{}, {"token": []}, {"certificate": []}])
+                json!([{}, {"token": []}])
             }
-            AccessRule::Table | AccessRule::EachOperation => json!([{"token": []}, {"certificate": []}]),
+            AccessRule::Table | AccessRule::EachOperation => json!([{"token": []}]),
         };
         let segments = path.split(['/', '.']).filter(|segment| !matches!(*segment, "" | "v1"));
         let name = segments.map(|segment| segment.trim_matches(['{', '}'])).collect::<Vec<_>>().join("_");
@@ -450,7 +452,37 @@ fn record_update_schema() -> Json {
     })
 }
 
-fn schema_ref(name: &str) -> Json {
+/// Returns the schemas that are not derived from a Rust type, by name.
+fn handwritten_schemas() -> [(&'static str, Json); 6] {
+    let bytes = json!({
+        "description": "A string if the bytes are valid UTF-8, and otherwise their base64 encoding in an object.",
+        "oneOf": [{"type": "string"}, schema_ref("Base64Bytes")],
+    });
+    let base64 = json!({"type": "object", "required": ["base64"], "properties": {"base64": {"type": "string"}}});
+    let cell = json!({
+        "description": "One version of a column.",
+        "type": "object",
+        "required": ["family", "column", "time_micros", "value"],
+        "properties": {
+            "family": {"type": "string"},
+            "column": schema_ref("Bytes"),
+            "time_micros": {"type": "integer", "format": "int64", "description": "Microseconds since the Unix epoch."},
+            "value": schema_ref("Bytes"),
+            "expires_at": {"type": "string", "description": "The expiry time. Absent if the cell has no TTL."},
+        },
+    });
+    [
+        ("Attributes", attributes_schema()),
+        ("RecordUpdate", record_update_schema()),
+        ("Bytes", bytes),
+        ("Base64Bytes", base64),
+        ("Cell", cell),
+        ("Quorum", json!({"type": "string", "enum": ["strict", "sloppy"]})),
+    ]
+}
+
+/// Returns a reference to a named schema.
+pub(crate) fn schema_ref(name: &str) -> Json {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
@@ -511,7 +543,7 @@ fn param_schema(values: ParamType) -> Json {
         ParamType::Integer => json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX}),
         ParamType::EntityTags => json!({"type": "string", "pattern": r#"^(\*|(W/)?"[!#-~]*"(, ?(W/)?"[!#-~]*")*)$"#}),
         ParamType::Millis(max) => json!({"type": "integer", "minimum": 1, "maximum": max}),
-        ParamType::Enum(words) => json!({"type": "string", "enum": words}),
+        ParamType::Quorum => schema_ref("Quorum"),
         ParamType::Bool => json!({"type": "boolean"}),
         ParamType::Time => json!({"type": "string", "pattern": TIME}),
         ParamType::Bytes => json!({"type": "string", "maxLength": SORT_KEY_BYTES_MAX}),

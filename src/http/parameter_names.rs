@@ -47,8 +47,8 @@ pub(crate) enum ParamType {
     EntityTags,
     /// A number of milliseconds, from 1 to the given maximum.
     Millis(u64),
-    /// One of the listed strings.
-    Enum(&'static [&'static str]),
+    /// `sloppy` or `strict`.
+    Quorum,
     /// `true` or `false`.
     Bool,
     /// Bytes of a sort key, percent-encoded.
@@ -87,7 +87,7 @@ const QUORUM: ParamSpec = ParamSpec {
     name: "quorum",
     description: "strict: only the key's owners count toward the quorum. sloppy (default): fallback nodes may replace \
          unreachable owners.",
-    value_type: ParamType::Enum(&["sloppy", "strict"]),
+    value_type: ParamType::Quorum,
 };
 const TIMEOUT: ParamSpec = ParamSpec {
     name: "timeout_ms",

@@ -99,6 +99,7 @@ mod disk_restore;
 mod file_permissions;
 mod full_disk;
 mod hinted_handoff;
+mod http_examples;
 mod image;
 mod import_export;
 mod kv;

@@ -15,7 +15,12 @@ def before_call(context, case, kwargs):
     query, headers = case.query or {}, case.headers or {}
     if str(query.get("timeout_ms", "")).isdigit() and 0 < int(query["timeout_ms"]) < TIMEOUT_MS:
         query["timeout_ms"] = TIMEOUT_MS
-    if case.meta is None or case.meta.generation.mode != GenerationMode.POSITIVE:
+    if case.meta is None:
+        return
+    # Preconditions on other tables are refused before the token is checked, which would hide the expected 401.
+    if getattr(case.meta.phase.data, "parameter", None) == "Authorization" and case.path.startswith("/v1/kv/"):
+        case.path_parameters["table"] = "t.cas"
+    if case.meta.generation.mode != GenerationMode.POSITIVE:
         return
     for name in ("r", "w"):
         if name in query:

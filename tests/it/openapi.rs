@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
+use crate::support::command::shell;
 
 /// Number of random requests per operation, in addition to the boundary cases of each schema.
 const EXAMPLES: &str = "8";
@@ -29,4 +30,12 @@ fn http_api_conforms_to_its_openapi_description() {
     assert!(output.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&output.stderr));
     let request_count = stdout.lines().find_map(|line| line.trim().split_once(" generated, ")?.0.parse::<u32>().ok());
     assert!(request_count.is_some_and(|request_count| request_count > 500), "too few requests were sent:\n{stdout}");
+}
+
+#[test]
+fn openapi_generates_a_python_client() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/openapi_client.py");
+    shell(&format!("python-client '{script}' http://{} {TOKEN}", cluster.http(0).address), &cluster.path("."))
+        .expect_code(0);
 }

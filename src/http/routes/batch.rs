@@ -69,14 +69,19 @@ const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Operation<'a> {
     #[serde(borrow)]
+    #[schemars(title = "BatchGet")]
     Get(OperationFields<'a>),
     #[serde(borrow)]
+    #[schemars(title = "BatchPut")]
     Put(OperationFields<'a>),
     #[serde(borrow)]
+    #[schemars(title = "BatchDelete")]
     Delete(OperationFields<'a>),
     #[serde(borrow)]
+    #[schemars(title = "BatchAdd")]
     Add(OperationFields<'a>),
     #[serde(borrow)]
+    #[schemars(title = "BatchResolve")]
     Resolve(OperationFields<'a>),
 }
 
@@ -206,7 +211,10 @@ pub(crate) enum BatchResultJson {
     Read(VersionsJson),
     Written(WriteResultJson),
     Resolved(ResolutionJson),
-    Failed { error: ErrorJson },
+    #[schemars(title = "BatchError")]
+    Failed {
+        error: ErrorJson,
+    },
 }
 
 /// Handles HTTP requests to `/v1/batch`, which runs several reads and writes in one call.

@@ -43,8 +43,8 @@ const COLUMNS_DEFAULT: u16 = 1_000;
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Cells")]
 pub(crate) struct CellsJson {
-    /// The cells, ordered by family and column, newest version first. Cells with a TTL have `expires_at`. A column name
-    /// or value that is not valid UTF-8 is an object with a `base64` field.
+    /// The cells, ordered by family and column, newest version first.
+    #[schemars(extend("items" = crate::openapi::schema_ref("Cell")))]
     cells: Vec<Value>,
     /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,

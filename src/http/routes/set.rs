@@ -43,6 +43,7 @@ const VALUES_DEFAULT: u16 = 100;
 #[schemars(rename = "Values")]
 pub(crate) struct ValuesJson {
     /// The values in sorted order. A value that is not valid UTF-8 is an object with a `base64` field.
+    #[schemars(extend("items" = crate::openapi::schema_ref("Bytes")))]
     values: Vec<Value>,
     /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
