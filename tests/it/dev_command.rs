@@ -16,14 +16,14 @@ use crate::wait_for;
 mod shopping_cart;
 
 /// A `quorate dev` process with its working directory and ports.
-struct DevProcess {
+pub(crate) struct DevProcess {
     process: Process,
-    dir: TempDir,
-    ports: PortBlock,
+    pub(crate) dir: TempDir,
+    pub(crate) ports: PortBlock,
 }
 
 impl DevProcess {
-    fn new(arguments: &[&str]) -> Self {
+    pub(crate) fn new(arguments: &[&str]) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("quorate-it-dev-")
             .tempdir()
@@ -36,7 +36,7 @@ impl DevProcess {
     }
 
     /// Starts the process and returns its startup banner.
-    fn start(&mut self) -> String {
+    pub(crate) fn start(&mut self) -> String {
         self.process.start();
         self.process.wait_for_log("press Ctrl-C to stop")
     }

@@ -112,6 +112,7 @@ mod overload;
 mod port_mapping;
 mod production;
 mod prometheus;
+mod python;
 mod quic_fairness;
 mod range;
 mod readiness;

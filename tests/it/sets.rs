@@ -1,14 +1,13 @@
 //! Tests of sets, including cursor iteration over ten thousand values while nodes restart.
 
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
 
 use rand_core::{Rng as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde_json::{Value, json};
 
 use crate::rebalance::for_each_key;
-use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster, runtime};
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 
 const COUNT: usize = 10_000;
 
@@ -26,21 +25,6 @@ fn cursor_returns_each_value_once_while_nodes_restart() {
             "{results}"
         );
     }
-
-    // Iterate over HTTP with the textbook `getFirstMatch`/`getNextMatch` loop, one value per request.
-    let url = format!("http://{}", cluster.http(0).address);
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/set_cursor.py");
-    let mut python = Command::new("python3");
-    python.args([script, &url, "t", "k", TOKEN]).stdout(Stdio::piped());
-    let python = python.spawn().unwrap_or_else(|error| panic!("python3: {error}; `make deps-system` installs it"));
-    for node in [1, 2] {
-        cluster.nodes[node].kill();
-        cluster.start_node(node);
-        cluster.wait_all_ready();
-    }
-    let printed = python.wait_with_output().expect("failed to wait for python3");
-    assert!(printed.status.success());
-    assert_eq!(String::from_utf8_lossy(&printed.stdout).lines().collect::<Vec<_>>(), expected);
 
     // Iterate with the Rust client, restarting each node once.
     let runtime = runtime();

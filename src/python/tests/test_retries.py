@@ -1,0 +1,198 @@
+"""Lost replies, overload, and nodes that are killed or suspended."""
+
+import json
+import pickle
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from email.utils import formatdate
+
+import pytest
+import urllib3
+from support import error_body, lose_reply, respond, wait_for
+
+import quorate
+
+DENIED = respond(403, error_body("not_allowed", False))
+
+
+def test_retry_after_a_lost_reply_makes_no_sibling(proxy, table):
+    proxy.faults += [lose_reply(), lose_reply()]
+    proxy.db.table(table.name).put("k", "v", context=table.get("k").context)
+    assert table.get("k").values == [b"v"] and len(proxy.bodies) == 3
+
+
+@pytest.mark.parametrize(
+    ("write", "read"),
+    [
+        (lambda t, v: t.put("k", v), lambda t: t.get("k").values),
+        (lambda t, v: t.delete("k") if v == "old" else t.put("k", v), lambda t: t.get("k").values),
+        (lambda t, v: t.set("k").add("x") if v == "old" else t.set("k").discard("x"), lambda t: "x" in t.set("k")),
+        (lambda t, v: t.record("k").put({"a": v}), lambda t: t.record("k").get()),
+        (lambda t, v: t.record("k").update({"a": v}), lambda t: t.record("k").get()),
+        (lambda t, v: t.row("k").put("f", "c", v), lambda t: t.row("k").get("f", "c")),
+        (lambda t, v: t.row("k").put("f", "c", v, versions=5), lambda t: t.row("k").get("f", "c", versions=5)),
+    ],
+    ids=["put", "delete", "set", "record_put", "record_update", "cell", "versioned_cell"],
+)
+def test_retry_does_not_undo_a_newer_write(proxy, table, write, read):
+    states = []
+
+    def overwrite():
+        states.append(read(table))
+        write(table, "new")
+        states.append(read(table))
+
+    proxy.faults.append(lose_reply(then=overwrite))
+    write(proxy.db.table(table.name, strict=True), "old")
+    assert states[0] != states[1] == read(table)
+
+
+def test_row_delete_is_not_repeated(proxy, table):
+    proxy.faults.append(lose_reply(then=lambda: table.row("k").put("f", "c", "new")))
+    with pytest.raises(quorate.Indeterminate):
+        proxy.db.table(table.name).row("k").delete()
+    assert table.row("k").get("f", "c")
+
+
+def test_retried_cas_writes_return_their_first_outcome(proxy, cas):
+    remote = proxy.db.table(cas.name)
+    proxy.faults.append(lose_reply())
+    remote.put("k", "1", if_absent=True)
+    proxy.faults += [lose_reply(then=lambda: cas.add("k", 10)), respond(504, error_body("outcome_unknown", False))]
+    assert remote.add("k") == 2 and cas.get("k").value == b"12"
+
+
+def test_batch_repeats_only_failed_operations_under_their_ids(proxy, table, cas):
+    def fail_second(forward):
+        return urllib3.HTTPResponse(
+            json.dumps([forward().json()[0], error_body("timed_out", True)]).encode(), status=200
+        )
+
+    proxy.faults += [lose_reply(), fail_second]
+    with proxy.db.batch() as batch:
+        batch.put(proxy.db.table(table.name), "k", "v", sibling=True)
+        total = batch.add(proxy.db.table(cas.name), "k")
+    assert (table.get("k").values, total.result()) == ([b"v"], 1)
+    assert [len(json.loads(body)) for body in proxy.bodies] == [2, 2, 1]
+
+
+@pytest.mark.parametrize("name", ["t", "t.cas"])
+@pytest.mark.parametrize(
+    "first", [lose_reply(), respond(502, "bad gateway"), respond(504, error_body("timed_out", True))]
+)
+def test_rejection_after_an_unknown_outcome_is_indeterminate(proxy, name, first):
+    remote = proxy.db.table(name)
+    proxy.faults += [DENIED, first, DENIED, DENIED, first, DENIED]
+    with pytest.raises(quorate.NotApplied):
+        remote.put("k", "v")
+    with pytest.raises(quorate.Indeterminate, match="injected not_allowed") as caught:
+        remote.put("k", "v")
+    with pytest.raises(quorate.Indeterminate):
+        remote.put("k", "v", write_id=caught.value.write_id)
+    with pytest.raises(quorate.BatchError) as caught, proxy.db.batch() as batch:
+        batch.put(remote, "k", "v")
+        batch.get(remote, "k")
+    assert list(map(type, caught.value.errors.values())) == [quorate.Indeterminate, quorate.AccessDenied]
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+def test_indeterminate_write_is_resolved_after_later_writes(proxy, cas, arrives):
+    remote = proxy.db.table(cas.name)
+    proxy.faults += [lose_reply() if arrives else lambda _: None, DENIED]
+    with pytest.raises(quorate.Indeterminate) as caught:
+        remote.add("k")
+    assert remote.add("k", 10) == 10 + arrives
+    assert remote.resolve("k", pickle.loads(pickle.dumps(caught.value)).write_id).applied == arrives
+
+
+def test_retry_after_is_honored_within_the_timeout(proxy, cas):
+    remote, started = proxy.db.table(cas.name), time.monotonic()
+    proxy.faults.append(respond(429, error_body("overloaded", True, retry_after_ms=300), {"Retry-After": "1"}))
+    assert remote.add("k") == 1 and time.monotonic() - started >= 0.3
+    for header in "3600", formatdate(time.time() + 3600, usegmt=True):
+        proxy.faults.append(respond(429, error_body("overloaded", True), {"Retry-After": header}))
+        with pytest.raises(quorate.Unavailable) as caught:
+            remote.add("k")
+        assert caught.value.retry_after == pytest.approx(3600, abs=60)
+
+
+def test_empty_page_does_not_end_an_iteration(proxy, table):
+    table.set("k").add("a")
+    table.set("k").add("b")
+    _, after = table._endpoint.page(f"/v1/values/{table.name}/k", "values", {"limit": 1})
+    proxy.faults.append(respond(200, {"values": [], "next": after}))
+    assert proxy.db.table(table.name).set("k").first_match().value == b"b"
+
+
+def test_hung_node_is_skipped_and_its_late_attempt_has_no_effect(cluster, db, cas):
+    cas.add("k")
+    cluster.suspend(node := cluster.node_of(db))
+    assert db.table(cas.name, timeout=4).add("k") == 2 and cluster.node_of(db) != node
+    timeout, started = 1, time.monotonic()
+    with pytest.raises(quorate.Indeterminate):
+        quorate.Client([cluster.urls[node]] * 9, token=cluster.token, timeout=timeout).table("t").put("k", "v")
+    assert time.monotonic() - started < 2 * timeout
+    cluster.recover()
+    assert cas.add("k") == 3
+
+
+def test_node_killed_while_paging(cluster, db, table):
+    """Runs the textbook getFirstMatch/getNextMatch loop, with a range iterator in progress as well."""
+    expected = [b"%05d" % number for number in range(10_000)]
+    for start in range(0, len(expected), 100):
+        with db.batch() as batch:
+            for value in expected[start : start + 100]:
+                # This is how a set stores a value, and is faster than 10,000 requests.
+                batch.put(table, "k", b"", sort=b"v" + value)
+    values, items, found = table.set("k"), table.range("k"), []
+
+    cursor = values.first_match()
+    while cursor is not None:
+        found.append(cursor.value)
+        assert next(items)[0] == b"v" + cursor.value
+        if len(found) == 4_500:
+            cluster.kill(cluster.node_of(db))
+        cursor = values.next_match(cursor)
+
+    assert found == expected == list(values)
+    assert len(list(table.range("k", limit=1_500))) == 1_500
+
+
+def test_threads_count_exactly_once_while_their_node_is_killed(cluster, db, cas):
+    sums, stop = [], threading.Event()
+
+    def count():
+        while not stop.is_set():
+            sums.append(cas.add("k"))
+
+    with ThreadPoolExecutor(8) as pool:
+        threads = [pool.submit(count) for _ in range(8)]
+        try:
+            wait_for(lambda: len(sums) > 100)
+            cluster.kill(cluster.node_of(db))
+            goal = len(sums) + 100
+            wait_for(lambda: len(sums) > goal)
+        finally:
+            stop.set()
+    for thread in threads:
+        thread.result()
+    assert sorted(sums) == list(range(1, int(cas.get("k").value) + 1))
+
+
+def test_failures_without_a_quorum_say_whether_the_write_may_apply(cluster, table, cas):
+    cluster.kill(1)
+    cluster.kill(2)
+    with pytest.raises(quorate.Unavailable, match="refused"):
+        quorate.Client(cluster.urls[1:], timeout=0.2).table(table.name).put("k", "v")
+    db = quorate.Client(cluster.urls, token=cluster.token, timeout=1)
+    with pytest.raises(quorate.Indeterminate):
+        db.table(table.name).put("k", "v")
+
+    def is_not_applied():
+        # The outcome is unknown until the node has noticed that its peers are down.
+        with pytest.raises(quorate.Error) as caught:
+            db.table(cas.name).add("k")
+        return isinstance(caught.value, quorate.Unavailable) and caught.value.code == "not_applied"
+
+    wait_for(is_not_applied)

@@ -1,0 +1,66 @@
+//! Tests of the Python package, as pip installs it. The test cases are in `src/python/tests`.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_bench::cluster::PortBlock;
+
+use crate::dev_command::DevProcess;
+use crate::support::command::shell_with_timeout;
+use crate::support::process::PROGRAM;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Runs a shell command that must succeed, and returns its output.
+fn run(line: &str, directory: &Path) -> String {
+    shell_with_timeout(line, directory, Duration::from_secs(300)).expect_code(0).text()
+}
+
+#[test]
+fn package_passes_its_tests_and_strict_type_checks() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let ports = PortBlock::reserve().expect("failed to reserve ports");
+    let (package, port) = (format!("'{ROOT}/src/python'"), ports.first());
+    for arguments in [
+        format!("ruff check --no-cache {package}"),
+        format!("ruff format --no-cache --check {package}/quorate {package}/tests"),
+        format!("pip install --no-index --no-deps --no-build-isolation --target . {package}"),
+        "mypy --strict --package quorate".to_owned(),
+        format!("pytest {package}/tests -p no:cacheprovider --basetemp=tmp --program='{PROGRAM}' --base-port={port}"),
+    ] {
+        run(&format!("python-client -B -m {arguments}"), dir.path());
+    }
+    for file in ["quorate/py.typed", concat!("quorate-", env!("CARGO_PKG_VERSION"), ".dist-info/licenses/LICENSE")] {
+        assert!(dir.path().join(file).exists(), "pip did not install {file}");
+    }
+}
+
+/// Only the port differs from the pages, and pip takes the dependencies from the wheels that `.ci/deps` has downloaded.
+#[test]
+fn readme_and_guide_work_as_typed_on_a_dev_cluster() {
+    let mut dev = DevProcess::new(&[]);
+    dev.start();
+    let dir = dev.dir.path();
+    let [readme, guide] = ["README.md", "src/python/README.md"].map(|page| {
+        let text = fs::read_to_string(Path::new(ROOT).join(page)).expect("failed to read the page");
+        text.replace("127.0.0.1:7480", &dev.ports.http(0).to_string())
+    });
+
+    let install = readme.lines().find(|line| line.contains("pip install")).expect("the README has no install command");
+    assert!(guide.contains(install));
+    symlink(Path::new(ROOT).join("src"), dir.join("src")).expect("failed to create the link");
+    let prefix = run("python-client -c 'import sys; print(sys.prefix)'", dir);
+    run(&format!("export PIP_NO_INDEX=1 PIP_FIND_LINKS='{}/wheels'; {install}", prefix.trim()), dir);
+
+    let example = readme.split("```").find_map(|block| block.strip_prefix("python\n")).expect("no Python example");
+    let (_, expected) = example.rsplit_once("# ").expect("the example does not end with its output");
+    fs::write(dir.join("example.py"), example).expect("failed to write the example");
+    assert_eq!(run(".venv/bin/python example.py", dir).trim(), expected.trim());
+
+    // `doctest` would take a closing fence for expected output.
+    fs::write(dir.join("guide.txt"), guide.replace("```", "")).expect("failed to write the guide");
+    let report = run(".venv/bin/python -m doctest -v guide.txt", dir);
+    assert!(report.contains(&format!("\n{} passed", guide.matches(">>> ").count())), "{report}");
+}
