@@ -47,7 +47,7 @@ pub(crate) fn stop(cluster: &mut TestCluster, node: usize) {
 
 #[test]
 fn corrupt_sst_files_are_never_served_and_are_rebuilt_on_restart() {
-    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     for key in 0..ITEMS {
         cluster
             .http(key % 3)
@@ -143,7 +143,7 @@ fn put_with_write_id(http: &HttpClient, target: &str, key: usize) {
 /// such as systemd's restart, succeeded, because the first had recorded the corruption.
 #[test]
 fn node_with_a_corrupt_change_log_starts_on_the_first_attempt() {
-    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let items = 0..200;
     for key in items.clone() {
         put_with_write_id(&cluster.http(key % 3), &format!("{}?w=3", item_path("sst", &key.to_string())), key);

@@ -78,7 +78,7 @@ fn value(key: usize) -> Vec<u8> {
 
 /// Starts a cluster whose first nodes store their data on `disks`.
 fn cluster_on(disks: &[&SmallDisk]) -> TestCluster {
-    let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
+    let mut cluster = TestCluster::prepare(ClusterOptions { durability: "sync", ..ClusterOptions::DEFAULT_RING });
     for (node, (name, disk)) in NAMES.iter().zip(disks).enumerate() {
         let config = cluster
             .config(node)

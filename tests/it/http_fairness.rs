@@ -79,7 +79,7 @@ fn make_table_files(process: &mut Process, token: Option<&str>, address: SocketA
 
 #[test]
 fn idle_connections_do_not_exhaust_the_open_file_limit() {
-    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::prepare(ClusterOptions::DEFAULT_RING);
     cluster.nodes[0].limit_files(OPEN_FILES_LIMIT);
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
@@ -272,7 +272,7 @@ fn try_read(stream: &mut TcpStream) -> Option<usize> {
 #[test]
 fn node_stays_reachable_during_a_flood_of_metrics_requests() {
     const FLOOD_DURATION: Duration = Duration::from_secs(12);
-    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let address = cluster.ports.http(0);
     let connections = ConnectionFlood::start(200, Duration::from_millis(100), move |connection| {
         let stream = match connection {

@@ -37,7 +37,7 @@ fn write(cluster: &TestCluster, what: &str) {
 
 #[test]
 fn trees_are_recovered_after_a_crash() {
-    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let (loaded, built) = wait_for_trees(&cluster, 1);
     assert!(approx_eq(loaded, 0.0) && approx_eq(built, PARTITIONS), "{loaded} loaded, {built} built by a new node");
 

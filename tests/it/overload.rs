@@ -147,7 +147,7 @@ const REQUESTS_PER_STREAM: u64 = 30_000;
 #[test]
 fn unread_replies_on_the_control_port_use_bounded_memory() {
     const SESSIONS: usize = 64;
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let runtime = Runtime::new().expect("create a runtime");
     let at = cluster.ports.control(0);
     let stalled = clients(&runtime, &cluster.credentials("app"), at, SESSIONS, 64 * 1024);
@@ -256,7 +256,7 @@ fn partial_frames_use_bounded_memory_and_time_out() {
 #[test]
 fn flood_of_large_values_leaves_memory_bounded() {
     const WRITERS: usize = 16;
-    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let runtime = Runtime::new().expect("create a runtime");
     let (http, app) = (cluster.http(0), cluster.credentials("app"));
     let mut writers = clients(&runtime, &app, shard_address(&cluster, 0), WRITERS, 1024 * 1024);

@@ -14,7 +14,7 @@ use crate::support::workload::address;
 #[test]
 fn client_behind_a_port_mapping() {
     let mut cluster =
-        TestCluster::prepare(ClusterOptions { nodes: 4, shards: 2, durability: "os", proxy_port_offset: 5 });
+        TestCluster::prepare(ClusterOptions { nodes: 4, shards: 2, proxy_port_offset: 5, ..ClusterOptions::SMALL });
     let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 3 };
     let network = FaultProxy::start(&[0, 1, 2, 3].map(ports));
     let mappings = [0, 1].map(|node| {

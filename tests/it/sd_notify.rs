@@ -81,7 +81,7 @@ fn monotonic_usec() -> i64 {
 
 #[test]
 fn node_sends_startup_membership_watchdog_and_shutdown_notifications() {
-    let mut cluster = TestCluster::prepare(ClusterOptions::MULTI_SHARD);
+    let mut cluster = TestCluster::prepare(ClusterOptions { shards: 3, ..ClusterOptions::DEFAULT_RING });
     let mut systemd = FakeSystemd::attach(&mut cluster, 0);
     (0..3).for_each(|node| cluster.start_node(node));
     let ready = systemd.recv_until("READY=1");

@@ -177,7 +177,7 @@ fn data_directory_rejects_another_process_node_or_cluster() {
 
 #[test]
 fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
-    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let mut cluster = TestCluster::prepare(ClusterOptions::DEFAULT_RING);
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     let runtime = runtime();
     let dial = |identity: &str, node: usize| {
@@ -234,7 +234,7 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
 
 #[test]
 fn create_waits_for_a_late_node_but_not_for_wrong_arguments() {
-    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::DEFAULT_RING });
     let node = format!("n1={}", cluster.address(0));
     let create = |wait| ["cluster", "create", &node, "--admin", "ops", "--timeout", "500ms", "--wait", wait];
     let expired = CliCommand::new().current_dir(&cluster.path("")).args(create("1s")).run();

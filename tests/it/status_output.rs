@@ -21,7 +21,7 @@ const WIDE: TerminalSize = TerminalSize { columns: 150, rows: 24 };
 
 /// Starts a cluster, writes some items and waits until anti-entropy has covered every partition.
 fn synced_cluster() -> TestCluster {
-    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     for key in 0..20 {
         cluster.http(key % 3).put(&item_path("seen", &format!("key {key}")), None, &[7; 500]).expect(200);
     }

@@ -39,6 +39,9 @@ const ALL_NAMES: [&str; 5] = ["n1", "n2", "n3", "n4", "n5"];
 pub(crate) struct ClusterOptions {
     pub(crate) nodes: usize,
     pub(crate) shards: u16,
+    /// The number of partitions, unless the test passes `--partitions`. Their column families account for most of the
+    /// CPU time of a short test.
+    pub(crate) partitions: u32,
     pub(crate) durability: &'static str,
     /// The offset from a node's real ports to its advertised ports, on which a proxy listens. Zero without a proxy.
     pub(crate) proxy_port_offset: u16,
@@ -46,13 +49,15 @@ pub(crate) struct ClusterOptions {
 
 impl ClusterOptions {
     /// Three nodes with one shard each, which acknowledge writes without an fsync.
-    pub(crate) const SMALL: Self = Self { nodes: 3, shards: 1, durability: "os", proxy_port_offset: 0 };
+    pub(crate) const SMALL: Self = Self { nodes: 3, shards: 1, partitions: 16, durability: "os", proxy_port_offset: 0 };
+    /// Three nodes with as many partitions as `quorate cluster create` uses by default.
+    pub(crate) const DEFAULT_RING: Self = Self { partitions: 64, ..Self::SMALL };
     /// Three nodes with one shard each, which fsync writes before acknowledging them.
-    pub(crate) const DURABLE: Self = Self { nodes: 3, shards: 1, durability: "sync", proxy_port_offset: 0 };
+    pub(crate) const DURABLE: Self = Self { durability: "sync", ..Self::SMALL };
     /// Three nodes with three shards each, so that requests cross between shards.
-    pub(crate) const MULTI_SHARD: Self = Self { nodes: 3, shards: 3, durability: "os", proxy_port_offset: 0 };
+    pub(crate) const MULTI_SHARD: Self = Self { shards: 3, ..Self::SMALL };
     /// Five nodes, so that every partition has two fallbacks.
-    pub(crate) const FIVE_NODES: Self = Self { nodes: 5, shards: 1, durability: "sync", proxy_port_offset: 0 };
+    pub(crate) const FIVE_NODES: Self = Self { nodes: 5, durability: "sync", ..Self::DEFAULT_RING };
 }
 
 /// A cluster of server processes for one test. The field order determines the order of cleanup.
@@ -205,7 +210,9 @@ impl TestCluster {
         let nodes = (0..nodes).map(|node| format!("{}={}", ALL_NAMES[node], self.address(node)));
         // Creating a column family per partition can exceed the default timeout of 5 s on a busy disk.
         let admin = ["cluster", "create", "--admin-dir", "certs", "--admin", "ops", "--timeout", "30s"];
-        CliCommand::new().current_dir(self.dir.path()).args(admin).args(extra_args).args(nodes).run()
+        let partitions =
+            (!extra_args.contains(&"--partitions")).then(|| format!("--partitions={}", self.options.partitions));
+        CliCommand::new().current_dir(self.dir.path()).args(admin).args(partitions).args(extra_args).args(nodes).run()
     }
 
     /// Returns a CLI command that uses the default client profile.

@@ -43,7 +43,7 @@ impl ProxiedCluster {
     /// Starts the proxy, but no node.
     pub(crate) fn prepare() -> Self {
         let options =
-            ClusterOptions { nodes: NAMES.len(), shards: 1, durability: "os", proxy_port_offset: PROXY_PORT_OFFSET };
+            ClusterOptions { nodes: NAMES.len(), proxy_port_offset: PROXY_PORT_OFFSET, ..ClusterOptions::DEFAULT_RING };
         let cluster = TestCluster::prepare(options);
         let node_ports = |node| NodePorts {
             real: cluster.ports.control(node),
