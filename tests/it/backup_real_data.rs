@@ -14,7 +14,7 @@ use crate::support::backup::{Site, assert_same, files_below};
 use crate::support::cluster::runtime;
 use crate::support::command::shell;
 use crate::support::workload::address;
-use crate::{DEADLINE, wait_for};
+use crate::{DEADLINE, wait_for, wait_for_slowly};
 
 /// The number of packages to store, evenly spread over the index. Each becomes five items.
 const PACKAGES: usize = 8_000;
@@ -91,7 +91,7 @@ fn backup_during_a_crash_and_a_rebalance_restores_into_three_nodes() {
     advance(4);
     change(&source.cluster, &["--remove", "n5", "--dead", "--weight", "n1=2"]);
     advance(8);
-    wait_for("the rebalance is complete", || {
+    wait_for_slowly("the rebalance is complete", || {
         let now = progress(&source.cluster);
         if now["done"] == true { Ok(()) } else { Err(now.to_string()) }
     });

@@ -10,7 +10,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, IteratorMode, Options};
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 const ITEMS: usize = 400;
 /// The size above which an SST file is assumed to hold items. A partition's file has about 25 KiB; the files of `meta`
@@ -286,7 +286,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     cluster.start_node(4);
     cluster.wait_all_ready();
     let http_clients = cluster.http_clients();
-    wait_for("no hints are pending", || {
+    wait_for_slowly("no hints are pending", || {
         let pending = sum(&http_clients, "quorate_hints_pending");
         if pending == 0.0 { Ok(()) } else { Err(format!("{pending} hints")) }
     });
@@ -319,7 +319,7 @@ fn check_undeliverable_hint(corruption: HintCorruption) {
     for key in 0..ITEMS {
         cluster.http(key % 5).request("DELETE", &item_path("kept", &key.to_string()), &[], &[]).expect(200);
     }
-    wait_for("every tombstone is purged by its three owners", || {
+    wait_for_slowly("every tombstone is purged by its three owners", || {
         let purged = sum(&http_clients, "quorate_tombstones_purged_total") - before;
         if purged >= 3.0 * ITEMS as f64 { Ok(()) } else { Err(format!("{purged} of {}", 3 * ITEMS)) }
     });

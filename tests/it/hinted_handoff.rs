@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::Signal;
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 const TABLE: &str = "handoff";
 
@@ -107,7 +107,7 @@ fn writes_survive_two_crashes_and_all_hints_are_delivered() {
         Ok(())
     });
     let restarted = [3, 4].map(|node| cluster.http(node));
-    wait_for("the restarted nodes have repaired all their partitions", || {
+    wait_for_slowly("the restarted nodes have repaired all their partitions", || {
         let ages: Vec<_> = restarted.iter().map(|http| metric_value(http, "quorate_repair_age_seconds")).collect();
         if ages.iter().all(Option::is_some) { Ok(()) } else { Err(format!("{ages:?}")) }
     });
@@ -142,7 +142,7 @@ fn key_hints_survive_a_crash_and_repair_a_restarted_node_without_anti_entropy() 
     cluster.start_node(2);
     cluster.wait_all_ready();
     wait_for_pending(&cluster, 0.0);
-    wait_for("n3 has compared all its partitions", || {
+    wait_for_slowly("n3 has compared all its partitions", || {
         metric_value(&cluster.http(2), "quorate_repair_age_seconds").ok_or_else(|| "no repair age".to_owned())
     });
     assert!(cluster.http(0).metric("quorate_key_hints_delivered_total") >= 150.0);

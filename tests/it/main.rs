@@ -140,10 +140,18 @@ use std::time::{Duration, Instant};
 const DEADLINE: Duration = Duration::from_secs(120);
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between the checks of [`wait_for_slowly`].
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polls `check` until it succeeds. Panics with the last error after [`DEADLINE`].
 pub(crate) fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T, String>) -> T {
     wait_for_within(DEADLINE, what, check)
+}
+
+/// Polls like [`wait_for`], but less often. Use it if the wait takes seconds and `check` runs a command, scans a table
+/// or fetches metrics, which would otherwise take CPU time from concurrent tests.
+pub(crate) fn wait_for_slowly<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+    wait_for(what, || check().inspect_err(|_| std::thread::sleep(SLOW_POLL_INTERVAL)))
 }
 
 /// Polls `check` until it succeeds. Panics with the last error after `deadline`.

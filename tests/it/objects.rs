@@ -17,7 +17,7 @@ use crate::clock_skew::set_clock;
 use crate::overload::shard_address;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::raw_frames::{RawConnection, frame};
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 const MIB: usize = 1 << 20;
 const WRITE_CHUNK_BYTES: usize = 300_000;
@@ -225,7 +225,7 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
     }
     cluster.wait_all_ready();
     let client = cluster.client(&runtime);
-    wait_for("the chunks of the old object are deleted", || match count_chunks(&client, &runtime)? {
+    wait_for_slowly("the chunks of the old object are deleted", || match count_chunks(&client, &runtime)? {
         3 => Ok(()),
         count => Err(format!("{count} chunks")),
     });
@@ -235,7 +235,7 @@ fn chunks_of_a_replaced_object_are_garbage_collected() {
 
     // Buckets are measured at the same interval, so this adds no waiting.
     let series = format!("quorate_bucket_bytes{{bucket=\"photos\"}} {}\n", new.len());
-    wait_for("exactly one node reports the bucket's size", || {
+    wait_for_slowly("exactly one node reports the bucket's size", || {
         match cluster.http_clients().iter().filter(|http| http.get("/metrics").to_string().contains(&series)).count() {
             1 => Ok(()),
             count => Err(format!("{count} nodes")),

@@ -15,7 +15,7 @@ use crate::support::process::Signal;
 use crate::support::proxied_cluster::ProxiedCluster;
 use crate::support::pty::{TerminalAction, TerminalOutput, TerminalSize, run_on_terminal};
 use crate::support::raw_frames::{RawConnection, frame};
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 const WIDE: TerminalSize = TerminalSize { columns: 150, rows: 24 };
 
@@ -25,7 +25,7 @@ fn synced_cluster() -> TestCluster {
     for key in 0..20 {
         cluster.http(key % 3).put(&item_path("seen", &format!("key {key}")), None, &[7; 500]).expect(200);
     }
-    wait_for("all partitions are repaired", || {
+    wait_for_slowly("all partitions are repaired", || {
         let json = status(&cluster);
         let nodes = json["nodes"].as_array().cloned().unwrap_or_default();
         let repaired = nodes.iter().filter(|node| node["repair_age_ms"].is_u64() && node["unrepaired_partitions"] == 0);

@@ -9,7 +9,7 @@ use crate::clock_skew::set_clock;
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string, runtime};
 use crate::support::http::item_path;
 use crate::support::workload::address;
-use crate::wait_for_within;
+use crate::wait_for_slowly;
 
 /// The number of seconds by which the test advances the wall clocks of all nodes.
 const CLOCK_ADVANCE_SECS: i64 = 2 * 3_600;
@@ -82,7 +82,7 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
     run(&["put", "late", "x", "--ttl", "1h"]).expect_code(0);
     assert_eq!(run(&["get", "late"]).expect_code(0).text(), "x");
 
-    wait_for_within(Duration::from_secs(120), "all three owners have purged the expired values", || {
+    wait_for_slowly("all three owners have purged the expired values", || {
         let sum = |name: &str| cluster.http_clients().iter().map(|http| http.metric(name)).sum::<f64>();
         let (expired, purged) = (sum("quorate_values_expired_total"), sum("quorate_tombstones_purged_total"));
         let done = expired >= EXPIRING_VALUES as f64 && purged >= 3.0 * EXPIRING_VALUES as f64;

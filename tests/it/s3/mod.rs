@@ -10,7 +10,7 @@ use std::net::TcpStream;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 /// The timeout of a shell command, long enough for a backup on a busy machine.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
@@ -236,7 +236,7 @@ fn back_up(fill: &str, speed: u32) {
         let line = format!("{}{restic} --limit-upload {speed} backup tree", s3.environment());
         let directory = s3.cluster.path("");
         let backup = std::thread::spawn(move || shell_with_timeout(&line, &directory, TIMEOUT * 4));
-        wait_for("the backup has started", || match stored(&s3) {
+        wait_for_slowly("the backup has started", || match stored(&s3) {
             now if now > before => Ok(()),
             now => Err(format!("{now} files are stored")),
         });
