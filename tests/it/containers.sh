@@ -164,6 +164,8 @@ chmod +x "$dir/bin/scp"
 network
 for machine in "${all[@]}"; do boot "$machine"; done
 for machine in "${all[@]}"; do until_succeeds "$machine boots" is_up "$machine"; done
+# Otherwise each run of apt spends seconds on indexing this machine's package lists and man pages.
+for machine in "${all[@]}"; do on "$machine" 'rm -f /var/lib/apt/lists/*_* /var/lib/man-db/auto-update'; done
 run_all "$commands"
 log "--- checks"
 source "$checks"

@@ -139,10 +139,10 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
     (growing, replacing)
 }
 
-/// The package of the program under test.
+/// Packages the program under test, with a low compression level because the default takes half a minute.
 fn package(directory: &Path) -> PathBuf {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package");
-    let output = Command::new(script).arg(PROGRAM).arg(directory).output().expect("bash");
+    let output = Command::new(script).arg(PROGRAM).arg(directory).arg("--fast").output().expect("bash");
     let result = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{script}: {result}\n`.ci/deps package` installs what it needs");
     PathBuf::from(String::from_utf8_lossy(&output.stdout).trim())
