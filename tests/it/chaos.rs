@@ -42,8 +42,11 @@ const AVAILABILITY: f64 = 99.9;
 const SHORT_FAULT: Duration = Duration::from_secs(4);
 /// The duration of a process pause.
 const STOP_DURATION: Duration = Duration::from_secs(20);
+/// The duration of a network partition that closes the connections and makes the failure detector declare members
+/// unreachable.
+const PARTITION_DURATION: Duration = Duration::from_secs(20);
 /// The duration of a long network partition.
-const PARTITION_DURATION: Duration = Duration::from_secs(60);
+const LONG_PARTITION_DURATION: Duration = Duration::from_secs(60);
 
 /// The availability that a test expects during a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -283,12 +286,19 @@ fn network_partition_keeps_both_sides_available_and_converges() {
 }
 
 #[test]
+fn long_network_partition_keeps_both_sides_available_and_converges() {
+    run_fault(&mut start_cluster(), &StrictWorkload::new(), "long cut", ExpectedService::Available, |cluster| {
+        cut_two_ways(cluster, LONG_PARTITION_DURATION);
+    });
+}
+
+#[test]
 fn network_partition_in_one_direction_keeps_availability_and_converges() {
     let (mut cluster, strict) = (start_cluster(), StrictWorkload::new());
     run_fault(&mut cluster, &strict, "short one-way cut", ExpectedService::Available, |cluster| {
         cut_one_way(cluster, SHORT_FAULT);
     });
     run_fault(&mut cluster, &strict, "one-way cut", ExpectedService::Available, |cluster| {
-        cut_one_way(cluster, PARTITION_DURATION);
+        cut_one_way(cluster, LONG_PARTITION_DURATION);
     });
 }
