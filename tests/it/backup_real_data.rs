@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{Client, ColumnFamily};
+use quorate_client::{Client, ClientOptions, ColumnFamily};
 
 use crate::rebalance::{change, progress};
 use crate::support::backup::{Site, assert_same, files_below};
@@ -41,7 +41,11 @@ fn load(site: &Site) {
     let (root, runtime) = (Path::new(env!("CARGO_MANIFEST_DIR")), runtime());
     let index = shell("apt-cache dumpavail", root).expect_code(0).text();
     assert!(index.len() >= INDEX_BYTES, "the package index has only {} bytes; run `apt-get update`", index.len());
-    let (client, stanzas) = (site.cluster.client(&runtime), index.split_terminator("\n\n").collect::<Vec<_>>());
+    // The load saturates the nodes, so a request can exceed the default timeout on a slow machine.
+    let mut options = ClientOptions::new(site.cluster.addresses(), site.cluster.credentials("app"));
+    options.timeouts.request = DEADLINE / 2;
+    let client = runtime.block_on(Client::connect(options)).expect("failed to connect to the cluster");
+    let stanzas: Vec<_> = index.split_terminator("\n\n").collect();
     let sample = stream::iter(stanzas.iter().step_by(stanzas.len() / PACKAGES).take(PACKAGES));
     let stored = sample.map(Ok).try_for_each_concurrent(64, |stanza| store_package(&client, stanza));
     runtime.block_on(stored).expect("failed to store a package");
