@@ -142,13 +142,14 @@ sim-system:
 build-release:
 	$(NEXTEST) $(RELEASE) --no-run
 
+# Most of these tests wait for timers, so four of them share two cores. .config/nextest.toml lists the exceptions.
 process-system:
 	@skipped='none()'
 	if ! command -v minio >/dev/null; then
 	  echo '*** process-system: SKIPPED the backup to MinIO: put minio or micromamba on the PATH'
 	  skipped='test(::minio_)'
 	fi
-	$(NEXTEST) $(RELEASE) $(ALL) -E 'not $(LONG_PROCESS)'" and not $$skipped" $(ARGS)
+	NEXTEST_TEST_THREADS=4 $(NEXTEST) $(RELEASE) $(ALL) -E 'not default() and not $(LONG_PROCESS)'" and not $$skipped" $(ARGS)
 
 # Open-ended runs.
 
@@ -162,9 +163,9 @@ manifests: deps-manifests ## validate the Kubernetes manifests with a real API s
 soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
-soak-system: deps-system deps-go ## the tests that are too long for the system tier
+soak-system: deps-system deps-go ## the tests that are too long for the system tier, and the quick ones in release mode
 	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
-	$(NEXTEST) $(RELEASE) $(ALL) -E '$(LONG_PROCESS)'
+	$(NEXTEST) $(RELEASE) $(ALL) -E 'default() or $(LONG_PROCESS)'
 
 soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites against the S3 API; ARGS select tests
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"
