@@ -16,6 +16,10 @@ use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
 
 /// Run a local development cluster until Ctrl-C.
+///
+/// Creates certificates and a client profile, and prints the addresses of the web console and of the HTTP and S3 APIs.
+/// Other commands find the profile in `./.quorate` without any flags. HTTP requests need no credentials, and every
+/// client may use all data, so use `quorate server` in production.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DevArgs {

@@ -59,8 +59,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// starts a new one. The exit code is 1 if any line failed.
 ///
 /// An export is verified against its count and checksum before anything is stored. Its write times (`written_at`) are
-/// preserved. Its table settings are restored, which requires an administrator profile unless the tables already have
-/// those settings.
+/// preserved. Its table settings are restored too. Both need an administrator certificate or an admin grant on the
+/// tables.
 ///
 /// Items of .cas tables get new revisions and cannot have siblings. A resumed import applies --existing again to those
 /// that follow the last saved line.

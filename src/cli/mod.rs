@@ -81,7 +81,7 @@ use exit_code::CommandOutcome;
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 siblings found, 4 not found, 5 quorum not met \
                   or outcome unknown (a write may still take effect), 6 condition failed (server: stale data \
-                  directory), 8 access denied."
+                  directory), 7 lock lost, 8 access denied."
 )]
 struct Cli {
     /// Client profile with the node addresses and your certificate. Default: `QUORATE_PROFILE`, then

@@ -23,7 +23,9 @@ use super::{escape, output, units};
 /// Store and fetch large objects in buckets.
 ///
 /// An object is replaced atomically: readers see either the old or the new version. The same objects are available
-/// through the S3 API.
+/// through the S3 API, which also configures public access, CORS and lifecycle rules.
+///
+/// These commands need a grant on `bucket:*`. A grant on fewer buckets works only through the S3 API.
 #[derive(Debug, Args)]
 pub(crate) struct ObjectArgs {
     #[command(subcommand)]
@@ -52,7 +54,7 @@ enum ObjectCommand {
     Rm(ObjectRemoveArgs),
     /// Show an object's metadata and tags.
     ///
-    /// The exit code is 4 if the object does not exist.
+    /// The exit code is 4 if the object does not exist, and 1 if its bucket does not.
     Info(ObjectInfoArgs),
 }
 

@@ -61,7 +61,7 @@ struct TableCreateArgs {
     member: MemberArgs,
 }
 
-/// Change the settings of a table.
+/// Change the settings that `quorate table create` gave a table.
 ///
 /// Settings that are not given are unchanged. If two members accept concurrent changes, the later one wins.
 ///

@@ -40,7 +40,8 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     repeat: u64,
     /// After the run, measure the CPU cost of QUIC and RocksDB alone on this machine [default: yes with --local].
-    #[arg(long, value_name = "yes|no", num_args = 0..=1, require_equals = true, default_missing_value = "yes",
+    #[arg(long, value_name = "yes|no", hide_possible_values = true,
+          num_args = 0..=1, require_equals = true, default_missing_value = "yes",
           value_parser = clap::builder::BoolishValueParser::new())]
     baseline: Option<bool>,
     #[command(flatten)]
