@@ -55,7 +55,7 @@ enum NonMemberReason {
 pub struct ChangeProgress {
     /// The total number of partition replicas to transfer in a rebalance, including finished transfers. A replica that
     /// is missing from its assigned node counts even if the assignment did not change.
-    copies: usize,
+    pub copies: usize,
     /// The unfinished transfers, in partition order.
     pub pending: Vec<PendingTransfer>,
     bytes: u64,
