@@ -15,7 +15,7 @@ const TIMEOUT_SECS: u64 = 40;
 /// A Python script that runs a program on a new terminal, performs an action once all expected strings have appeared,
 /// and prints the result as JSON.
 const SCRIPT: &str = r#"
-import fcntl, json, os, pty, select, struct, subprocess, sys, termios, time
+import fcntl, json, os, pty, select, signal, struct, subprocess, sys, termios, time
 
 spec = json.loads(sys.argv[1])
 master, slave = pty.openpty()
@@ -23,6 +23,8 @@ fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", spec["rows"], spec["c
 before = termios.tcgetattr(slave)
 
 def own_terminal():
+    # A test run in the background of a script inherits an ignored SIGINT.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     os.setsid()
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
@@ -34,6 +36,7 @@ child = subprocess.Popen(spec["command"], stdin=slave, stdout=slave, stderr=slav
 output, raw, acted = b"", False, False
 deadline = time.monotonic() + spec["seconds"]
 while time.monotonic() < deadline:
+    exited = child.poll() is not None
     ready, _, _ = select.select([master], [], [], 0.02)
     if ready:
         output += os.read(master, 65536)
@@ -44,7 +47,7 @@ while time.monotonic() < deadline:
         os.write(master, spec["keys"].encode())
         if spec["signal"]:
             child.send_signal(spec["signal"])
-    if child.poll() is not None and not ready:
+    if exited and not ready:
         break
 code = child.poll()
 if code is None:
