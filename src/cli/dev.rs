@@ -221,6 +221,7 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
     };
     let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
     let http = cluster.http.first().map(ToString::to_string).unwrap_or_default();
+    line(format!("\n  console http://{http}/console"));
     line("\n  try these in another terminal:\n".to_owned());
     line(format!("    {program}{profile} put greeting 'hello, world'"));
     line(format!("    {program}{profile} get greeting"));

@@ -95,7 +95,7 @@ pub(crate) fn check_table<D: Backend>(
     level: AccessLevel,
 ) -> Result<(), ApiError> {
     let ClientIdentity::Principal(principal) = client else { return Err(missing_identity()) };
-    Ok(state.backend.authorize(principal, table, level)?)
+    Ok(state.backend.authorize(principal, Resource::table(table), level)?)
 }
 
 /// Returns the principal that [`authorize`] attached to a request.
@@ -136,8 +136,17 @@ pub(crate) fn visible_metrics<D: Backend>(state: &AppState<D>, parts: &Parts) ->
 
 /// Returns the principal of a request. An invalid token fails even if the connection has a certificate.
 fn authenticate<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Role, ApiError> {
+    resolve_principal(state, parts, bearer_token(&parts.headers)?)
+}
+
+/// Returns the principal of `token` or else of the connection, provided that the listener may serve data to the client.
+pub(crate) fn resolve_principal<D: Backend>(
+    state: &AppState<D>,
+    parts: &Parts,
+    token: Option<&str>,
+) -> Result<Role, ApiError> {
     let peer: &HttpPeer = parts.extensions.get().ok_or_else(missing_identity)?;
-    let principal = match (&state.kind, &peer.identity, bearer_token(&parts.headers)?) {
+    let principal = match (&state.kind, &peer.identity, token) {
         (ListenerKind::Plain { default_principal: Some(principal) }, _, None) => principal.clone(),
         (ListenerKind::Plain { .. }, ClientIdentity::Address(address), _) if !address.is_loopback() => {
             let text = "this listener is not encrypted and serves data only over loopback; use https:// with the \
@@ -170,7 +179,7 @@ fn authenticate<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Role, 
 }
 
 /// Returns the token in the `Authorization` header, or `None` if there is no such header.
-fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(None) };
     match (value.to_str().ok().and_then(|text| text.split_once(' ')), values.next()) {

@@ -13,6 +13,7 @@
 //!   GET HEAD             /v1/cluster/status                        this node, its cluster, and partitions per node
 //!   GET HEAD             /v1/openapi.json                          the OpenAPI description of these routes
 //!   GET HEAD             /healthz  /readyz  /metrics               liveness, readiness and Prometheus metrics
+//!   GET HEAD             /console                                  the web console
 //! ```
 //!
 //! This crate does not depend on shards or storage. It converts an HTTP request into the message that a QUIC client
@@ -49,6 +50,7 @@
 //! | `config`, `limits` | Listener configuration, and limits on headers, connections and listeners |
 //! | `listener` | Sockets, connections, and their memory budgets and timeouts |
 //! | `router`, `routes` | Request dispatch, the route table and the handlers |
+//! | `console` | The web console |
 //! | `state` | The [`Backend`] trait and the state that handlers share |
 //! | `origin`, `access`, `identity` | Host and origin checks, credentials and grants, and [`ClientIdentity`] |
 //! | `path`, `body` | Parsing of item addresses, and reading of bodies within size and time limits |
@@ -63,6 +65,7 @@
 mod access;
 mod body;
 mod config;
+mod console;
 mod error;
 mod identity;
 mod item_store;

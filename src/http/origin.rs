@@ -39,6 +39,10 @@ impl OriginCheck {
         Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme }
     }
 
+    pub(crate) fn is_https(&self) -> bool {
+        self.scheme == "https"
+    }
+
     /// Validates the `Host`, `Origin` and `Sec-Fetch-Site` headers of a request.
     pub(crate) fn check(&self, request: &Parts) -> Result<(), ApiError> {
         let host = single_header(&request.headers, HOST.as_str())?;

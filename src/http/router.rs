@@ -15,7 +15,7 @@ use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
 use crate::routes::{Route, batch, keys, kv, range, record, row, set};
 use crate::state::AppState;
-use crate::{Backend, access, openapi, response};
+use crate::{Backend, access, console, openapi, response};
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of the Prometheus text format.
@@ -27,7 +27,9 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
     let (parts, body) = request.into_parts();
     let (route, started) = (Route::from_path(parts.uri.path()), Instant::now());
     let is_head = parts.method == Method::HEAD;
+    let is_console = route.is_none() && console::matches(parts.uri.path());
     let mut response = match check_header_size(&parts).and_then(|()| state.origin.check(&parts)) {
+        Ok(()) if is_console => Box::pin(console::serve(state.clone(), parts, body)).await,
         Ok(()) => match check_unsupported_headers(&parts) {
             Ok(()) => dispatch(state.clone(), route, parts, body).await,
             Err(error) => error.into_response(None),
@@ -48,7 +50,10 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
     }
     response::set_common_headers(response.headers_mut());
-    state.backend.counters().record(route, response.status(), started.elapsed());
+    match is_console {
+        true => state.backend.counters().record_route(console::ROOT, response.status(), started.elapsed()),
+        false => state.backend.counters().record(route, response.status(), started.elapsed()),
+    }
     response
 }
 
@@ -58,7 +63,7 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
 /// The less frequent handlers are boxed, so that their large futures are not copied for every get and put.
 async fn dispatch<D: Backend>(state: Arc<AppState<D>>, route: Option<Route>, mut parts: Parts, body: Body) -> Response {
     let Some(route) = route else {
-        let text = format!("unknown path; valid paths are {}", Route::all_paths());
+        let text = format!("unknown path; valid paths are {}, {}", Route::all_paths(), console::ROOT);
         return ApiError::new(ErrorCode::NoSuchPath, text).into_response(None);
     };
     if !route.is_data() && !matches!(parts.method, Method::GET | Method::HEAD) {

@@ -10,11 +10,12 @@ use quorate_model::registers::RegisterSession;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::{NodeId, TableName};
+use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, InspectRequest, Kind, NodeStatus};
 
 use crate::access::ListenerKind;
+use crate::console::ConsoleState;
 use crate::identity::ClientIdentity;
 use crate::listener::body_budget::BodyBudget;
 use crate::listener::memory_budget::HttpMemoryBudget;
@@ -42,11 +43,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// not know the access policy yet.
     fn authenticate(&self, token: &str) -> Result<Role, Failure>;
 
-    /// Checks that `principal` has at least `level` on `table`.
+    /// Checks that `principal` has at least `level` on `resource`.
     ///
     /// # Errors
-    /// Counts the denial, and returns a failure that names the principal, the table and the missing grant.
-    fn authorize(&self, principal: &Role, table: &TableName, level: AccessLevel) -> Result<(), Failure>;
+    /// Counts the denial, and returns a failure that names the principal, the resource and the missing grant.
+    fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure>;
 
     /// Returns whether `principal` may read `resource`, without counting a denial.
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool;
@@ -106,5 +107,6 @@ pub(crate) struct AppState<D> {
     pub(crate) request_timeout: Duration,
     pub(crate) body_budget: BodyBudget,
     pub(crate) reply_memory: HttpMemoryBudget,
+    pub(crate) console: ConsoleState,
     pub(crate) register_session: RegisterSession,
 }

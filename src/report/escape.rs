@@ -29,7 +29,8 @@ fn push_hex_escape(out: &mut String, byte: u32) {
 /// Returns whether a terminal displays `c` without side effects. Bidirectional controls are excluded because they can
 /// disguise text by reordering it.
 fn is_printable(c: char) -> bool {
-    let is_bidi_control = matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_bidi_control =
+        matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     matches!(c, '\n' | '\t') || !(c.is_control() || is_bidi_control)
 }
 

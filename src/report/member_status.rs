@@ -15,7 +15,7 @@ const REPAIR_AGE_WARNING: Duration = Duration::from_secs(2 * 60);
 const REPAIR_AGE_CRITICAL: Duration = Duration::from_secs(6 * 3600);
 
 /// The identity and reported status of a cluster member, or of a node that has not joined yet.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct MemberStatus {
     /// The node's name, if it is known.
     pub name: Option<String>,

@@ -14,7 +14,7 @@ pub const COLUMNS: [TableColumn; 6] = [
     TableColumn::text("TABLE", 0),
     TableColumn::text("CONFLICTS", 0),
     TableColumn::text("TTL", 0),
-    TableColumn::number("VERSIONS", 1),
+    TableColumn::number("VERSIONS", 2),
     TableColumn::number("ITEMS", 0),
     TableColumn::number("SIZE", 0),
 ];

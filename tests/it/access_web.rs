@@ -46,7 +46,7 @@ pub(crate) fn start_cluster() -> TestCluster {
     cluster
 }
 
-fn tls_address(cluster: &TestCluster) -> SocketAddr {
+pub(crate) fn tls_address(cluster: &TestCluster) -> SocketAddr {
     cluster.ports.http(5)
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn access(cluster: &TestCluster, line: &str) -> CommandOutput {
 }
 
 /// Creates a token, and returns its ID and its text.
-fn add_token(cluster: &TestCluster, arguments: &str) -> [String; 2] {
+pub(crate) fn add_token(cluster: &TestCluster, arguments: &str) -> [String; 2] {
     let added = access(cluster, &format!("token add {arguments} --json")).json();
     ["id", "token"].map(|name| added[name].as_str().expect("expected a string").to_owned())
 }

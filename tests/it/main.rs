@@ -57,6 +57,7 @@
 //! | `cert_rotation` | Expired, renewed, revoked and invalid certificates |
 //! | `file_permissions` | Ownership and modes of files, and escaping of terminal output |
 //! | `config` | `quorate config`, environment variables, man pages and shell completions |
+//! | `console` | The web console, also in headless Chromium |
 //! | `dev_command` | `quorate dev` |
 //! | `status_output` | `status`, `top`, `key inspect` and the log, also on a terminal |
 //! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
@@ -90,6 +91,7 @@ mod cert_rotation;
 mod chaos;
 mod clock_skew;
 mod config;
+mod console;
 mod corruption;
 mod crash_recovery;
 mod dashboards;

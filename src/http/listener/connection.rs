@@ -58,6 +58,7 @@ use super::rejection::{ErrorFormat, encode_error_response};
 use super::unix_socket::SocketFile;
 use super::write_timeout::WriteTimeoutStream;
 use super::{BoundListener, BoundSocket, Listeners};
+use crate::console::ConsoleState;
 use crate::error::ApiError;
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
 use crate::log_limit::RateLimitedLog;
@@ -94,6 +95,7 @@ impl Listeners {
         let mut loops = JoinSet::new();
         for BoundListener { socket, origin, kind } in self.http {
             let state = AppState {
+                console: ConsoleState::default(),
                 register_session: RegisterSession::default(),
                 backend: backend.clone(),
                 origin,

@@ -12,7 +12,7 @@
 //! the last key examined.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::http::Method;
 use axum::http::request::Parts;
@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 use quorate_model::item_store::Attempt;
 use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_protocol::replica::{KeysCursor, Listing, ListingStep, ScanEntry};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, TableName};
 use quorate_protocol::wire::{Body as _, Cursor, FailureCode, Kind, RangeRequest, ScanReply};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -95,21 +95,33 @@ async fn list<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Res
             unknown => return Err(parameter_names::KEYS.unknown_param(unknown)),
         }
     }
+    let (keys, next) = list_keys(state, client_identity(parts)?, &table, after, limit, timeout).await?;
+    let body = KeysJson { keys: keys.iter().map(KeyJson::new).collect(), next: next.map(|next| next.to_string()) };
+    Ok(json(axum::http::StatusCode::OK, &body))
+}
+
+/// Returns up to `limit` keys of `table` that have live items, and the cursor of the next page.
+pub(crate) async fn list_keys<D: Backend>(
+    state: &Arc<AppState<D>>,
+    client: &ClientIdentity,
+    table: &TableName,
+    after: Option<KeysCursor>,
+    limit: u16,
+    timeout: Duration,
+) -> Result<(Vec<Bytes>, Option<KeysCursor>), ApiError> {
     let Some(view) = state.backend.view() else {
         let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
         return Err(ApiError::failed(FailureCode::Uninitialized, text));
     };
-    let mut listing = Listing::new(&view.layout, Some(&table));
+    let mut listing = Listing::new(&view.layout, Some(table));
     if let Some(last) = after.as_ref().map(KeysCursor::last) {
-        if *last.table() != table {
+        if last.table() != table {
             return Err(bad_input(format!("the cursor belongs to another table ({})", last.table().as_str())));
         }
         listing.skip_key(last);
     }
-    let scan = KeyScan { state, client: client_identity(parts)?, deadline: Instant::now() + timeout, listing };
-    let (keys, next) = scan.page(usize::from(limit)).await?;
-    let body = KeysJson { keys: keys.iter().map(KeyJson::new).collect(), next: next.map(|next| next.to_string()) };
-    Ok(json(axum::http::StatusCode::OK, &body))
+    let scan = KeyScan { state, client, deadline: Instant::now() + timeout, listing };
+    scan.page(usize::from(limit)).await
 }
 
 /// The state of a scan over all partitions that lists the keys of one table.

@@ -14,6 +14,7 @@ use quorate_model::registers::RegisterSession;
 use super::client::{call, connect, exchange, get, put};
 use super::fake_node::{FakeBackend, TOKEN};
 use super::{ANY_PORT, REQUEST_TIMEOUT, TestServer, bind, open_config};
+use crate::console::ConsoleState;
 use crate::listener::activity::ConnectionActivity;
 use crate::listener::body_budget::BodyBudget;
 use crate::state::AppState;
@@ -119,16 +120,28 @@ async fn plain_listener_refuses_tokens_from_other_machines() {
         request_timeout: REQUEST_TIMEOUT,
         body_budget: BodyBudget::new(memory.clone(), REQUEST_TIMEOUT),
         reply_memory: memory,
+        console: ConsoleState::default(),
         register_session: RegisterSession::default(),
     });
-    for (ip, target, status) in
-        [("::ffff:127.0.0.1", "/v1/kv/t/k", 404), ("192.0.2.1", "/v1/kv/t/k", 403), ("192.0.2.1", "/metrics", 200)]
-    {
+    for (ip, target, status) in [
+        ("::ffff:127.0.0.1", "/v1/kv/t/k", 404),
+        ("192.0.2.1", "/v1/kv/t/k", 403),
+        ("192.0.2.1", "/metrics", 200),
+        ("192.0.2.1", "/console", 200),
+        ("192.0.2.1", "/console/login", 403),
+        ("192.0.2.1", "/console/grants", 403),
+        ("192.0.2.1", "/console/login?post", 403),
+    ] {
         let activity = Arc::new(ConnectionActivity::new(Arc::default(), Arc::default()));
         let peer = HttpPeer { identity: ClientIdentity::from_ip(ip.parse().unwrap()), activity: activity.clone() };
-        let request =
-            Request::get(target).header("host", "localhost").header("authorization", format!("Bearer {TOKEN}"));
-        let response = router::handle(state.clone(), request.extension(peer).body(Body::empty()).unwrap()).await;
+        let request = Request::get(target)
+            .method(if target.ends_with("?post") { "POST" } else { "GET" })
+            .header("origin", "http://localhost")
+            .header("host", "localhost")
+            .header("authorization", format!("Bearer {TOKEN}"));
+        let form =
+            Body::from(if target.ends_with("?post") { format!("token={TOKEN}&next=/console") } else { String::new() });
+        let response = router::handle(state.clone(), request.extension(peer).body(form).unwrap()).await;
         assert_eq!(response.status(), status, "{ip} {target}");
         assert_eq!(activity.is_authenticated(), status == 404);
     }

@@ -11,9 +11,7 @@ use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::register::RegisterState;
 use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
-use quorate_protocol::types::{
-    ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, TableName, WallTime,
-};
+use quorate_protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
@@ -60,6 +58,7 @@ struct State {
     clients: Vec<ClientIdentity>,
     last_attempt: Option<Attempt>,
     minted: u64,
+    member_queries: u64,
     not_ready: Option<String>,
 }
 
@@ -118,6 +117,10 @@ impl FakeBackend {
     /// Returns whether a scripted reply is still unused.
     pub(super) fn is_scripted(&self) -> bool {
         self.state.lock().unwrap().script.is_some()
+    }
+
+    pub(super) fn member_queries(&self) -> u64 {
+        self.state.lock().unwrap().member_queries
     }
 
     pub(super) fn last_request(&self) -> RecordedRequest {
@@ -279,7 +282,7 @@ impl Backend for FakeBackend {
         principal.ok_or_else(|| Failure::new(FailureCode::NotAllowed, "unknown token"))
     }
 
-    fn authorize(&self, _: &Role, _: &TableName, _: AccessLevel) -> Result<(), Failure> {
+    fn authorize(&self, _: &Role, _: Resource<'_>, _: AccessLevel) -> Result<(), Failure> {
         Ok(())
     }
 
@@ -335,10 +338,11 @@ impl Backend for FakeBackend {
     }
 
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
-        None
+        self.view.as_ref().map(|view| Arc::new(ClusterMetadata::initial(&view.roster, view.layout.clone()).unwrap()))
     }
 
     async fn query_member(&self, _: NodeId, _: MemberQuery) -> Result<Frame, String> {
+        self.state.lock().unwrap().member_queries += 1;
         Err("timed out".to_owned())
     }
 

@@ -3,6 +3,7 @@
 mod auth;
 mod batches;
 mod client;
+mod console;
 mod fake_node;
 mod headers;
 mod health;

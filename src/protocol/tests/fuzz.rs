@@ -544,6 +544,7 @@ fn administrative_messages_are_pinned() {
         encode_control(&progress),
         encode_control(&PurgeReport { members: 2, wall_time: WallTime::from_millis(3), disturbed: true }),
         encode_control(&node_status()),
+        encode_control(&wire::NodeDetails { settings: vec![(name(), name())], round_trips: vec![(name(), timeout)] }),
     ];
     assert_pinned("administration", &corpus.map(Vec::from));
 }

@@ -16,7 +16,7 @@ use quorate_pki::{ReloadableCredentials, Role};
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::{NodeId, TableName};
+use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
 use quorate_transport::{QuicStats, TransportStats};
@@ -184,8 +184,8 @@ impl Backend for NodeBackend {
         principal.map_err(|denial| self.explain(denial))
     }
 
-    fn authorize(&self, principal: &Role, table: &TableName, level: AccessLevel) -> Result<(), Failure> {
-        self.shared.access.authorize(principal, Resource::table(table), level).map_err(|denial| self.explain(denial))
+    fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
+        self.shared.access.authorize(principal, resource, level).map_err(|denial| self.explain(denial))
     }
 
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {

@@ -1,0 +1,174 @@
+//! The cluster page: the findings of `quorate status`, the ring and the figures of `quorate cluster progress`.
+
+use std::time::Duration;
+
+use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::plural;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::NodeStatus;
+use quorate_report::cell::{TableCell, TextStyle};
+use quorate_report::findings::{BACKUP_LATE_AGE, horizon_line, last_backups, problems};
+use quorate_report::member_status::{COLUMNS, MemberStatus, member_row};
+use quorate_report::progress::{ChangeProgress, ProgressTrend, settled_partitions};
+use quorate_report::units;
+
+use super::page::{Cell, Element, Page, Panel, Tile};
+use super::ring::{Ring, node_cell};
+use super::snapshot::Snapshot;
+
+/// Maximum number of findings on the page. A network partition causes one for each pair of nodes.
+const FINDINGS_MAX: usize = 12;
+
+pub(super) fn page(snapshot: &Snapshot) -> Page {
+    let Some((view, metadata)) = &snapshot.cluster else {
+        let elements = vec![
+            Element::finding(TextStyle::Warn, "This node does not belong to a cluster yet."),
+            Element::note("Create a cluster from all of its nodes:"),
+            Element::Command("quorate cluster create NAME=ADDRESS ...".to_owned()),
+            Element::note("Or add this node to an existing one. A member that lost its disk rejoins by itself."),
+            Element::Command("quorate cluster change --add NAME=ADDRESS".to_owned()),
+        ];
+        return Page::new("Cluster", "Waiting for a cluster", "", &[Panel::new("", elements)]);
+    };
+    let progress = ChangeProgress::new(metadata, &snapshot.reports);
+    // Without a layout change, a partition is unsettled only because none of its owners responds.
+    let is_rebalancing = !progress.is_done() && (metadata.previous_layout().is_some() || progress.copies > 0);
+    let mut moves = Vec::new();
+    if is_rebalancing {
+        moves.push(Element::Progress(progress.moved(), progress.copies.max(1)));
+        moves.push(Element::finding(TextStyle::Bold, &progress.summary(metadata, None)));
+        moves.extend(progress.move_lines(metadata).iter().map(|line| Element::note(line)));
+    }
+    let rows = snapshot.members.iter().filter_map(|member| {
+        let mut row = Cell::row(member_row(member, &snapshot.members));
+        row[0] = node_cell(&view.roster, member.node?);
+        row[2] = row[2].clone().with_class("badge");
+        Some(row)
+    });
+    let mut nodes = vec![Element::table(&COLUMNS, rows)];
+    nodes.extend(horizon_line(&snapshot.members).map(|(style, text)| Element::finding(style, &text)));
+    let panels = [
+        Panel::new("", findings(snapshot, view, metadata, &progress)).with_class("bare"),
+        Panel::new("", vec![Element::Tiles(tiles(&snapshot.members))]).with_class("bare"),
+        Panel::new("Ring", vec![Element::Ring(Ring::new(metadata.layout(), &view.roster, &progress))])
+            .with_class("side"),
+        Panel::new("Nodes", nodes).with_class("primary"),
+        Panel::new("Rebalancing", moves).with_class("primary moves"),
+    ];
+    let (replicas, r, w) = (view.layout.parameters().replicas, view.read_quorum, view.write_quorum);
+    let subtitle = format!("{}, r={r} w={w}, layout {}", plural(replicas, "replica"), view.layout.id());
+    Page::new("Cluster", "Cluster", &subtitle, &panels)
+}
+
+fn findings(snapshot: &Snapshot, view: &View, metadata: &ClusterMetadata, progress: &ChangeProgress) -> Vec<Element> {
+    let mut lines = Vec::new();
+    let settled = settled_partitions(metadata.layout(), &snapshot.reports);
+    let without_quorum = metadata.layout().partitions().filter(|partition| {
+        let layout = metadata.previous_layout().filter(|_| !settled.contains(partition)).unwrap_or(metadata.layout());
+        let responding = layout.owners(*partition).filter(|node| snapshot.details.contains_key(node));
+        responding.count() * 2 <= layout.replica_set_size()
+    });
+    if let count @ 1.. = without_quorum.count() {
+        let text = format!(
+            "no majority of the owners responds for {count} of {}; strict and linearizable requests can fail",
+            plural(view.layout.parameters().partitions, "partition")
+        );
+        lines.push((TextStyle::Bad, text));
+    }
+    lines.extend(progress.member_lines(metadata, &ProgressTrend::default()).into_iter().map(|it| (TextStyle::Bad, it)));
+    // An unresponsive member has its line above, which the reports of its peers would only repeat.
+    let responding = snapshot.members.iter().cloned().filter_map(|mut member| {
+        member.status.as_mut().ok()?.peers.retain(|peer| !progress.unresponsive.contains(&peer.node));
+        Some(member)
+    });
+    lines.extend(problems(None, &responding.collect::<Vec<_>>()));
+    if lines.is_empty() {
+        lines.push((TextStyle::Good, "Every node responds, and none reports a problem.".to_owned()));
+    } else if lines.len() > FINDINGS_MAX {
+        let rest = lines.split_off(FINDINGS_MAX).len();
+        lines.push((TextStyle::Warn, format!("and {rest} more; see `quorate status`")));
+    }
+    lines.iter().map(|(style, text)| Element::finding(*style, text)).collect()
+}
+
+fn tiles(members: &[MemberStatus]) -> Vec<Tile> {
+    let statuses: Vec<_> = members.iter().filter_map(|member| member.status.as_ref().ok()).collect();
+    let sum = |field: fn(&NodeStatus) -> u64| statuses.iter().copied().map(field).fold(0, u64::saturating_add);
+    let style = if statuses.len() == members.len() { TextStyle::Good } else { TextStyle::Warn };
+    let hints = sum(|status| status.hints.saturating_add(status.key_hints));
+    vec![
+        Tile::new("Nodes", TableCell::styled(format!("{} of {}", statuses.len(), members.len()), style), "responding"),
+        Tile::new("Stored", Cell::new(units::bytes(sum(|status| status.stored_bytes))), "on the responding nodes"),
+        Tile::new("Hints", Cell::new(units::count(hints as f64)), "waiting for delivery"),
+        backup_tile(members),
+    ]
+}
+
+/// Shows the repository whose last backup is the newest, and counts the others that are late.
+fn backup_tile(members: &[MemberStatus]) -> Tile {
+    const NAME: &str = "Last verified backup";
+    let Some(backups) = last_backups(members) else { return Tile::new(NAME, Cell::new("unknown"), "not read yet") };
+    let Some(newest) = backups.first() else { return Tile::new(NAME, Cell::new("none"), "see quorate backup --help") };
+    let late = backups.iter().filter(|backup| Duration::from_millis(backup.age_ms) > BACKUP_LATE_AGE).count();
+    let (style, detail) = match late {
+        0 => (TextStyle::Good, format!("in {}", newest.repository)),
+        _ => (TextStyle::Warn, format!("{late} of {} overdue; see quorate status", backups.len())),
+    };
+    Tile::new(
+        NAME,
+        TableCell::styled(format!("{} old", units::age(Duration::from_millis(newest.age_ms))), style),
+        &detail,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::ring::{Layout, Member, RingParameters, Roster};
+    use quorate_protocol::types::{ClusterId, NodeId};
+    use quorate_protocol::wire::{ClusterSpec, NodeMoves, PartitionCopy};
+    use quorate_report::member_report::MemberReport;
+    use quorate_report::test_util::{member, status};
+
+    use super::*;
+    use crate::console::node;
+    use crate::console::page::Document;
+
+    /// The worst case: seven replicas, all of which are being copied.
+    #[test]
+    fn pages_of_4096_moving_partitions_are_under_500_kib() {
+        let listed = |n: u16| Member {
+            id: NodeId::new(n.into()),
+            name: format!("n{n}"),
+            zone: String::new(),
+            weight: 1,
+            address: ([127, 0, 0, 1], n).into(),
+        };
+        let roster = Roster::new((1..=8).map(listed).collect()).unwrap();
+        let parameters = RingParameters { partitions: 4_096, replicas: 7, hash_seed: 1 };
+        let layout = Layout::initial(&roster, parameters).unwrap();
+        let mut snapshot = Snapshot::default();
+        for n in 1..=8 {
+            let id = NodeId::new(n);
+            let copies = layout.owned_by(id).map(|partition| PartitionCopy {
+                partition,
+                bytes: 1,
+                role: "learner".to_owned(),
+                unverified: false,
+                is_moving: true,
+                waits_for: vec![id],
+            });
+            let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
+            snapshot.reports.insert(id, MemberReport { status: Some(status()), moves, parameters: Some(parameters) });
+            snapshot.details.entry(id).or_default();
+            snapshot.members.push(member(n, Ok(status())));
+        }
+        let metadata = ClusterMetadata::initial(&roster, layout.clone()).unwrap();
+        let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [0; 16]).unwrap();
+        snapshot.cluster = Some((View::from_layout(NodeId::new(1), &spec, layout, (4, 4)).into(), metadata.into()));
+        for (page, needle) in [(page(&snapshot), "0 of 28672"), (node::page(&snapshot, "n1").unwrap(), "learner")] {
+            let [node, user, time] = ["n1", "", ""].map(str::to_owned);
+            let html = Document { page, node, user, has_session: false, time }.to_string();
+            assert!(html.contains(needle) && html.len() < 500 * 1024, "{needle}: {} bytes", html.len());
+        }
+    }
+}

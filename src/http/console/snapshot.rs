@@ -1,0 +1,95 @@
+//! The reports of all members, from which the cluster and node pages are rendered.
+//!
+//! Those pages need no credentials, so all requests share one snapshot. A listener polls the members at most once per
+//! [`LIFETIME`], and not at all while no page is open.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use quorate_protocol::ring::{ClusterMetadata, Member};
+use quorate_protocol::types::NodeId;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{NodeDetails, NodeMoves, NodeStatus, decode_control};
+use quorate_report::member_report::MemberReport;
+use quorate_report::member_status::MemberStatus;
+use serde::de::DeserializeOwned;
+
+use super::cluster;
+use super::page::Page;
+use crate::error::{ApiError, ErrorCode};
+use crate::state::AppState;
+use crate::{Backend, MemberQuery};
+
+/// The time for which a snapshot is reused. It is shorter than the refresh interval of a page.
+const LIFETIME: Duration = Duration::from_secs(2);
+
+/// The latest snapshot and the time at which it was complete.
+pub(super) type SnapshotCache = Arc<tokio::sync::Mutex<Option<(Instant, Arc<Snapshot>)>>>;
+
+/// The state of the cluster at one moment. It is empty if this node does not belong to a cluster.
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    pub(super) cluster: Option<(Arc<View>, Arc<ClusterMetadata>)>,
+    /// The members, ordered by name.
+    pub(super) members: Vec<MemberStatus>,
+    pub(super) reports: BTreeMap<NodeId, MemberReport>,
+    pub(super) details: BTreeMap<NodeId, NodeDetails>,
+    cluster_page: OnceLock<Page>,
+}
+
+impl Snapshot {
+    /// Returns the cluster page. Its cost grows with the number of partitions, so it is rendered only once.
+    pub(super) fn cluster_page(&self) -> Page {
+        self.cluster_page.get_or_init(|| cluster::page(self)).clone()
+    }
+}
+
+/// Returns a recent snapshot.
+pub(super) async fn get<D: Backend>(state: &AppState<D>) -> Result<Arc<Snapshot>, ApiError> {
+    let Some((view, metadata)) = state.backend.view().zip(state.backend.metadata()) else { return Ok(Arc::default()) };
+    let mut cache = state.console.snapshot.clone().lock_owned().await;
+    if let Some((_, snapshot)) = cache.as_ref().filter(|(at, _)| at.elapsed() < LIFETIME) {
+        return Ok(snapshot.clone());
+    }
+    // A task finishes the poll even if the client disconnects. Otherwise each aborted request would start a new one.
+    let backend = state.backend.clone();
+    let task = tokio::spawn(async move {
+        let snapshot = Arc::new(poll(&backend, view, metadata).await);
+        *cache = Some((Instant::now(), snapshot.clone()));
+        snapshot
+    });
+    task.await.map_err(|error| ApiError::new(ErrorCode::Internal, format!("failed to query the members: {error}")))
+}
+
+async fn poll<D: Backend>(backend: &D, view: Arc<View>, metadata: Arc<ClusterMetadata>) -> Snapshot {
+    let mut members = view.roster.members().to_vec();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let replies = join_all(members.iter().map(|member| poll_member(backend, member.id))).await;
+    let mut snapshot = Snapshot::default();
+    for (Member { id, name, zone, address, .. }, reply) in members.into_iter().zip(replies) {
+        let report = snapshot.reports.entry(id).or_default();
+        let status = reply.map(|(status, moves, details)| {
+            // A link comes up only between members of the same cluster.
+            let parameters = Some(view.layout.parameters());
+            *report = MemberReport { status: Some(status.clone()), moves: Some(moves), parameters };
+            snapshot.details.insert(id, details);
+            status
+        });
+        snapshot.members.push(MemberStatus { name: Some(name), node: Some(id), address, zone, status });
+    }
+    Snapshot { cluster: Some((view, metadata)), ..snapshot }
+}
+
+async fn poll_member<D: Backend>(backend: &D, node: NodeId) -> Result<(NodeStatus, NodeMoves, NodeDetails), String> {
+    tokio::try_join!(
+        query(backend, node, MemberQuery::Status),
+        query(backend, node, MemberQuery::Moves),
+        query(backend, node, MemberQuery::Details),
+    )
+}
+
+async fn query<D: Backend, T: DeserializeOwned>(backend: &D, node: NodeId, query: MemberQuery) -> Result<T, String> {
+    decode_control(&backend.query_member(node, query).await?.body, "report").map_err(|error| error.to_string())
+}
