@@ -71,6 +71,9 @@ class Node:
             connection.request(method, target, body, headers)
             connection.timeout = _time_until(deadline)
             response = connection.getresponse()
+            # `http.client` takes the end of the stream for the end of the headers, and then reports an empty body.
+            if "Content-Length" not in response.headers and not response.chunked:
+                raise HTTPException(f"HTTP status {response.status} came without a length, so it may be truncated")
         except BaseException as error:
             connection.close()
             if isinstance(error, OSError | HTTPException | HTTPError):

@@ -186,4 +186,5 @@ def error_body(code, retryable, **details):
 
 def respond(status, body, headers=None):
     """Returns a fault that responds without forwarding the request."""
-    return lambda _: urllib3.HTTPResponse(json.dumps(body).encode(), headers, status)
+    data = json.dumps(body).encode()
+    return lambda _: urllib3.HTTPResponse(data, {"Content-Length": str(len(data)), **(headers or {})}, status)

@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from email.utils import formatdate
+from itertools import takewhile
 
 import pytest
 import urllib3
@@ -65,9 +66,7 @@ def test_retried_cas_writes_return_their_first_outcome(proxy, cas):
 
 def test_batch_repeats_only_failed_operations_under_their_ids(proxy, table, cas):
     def fail_second(forward):
-        return urllib3.HTTPResponse(
-            json.dumps([forward().json()[0], error_body("timed_out", True)]).encode(), status=200
-        )
+        return respond(200, [forward().json()[0], error_body("timed_out", True)])(forward)
 
     proxy.faults += [lose_reply(), fail_second]
     with proxy.db.batch() as batch:
@@ -104,6 +103,18 @@ def test_indeterminate_write_is_resolved_after_later_writes(proxy, cas, arrives)
         remote.add("k")
     assert remote.add("k", 10) == 10 + arrives
     assert remote.resolve("k", pickle.loads(pickle.dumps(caught.value)).write_id).applied == arrives
+
+
+def test_response_cut_off_within_its_headers_is_retried(proxy, cas):
+    def cut_off(forward):
+        response = forward()
+        headers = takewhile(lambda it: it[0] != "content-length", response.headers.items())
+        return urllib3.HTTPResponse(b"", dict(headers), response.status)
+
+    cas.put("k", "1")
+    proxy.faults += [cut_off, proxy.default, proxy.default, cut_off]
+    assert proxy.db.table(cas.name).update("k", lambda values: values[0] + b"0") == b"10"
+    assert proxy.db.table(cas.name).add("k") == 11
 
 
 def test_retry_after_is_honored_within_the_timeout(proxy, cas):
