@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
-    from ._values import Item
+    from ._values import Item, PreparedUpdate
 
 
 class Error(Exception):
@@ -22,10 +22,14 @@ class Error(Exception):
 
 
 class Indeterminate(Error):
-    """The write may have taken effect, or still may. Repeat it with `write_id`, and not as a new write."""
+    """The write may have taken effect, or still may.
+
+    Do not send it as a new write. Repeat the call with `write_id`, or pass this error to `Table.update` as `resume`.
+    """
 
     write_id: str | None = None
     """The ID of the write. Only `Row.delete` has none."""
+    _update: PreparedUpdate | None = None
 
 
 class NotApplied(Error):

@@ -6,7 +6,7 @@ from dataclasses import replace
 from operator import index
 
 from ._endpoint import Endpoint
-from ._errors import ConditionFailed, Unavailable
+from ._errors import ConditionFailed, Indeterminate, Unavailable
 from ._lock import Lock
 from ._models import Record, Row, Set
 from ._retry import BACKOFF_MAX, RETRY_SHARE_MIN
@@ -16,6 +16,7 @@ from ._values import (
     Duration,
     Fields,
     Item,
+    PreparedUpdate,
     Resolution,
     WriteResult,
     decode_key,
@@ -96,12 +97,20 @@ class Table:
         *,
         sort: Data = b"",
         ttl: Duration | None = None,
+        resume: Indeterminate | None = None,
     ) -> bytes | None:
         """Replaces an item's values with `function(values)`, and returns that result. `None` deletes the item.
 
         In an ordinary table, a concurrent write becomes a sibling. In a `.cas` table the update is atomic: `function`
         runs again if another writer came first. The timeout covers all rounds, including `function`.
+
+        After `Indeterminate`, repeat the call with that error as `resume`. This sends the same write again, and calls
+        `function` only if that write can never apply. Resume each error only once.
         """
+        path = self._endpoint.path("kv", key, sort)
+        update, write_id = (None, None) if resume is None else (resume._update, resume.write_id)
+        if resume is not None and (update is None or update.path != path):
+            raise ValueError("cannot resume another write; pass the error of an update of this item")
         timeout = self._endpoint.timeout
         deadline = time.monotonic() + timeout
         conflicts = 0
@@ -114,15 +123,23 @@ class Table:
 
         while True:
             started = time.monotonic()
-            item = within_deadline().get(key, sort=sort)
-            value = function(item.values)
+            if update is None:
+                item = within_deadline().get(key, sort=sort)
+                value = function(item.values)
+                update = PreparedUpdate(path, item.context, None if value is None else to_bytes(value))
+            # A resumed write may have taken effect, so it must not end in `Unavailable`.
+            table = self if write_id else within_deadline()
             try:
-                if value is None:
-                    within_deadline().delete(key, sort=sort, context=item.context)
-                    return None
-                within_deadline().put(key, value, sort=sort, context=item.context, ttl=ttl)
-                return to_bytes(value)
+                if update.value is None:
+                    table.delete(key, sort=sort, context=update.context, write_id=write_id)
+                else:
+                    table.put(key, update.value, sort=sort, context=update.context, ttl=ttl, write_id=write_id)
+                return update.value
+            except Indeterminate as error:
+                error._update = update
+                raise
             except ConditionFailed:
+                update = write_id = None
                 conflicts += 1
                 now = time.monotonic()
                 time.sleep(RANDOM.random() * max(0, min((now - started) * conflicts, BACKOFF_MAX, deadline - now)))

@@ -69,6 +69,15 @@ class Resolution:
     """The result of an applied addition."""
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class PreparedUpdate:
+    """The write of one round of `Table.update`. A repeat under the same write ID must not differ from it."""
+
+    path: str
+    context: str
+    value: bytes | None
+
+
 def parse_revision(text: str | None) -> int | None:
     return None if text is None else int(text.strip('"'))
 

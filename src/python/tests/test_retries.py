@@ -117,6 +117,23 @@ def test_response_cut_off_within_its_headers_is_retried(proxy, cas):
     assert proxy.db.table(cas.name).add("k") == 11
 
 
+@pytest.mark.parametrize("arrives", [True, False])
+@pytest.mark.parametrize("kind", ["table", "cas"])
+def test_indeterminate_update_is_resumed_and_applies_once(request, proxy, kind, arrives):
+    def append(values):
+        return b"".join(values) + b"x"
+
+    table = request.getfixturevalue(kind)
+    proxy.faults += [proxy.default, lose_reply() if arrives else lambda _: None, DENIED]
+    with pytest.raises(quorate.Indeterminate) as caught:
+        proxy.db.table(table.name, strict=True).update("k", append, ttl=60)
+    table.update("k", lambda values: b"".join(values) + b"y")
+    with pytest.raises(ValueError, match="cannot resume"):
+        table.update("other", append, resume=caught.value)
+    assert table.update("k", append, ttl=60, resume=pickle.loads(pickle.dumps(caught.value))).endswith(b"x")
+    assert bytes(sorted(b"".join(table.get("k").values))) == b"xy"
+
+
 def test_retry_after_is_honored_within_the_timeout(proxy, cas):
     remote, started = proxy.db.table(cas.name), time.monotonic()
     proxy.faults.append(respond(429, error_body("overloaded", True, retry_after_ms=300), {"Retry-After": "1"}))
