@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable
 from typing import Any, Generic, Self, TypeVar
 
-from ._errors import BatchError, Error
+from ._errors import BatchError, Error, Indeterminate, Unavailable
 from ._retry import Attempts, Failure, Operation
 from ._table import Table
 from ._transport import Transport
@@ -34,6 +34,11 @@ class Pending(Generic[T]):
         fields = self._fields | (endpoint.read_options if is_read else endpoint.write_options)
         fields |= {"table": endpoint.table, "write_id": self._operation.write_id}
         self._request = {self._kind: {name: it for name, it in fields.items() if it is not None and it is not False}}
+
+    def _mark_in_flight(self) -> None:
+        """Sets the result that remains if an exception such as `KeyboardInterrupt` ends the next attempt."""
+        message, write_id = "the batch was interrupted before its reply was handled", self._operation.write_id
+        self._result = Indeterminate(message)._with(write_id=write_id) if write_id else Unavailable(message)
 
     def _handle(self, reply: Fields | Failure) -> bool:
         """Records the reply to one attempt, and returns whether to try again."""
@@ -140,6 +145,8 @@ class Batch:
         attempts = Attempts(self._transport, self._timeout)
         while True:
             body = json.dumps([pending._request for pending in queue]).encode()
+            for pending in queue:
+                pending._mark_in_flight()
             response = attempts.send("POST", "/v1/batch", "", body, {"Content-Type": "application/json"})
             if isinstance(response, Failure):
                 replies = [response] * len(queue)

@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -132,6 +133,21 @@ def test_indeterminate_update_is_resumed_and_applies_once(request, proxy, kind, 
         table.update("other", append, resume=caught.value)
     assert table.update("k", append, ttl=60, resume=pickle.loads(pickle.dumps(caught.value))).endswith(b"x")
     assert bytes(sorted(b"".join(table.get("k").values))) == b"xy"
+
+
+@pytest.mark.parametrize("rejections", [0, 1])
+def test_write_of_an_interrupted_batch_is_indeterminate(request, proxy, cas, rejections):
+    # A background process may have inherited an ignored SIGINT.
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGUSR1, previous))
+    proxy.faults += [respond(429, error_body("overloaded", True))] * rejections
+    proxy.faults.append(lose_reply(then=lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)))
+    with pytest.raises(KeyboardInterrupt), proxy.db.batch() as batch:
+        total = batch.add(proxy.db.table(cas.name), "k")
+    assert cas.get("k").value == b"1"
+    with pytest.raises(quorate.Indeterminate) as caught:
+        total.result()
+    assert cas.add("k", write_id=caught.value.write_id) == 1
 
 
 def test_retry_after_is_honored_within_the_timeout(proxy, cas):
