@@ -51,8 +51,6 @@ class Lock:
     """The fencing token, which is higher than that of every earlier holder that conflicts with this one."""
 
     def __init__(self, table: Table, key: bytes, *, shared: bool, lease: Duration, wait: Duration | None) -> None:
-        if not table.name.endswith(".cas"):
-            raise ValueError(f"cannot keep a lock in {table.name!r}; use a table whose name ends in .cas")
         if not LEASE_MIN <= to_seconds(lease) <= LEASE_MAX:
             raise ValueError(f"invalid lease {lease!r}; use {LEASE_MIN} to {LEASE_MAX} seconds")
         self._table, self._key, self._lease_ms = table, key, round(to_seconds(lease) * 1000)

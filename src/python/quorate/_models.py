@@ -76,7 +76,7 @@ class Record:
         self, attributes: Mapping[str, object], *, ttl: Duration | None = None, write_id: str | None = None
     ) -> None:
         """Replaces all attributes."""
-        self._write("PUT", dict(attributes), ttl, write_id)
+        self._write("PUT", _validate_names(attributes), ttl, write_id)
 
     def update(
         self,
@@ -88,7 +88,7 @@ class Record:
     ) -> None:
         """Sets `attributes`, removes those named in `remove`, and keeps all others. `None` is an ordinary value."""
         names = [remove] if isinstance(remove, str) else list(remove)
-        self._write("PATCH", {"set": dict(attributes or {}), "remove": names}, ttl, write_id)
+        self._write("PATCH", {"set": _validate_names(attributes or {}), "remove": names}, ttl, write_id)
 
     def _write(self, method: str, fields: Fields, ttl: Duration | None, write_id: str | None) -> None:
         body = json.dumps(fields, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
@@ -151,6 +151,14 @@ class Row:
             raise ValueError("cannot select a column without its family; pass both")
         segments = [it for it in (family, column) if it is not None]
         return self._endpoint.path("row" if column is None else "cell", self._key, *segments)
+
+
+def _validate_names(attributes: Mapping[str, object]) -> Fields:
+    # `json.dumps` would turn the name 1 into "1", which may be another attribute.
+    for name in attributes:
+        if not isinstance(name, str):
+            raise TypeError(f"invalid attribute name {name!r}; use a string")
+    return dict(attributes)
 
 
 def _decode_cell(cell: Fields) -> Cell:

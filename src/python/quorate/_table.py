@@ -159,12 +159,14 @@ class Table:
 
         Raises `ConditionFailed` if the sum would be below `min` or above `max`, or if the value is not a number.
         """
+        self._require_cas("keep a counter")
         path = self._endpoint.path("kv", key, sort)
         reply = self._endpoint.write("POST", path, write_id, add=index(delta), min=min, max=max, ttl_ms=to_millis(ttl))
         return int(reply["sum"])
 
     def resolve(self, key: Data, write_id: str, *, sort: Data = b"") -> Resolution:
         """Returns the outcome of a recent write to a `.cas` table. Cancels the write if it has no outcome yet."""
+        self._require_cas("resolve a write")
         write, path = self._endpoint.new_write(write_id), self._endpoint.path("kv", key, sort)
         reply = self._endpoint.request(write, "POST", path, {"resolve": write_id}).json()
         return Resolution(reply["outcome"] == "applied", int(reply["revision"]), reply.get("sum"))
@@ -180,8 +182,9 @@ class Table:
         limit: int | None = None,
     ) -> Iterator[tuple[bytes, Item]]:
         """Yields the sort keys and items under `key` in order: those with `prefix`, or `start <= sort < stop`."""
+        prefix, start, stop = (None if it is None else to_bytes(it) for it in (prefix, start, stop))
         # A node takes an empty upper bound for none.
-        if stop is not None and not stop:
+        if stop == b"":
             return
         query = self._endpoint.read_options | {"prefix": prefix, "from": start, "until": stop, "reverse": reverse}
         for entry in self._endpoint.iterate(self._endpoint.path("range", key), "items", query, limit):
@@ -210,7 +213,12 @@ class Table:
         Entering raises `LockBusy` after `wait`, which may be zero; by default it outlasts any holder and any outage.
         If the holders appear to have crashed, it exceeds `wait` by the 1.1 leases that a takeover needs.
         """
+        self._require_cas("keep a lock")
         return Lock(self, to_bytes(key), shared=shared, lease=lease, wait=wait)
+
+    def _require_cas(self, action: str) -> None:
+        if not self.name.endswith(".cas"):
+            raise ValueError(f"cannot {action} in {self.name!r}; use a table whose name ends in .cas")
 
     def _with_timeout(self, limit: float) -> "Table":
         return Table(replace(self._endpoint, timeout=min(limit, self._endpoint.timeout)))

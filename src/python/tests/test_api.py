@@ -108,6 +108,22 @@ def test_errors_carry_the_message_of_the_server(table):
         table.put("k", 3)
 
 
+@pytest.mark.parametrize(
+    ("call", "kind"),
+    [
+        (lambda t: list(t.range("k", start=5)), TypeError),
+        (lambda t: list(t.range("k", stop=0)), TypeError),
+        (lambda t: t.record("k").put({1: "a", "1": "b"}), TypeError),
+        (lambda t: t.record("k").update({None: "a"}), TypeError),
+        (lambda t: t.resolve("k", "0" * 32), ValueError),
+        (lambda t: t.add("k"), ValueError),
+    ],
+)
+def test_invalid_arguments_are_rejected_by_the_client(table, call, kind):
+    with pytest.raises(kind):
+        call(table)
+
+
 def test_tls_verifies_the_node_and_accepts_a_token_or_certificate(cluster, table):
     ca = cluster.directory / "certs/ca.crt"
     quorate.Client(cluster.tls_urls, ca=ca, token=cluster.token).table(table.name).put("k", "v")
