@@ -131,7 +131,7 @@ class Entry:
     heartbeat: int
 
     def __post_init__(self) -> None:
-        are_integers = all(type(it) is int for it in (self.id, self.lease_ms, self.heartbeat))
+        are_integers = all(type(it) is int and 0 <= it < 2**128 for it in (self.id, self.lease_ms, self.heartbeat))
         if not (are_integers and self.mode in ("shared", "exclusive") and LEASE_MIN <= self.lease <= LEASE_MAX):
             raise ValueError("invalid entry")
 
@@ -287,7 +287,7 @@ class Contender:
                     self._observe([Entry(**fields) for fields in queue], item.context)
                 case _:
                     raise ValueError("invalid queue")
-        except (ValueError, TypeError) as error:
+        except (ValueError, TypeError, RecursionError) as error:
             self._token = None
             raise Rejected(f"the item {self._key!r} is not a lock; use another key or delete the item") from error
 

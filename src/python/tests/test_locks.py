@@ -1,5 +1,6 @@
 """Locks: exclusion, leases, forks, and compatibility with `quorate lock`."""
 
+import json
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -69,6 +70,14 @@ def test_overwritten_lock_is_lost_and_the_value_is_kept(cas):
     with pytest.raises(quorate.Rejected, match="not a lock"), cas.lock("k"):
         pass
     assert cas.get("k").value == b"other"
+
+
+def test_item_beyond_pythons_limits_is_not_a_lock(cas):
+    entry = {"id": 1, "mode": "shared", "lease_ms": 1000, "heartbeat": 0}
+    for value in "[" * 100_000, *(json.dumps({"queue": [entry | {it: 10**400}]}) for it in ("lease_ms", "heartbeat")):
+        cas.put("k", value)
+        with pytest.raises(quorate.Rejected, match="not a lock"), cas.lock("k"):
+            pass
 
 
 def test_forked_child_neither_holds_nor_releases_the_lock(cas):
