@@ -86,7 +86,10 @@ class Record:
         ttl: Duration | None = None,
         write_id: str | None = None,
     ) -> None:
-        """Sets `attributes`, removes those named in `remove`, and keeps all others. `None` is an ordinary value."""
+        """Sets `attributes`, removes those named in `remove`, and keeps all others. `None` is an ordinary value.
+
+        The record's previous TTL is not kept.
+        """
         names = [remove] if isinstance(remove, str) else list(remove)
         self._write("PATCH", {"set": _validate_names(attributes or {}), "remove": names}, ttl, write_id)
 

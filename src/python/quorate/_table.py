@@ -102,7 +102,8 @@ class Table:
         """Replaces an item's values with `function(values)`, and returns that result. `None` deletes the item.
 
         In an ordinary table, a concurrent write becomes a sibling. In a `.cas` table the update is atomic: `function`
-        runs again if another writer came first. The timeout covers all rounds, including `function`.
+        runs again if another writer came first. The timeout covers all rounds, including `function`. The item's
+        previous TTL is not kept.
 
         After `Indeterminate`, repeat the call with that error as `resume`. This sends the same write again, and calls
         `function` only if that write can never apply. Resume each error only once.
@@ -211,7 +212,8 @@ class Table:
         """Returns a context manager that holds a lock in a `.cas` table. Nothing else may write that item.
 
         Entering raises `LockBusy` after `wait`, which may be zero; by default it outlasts any holder and any outage.
-        If the holders appear to have crashed, it exceeds `wait` by the 1.1 leases that a takeover needs.
+        If the holders appear to have crashed, it exceeds `wait` by the 1.1 leases that a takeover needs. During an
+        outage it raises `Unavailable`, and `wait` does not shorten the timeout of a request.
         """
         self._require_cas("keep a lock")
         return Lock(self, to_bytes(key), shared=shared, lease=lease, wait=wait)
