@@ -35,7 +35,7 @@ fn restart_empty(cluster: &mut TestCluster, node: usize) {
 fn lost_disk_rejoins_while_another_node_is_down() {
     const ITEMS: [&str; 2] = ["/v1/kv/t/k?quorum=strict", "/v1/kv/t.cas/k"];
     let mut cluster = start_with_seeds(3, 3);
-    cluster.create_with(&["--partitions", "8"]).expect_code(0);
+    cluster.create().expect_code(0);
     cluster.wait_all_ready();
     cluster.nodes[1].signal(Signal::TERM);
     cluster.nodes[1].wait();
