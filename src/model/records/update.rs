@@ -54,6 +54,8 @@ impl RecordUpdate {
             I::failure_code(error) == Some(FailureCode::QuorumNotMet) && Instant::now() + delay + timeout / 2 < deadline
         };
         let (mut rounds, mut unconfirmed) = (0, None);
+        // The error of an attempt that may have been stored. A later rejection must not claim that nothing was written.
+        let mut indeterminate = None;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let [jitter, ..] = items.random_id().to_le_bytes();
@@ -68,7 +70,8 @@ impl RecordUpdate {
                     sleep(delay).await;
                     continue;
                 }
-                prepared => prepared?,
+                Err(error) => return Err(indeterminate.unwrap_or(error)),
+                Ok(prepared) => prepared,
             };
             let expires_at = ttl.map_or(Ok(Expiry::NEVER), Expiry::relative)?;
             let request = quorum.put((record.clone(), write_id), mode, (value.clone(), expires_at), token.clone());
@@ -80,12 +83,16 @@ impl RecordUpdate {
                 // Another attempt may still be in flight, and only a receipt for the same ID stops it.
                 Some(FailureCode::TooManySiblings) => false,
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
-                Some(FailureCode::OutcomeUnknown) if is_own_id => true,
+                Some(FailureCode::OutcomeUnknown) if is_own_id => {
+                    indeterminate = Some(error);
+                    true
+                }
                 _ if may_be_congested(&error, delay) => {
                     unconfirmed = Some((value, mode, token));
+                    indeterminate = Some(error);
                     false
                 }
-                _ => return Err(error),
+                _ => return Err(indeterminate.unwrap_or(error)),
             };
             if Instant::now() + delay >= deadline {
                 return Err(RecordError::Contended(timeout.as_millis()).into());
