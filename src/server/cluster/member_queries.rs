@@ -20,7 +20,8 @@ use crate::state::NodeShared;
 const TIMEOUT_MS: u32 = 1_000;
 /// The first correlation ID. The other requests on a control link use small constants.
 const FIRST_CORRELATION: u64 = 1 << 32;
-/// Maximum number of unanswered queries to one member, so that they cannot crowd out gossip.
+/// The number of unanswered queries to one member at which inspections are refused, so that they cannot crowd out
+/// gossip. Status polls are exempt: each listener runs one at a time, and a refusal would look like an outage.
 const PENDING_MAX: usize = 32;
 
 /// The member and the correlation ID of a query.
@@ -41,10 +42,10 @@ impl MemberQueries {
         }
     }
 
-    fn register(&self, node: NodeId) -> Result<(u64, oneshot::Receiver<Frame>), String> {
+    fn register(&self, node: NodeId, kind: Kind) -> Result<(u64, oneshot::Receiver<Frame>), String> {
         let mut pending = self.lock();
         pending.retain(|_, reply_tx| !reply_tx.is_closed());
-        if pending.range((node, 0)..=(node, u64::MAX)).count() >= PENDING_MAX {
+        if kind == Kind::Inspect && pending.range((node, 0)..=(node, u64::MAX)).count() >= PENDING_MAX {
             return Err(format!("{PENDING_MAX} earlier queries are unanswered; retry later"));
         }
         let correlation = FIRST_CORRELATION + self.sent.fetch_add(1, Ordering::Relaxed);
@@ -77,7 +78,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Inspect(request) => (Kind::Inspect, request.to_body()),
         };
         let link = shared.links().get(&node).cloned().ok_or("there is no connection")?;
-        let (correlation, reply_rx) = shared.member_queries.register(node)?;
+        let (correlation, reply_rx) = shared.member_queries.register(node, kind)?;
         let sent = link.send(StreamClass::Normal, frame(kind, correlation, body).to_bytes());
         sent.map_err(|error| link.status().last_error.unwrap_or_else(|| error.to_string()))?;
         let reply = tokio::time::timeout(Duration::from_millis(TIMEOUT_MS.into()), reply_rx).await;
@@ -100,11 +101,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pending_queries_are_limited_per_member_until_one_is_abandoned() {
+    fn only_inspections_are_limited_per_member_until_one_is_abandoned() {
         let (queries, node) = (MemberQueries::default(), NodeId::new(1));
-        let mut pending: Vec<_> = (0..PENDING_MAX).map(|_| queries.register(node).unwrap()).collect();
-        assert!(queries.register(node).is_err() && queries.register(NodeId::new(2)).is_ok());
+        let mut pending: Vec<_> = (0..PENDING_MAX).map(|_| queries.register(node, Kind::Inspect).unwrap()).collect();
+        assert!(
+            queries.register(node, Kind::Inspect).is_err() && queries.register(NodeId::new(2), Kind::Inspect).is_ok()
+        );
+        assert!(queries.register(node, Kind::Status).is_ok());
         pending.pop();
-        assert!(queries.register(node).is_ok());
+        assert!(queries.register(node, Kind::Inspect).is_ok());
     }
 }
