@@ -159,7 +159,11 @@ pub(crate) fn resolve_principal<D: Backend>(
             }
             _ => failure.into(),
         })?,
-        (_, ClientIdentity::Principal(role @ (Role::Client(_) | Role::Admin(_))), None) => role.clone(),
+        (_, ClientIdentity::Principal(role @ Role::Admin(_)), None) => role.clone(),
+        (_, ClientIdentity::Principal(role @ Role::Client(_)), None) => {
+            state.backend.require_policy()?;
+            role.clone()
+        }
         // Members never use this API, and the certificate of a removed node stays valid until it expires.
         (
             _,

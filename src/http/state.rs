@@ -43,6 +43,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// not know the access policy yet.
     fn authenticate(&self, token: &str) -> Result<Role, Failure>;
 
+    /// Checks that the access policy is in effect, as [`Self::authenticate`] does for a token.
+    ///
+    /// # Errors
+    /// Fails with a retryable code while a restarted node waits for the policies of the other members.
+    fn require_policy(&self) -> Result<(), Failure>;
+
     /// Checks that `principal` has at least `level` on `resource`.
     ///
     /// # Errors

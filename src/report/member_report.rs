@@ -36,7 +36,7 @@ impl MemberReport {
 
 /// The explanation for a member that does not respond although [`is_alive_to_peers`] holds. It follows the name.
 pub const ALIVE_TO_PEERS: &str = "is alive to its peers, but this host cannot reach its advertised address; \
-    unless it has just failed, run the command from the cluster's network";
+    unless it has just failed, check that this host has access to the cluster's network";
 
 /// Returns whether any member that responded is connected to `node` and considers it alive.
 #[must_use]

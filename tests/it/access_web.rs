@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value as Json, json};
 
 use crate::access::ONE_NODE;
-use crate::support::cluster::TestCluster;
+use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::command::{CliCommand, CommandOutput, shell};
 use crate::support::http::{HttpClient, HttpResponse};
 use crate::support::s3::S3Client;
@@ -36,7 +36,12 @@ fn s3_requests() -> Vec<(&'static str, &'static str, String)> {
 
 /// Starts one node with an S3 listener and a TLS listener.
 pub(crate) fn start_cluster() -> TestCluster {
-    let mut cluster = TestCluster::prepare(ONE_NODE);
+    start_cluster_with(ONE_NODE)
+}
+
+/// Starts a cluster whose first node also has a TLS listener and an S3 listener.
+pub(crate) fn start_cluster_with(options: ClusterOptions) -> TestCluster {
+    let mut cluster = TestCluster::prepare(options);
     let reissue = "cert --dir certs node n1 --host 127.0.0.1 --force".split(' ');
     CliCommand::new().current_dir(&cluster.path("")).args(reissue).run().expect_code(0);
     let (tls, s3) = (tls_address(&cluster), cluster.s3_address(0));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::access::ONE_NODE;
-use crate::access_web::{access, add_token, http_client, start_cluster, tls_address};
+use crate::access_web::{access, add_token, http_client, start_cluster, start_cluster_with, tls_address};
 use crate::dev_command::DevProcess;
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
 use crate::support::command::{shell, shell_with_timeout};
@@ -121,6 +121,8 @@ fn paged_lists_show_each_of_the_longest_keys_once() {
             http.put(&format!("/v1/kv/{path}"), None, &[b'<'; 200]).expect(200);
         }
     }
+    // A new node reports the tables of a partition only after it has built the Merkle tree.
+    wait_for_text(&http, "/console/tables", &["62 tables"]);
     for first in ["table?table=keys", &format!("item?table=sorts&key={tail}"), "tables"] {
         let next = |html: &String| Some(page(&http, &between(html, "rel=\"next\" href=\"", "\"")?));
         let pages: Vec<_> =
@@ -138,8 +140,11 @@ fn cookie_does_not_open_the_data_api() {
     for headers in [&[][..], &[("origin", "http://example.org")], &[("origin", "null")]] {
         http.request("POST", "/console/login", headers, form.as_bytes()).expect(403);
     }
-    submit(&http, "login", "", "token=wrong&next=/console").expect(401);
-    submit(&http, "login", "", &format!("token={TOKEN}&next=//example.org")).expect(400);
+    let retry = submit(&http, "login", "", "token=wrong&next=/console/grants").expect(401);
+    assert!(String::from_utf8_lossy(&retry.body).contains("value=\"/console/grants\""), "{retry}");
+    for next in ["//example.org", "/console/../metrics", "/consoles"] {
+        submit(&http, "login", "", &format!("token={TOKEN}&next={next}")).expect(400);
+    }
     http.request("GET", "/console", &[("host", "example.org")], &[]).expect(403);
 
     let cookie = log_in(&http, TOKEN);
@@ -187,6 +192,17 @@ fn pages_show_only_what_the_principal_may_read() {
 }
 
 #[test]
+fn restarted_node_shows_no_grants_before_it_has_tried_to_synchronize() {
+    let mut cluster = start_cluster_with(ClusterOptions::SMALL);
+    (0..3).for_each(|node| cluster.nodes[node].kill());
+    cluster.start_node(0);
+    let curl = "curl -sS --cacert certs/ca.crt --cert certs/app.crt --key certs/app.key";
+    let html = shell(&format!("{curl} https://{}/console/grants", tls_address(&cluster)), &cluster.path(""));
+    let html = html.expect_code(0).text();
+    assert!(html.contains("just started") && !html.contains("table:*"), "{html}");
+}
+
+#[test]
 fn pages_render_without_a_quorum() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
     (0..3).for_each(|node| cluster.start_node(node));
@@ -208,6 +224,7 @@ fn pages_render_without_a_quorum() {
             scope.spawn(|| page(&http, path));
         }
         wait_for_text(&http, "/console/item?table=carts&key=alice", &[">milk<", "a single replica", "no response"]);
+        wait_for_text(&http, "/console/item?table=carts&key=absent", &["a single replica", "no response"]);
         wait_for_text(&http, "/console", &["1 of 3", "no majority", "n2 is not responding"]);
         wait_for_text(&http, "/console/node?name=n3", &["is not responding"]);
     });

@@ -48,8 +48,9 @@ pub(super) async fn page<D: Backend>(request: &DataRequest<D>) -> Result<Page, A
         Some(reply) if reply.versions.len() > 1 => format!("{} siblings", reply.versions.len()),
         _ => "Value".to_owned(),
     };
-    // The key of a set or a row has no item with an empty sort key.
+    // The key of a set or a row has no item with an empty sort key. Only a quorum read can establish that.
     let is_collection = items.is_some()
+        && values.is_empty()
         && reply.as_ref().is_some_and(|reply| reply.versions.is_empty())
         && distinct_copies(&inspection).is_empty();
     let mut panels = Vec::new();

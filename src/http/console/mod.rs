@@ -155,10 +155,21 @@ fn render<D: Backend>(
     principal: Option<Role>,
     page: Result<Page, ApiError>,
 ) -> Response {
-    let (page, mut response) = match page {
+    let (page, response) = match page {
         Ok(page) => (page, Response::default()),
         Err(error) => (error_page(parts, &error), error.into_response(None)),
     };
+    render_into(response, state, parts, principal, page)
+}
+
+/// Makes `page` the body of `response`.
+fn render_into<D: Backend>(
+    mut response: Response,
+    state: &AppState<D>,
+    parts: &Parts,
+    principal: Option<Role>,
+    page: Page,
+) -> Response {
     let user = match &principal {
         Some(Role::Client(name) | Role::Admin(name)) => name.clone(),
         Some(Role::Node(_)) | None => String::new(),
@@ -177,7 +188,6 @@ fn render<D: Backend>(
 
 fn error_page(parts: &Parts, error: &ApiError) -> Page {
     match error.code {
-        ErrorCode::NotAuthenticated(_) if parts.method == Method::POST => session::login_page(ROOT, Some(error)),
         ErrorCode::NotAuthenticated(_) => session::login_page(&parts.uri.to_string(), None),
         code => {
             let title = code.status().canonical_reason().unwrap_or_default();

@@ -115,10 +115,18 @@ pub(super) async fn login<D: Backend>(state: &AppState<D>, parts: &Parts, body: 
     let body = body::read(body, FORM_BYTES_MAX, &state.body_budget, &ClientIdentity::Anonymous).await?;
     let form = Query::parse(str::from_utf8(&body.value).map_err(bad_input)?, &["token", "next"])?;
     let (token, next) = (form.text("token")?.trim().to_owned(), form.text("next")?);
-    if !next.starts_with(ROOT) || !next.bytes().all(|byte| byte.is_ascii_graphic()) {
+    let path = next.split('?').next().unwrap_or_default();
+    let is_page = super::matches(path) && path.bytes().all(|byte| byte == b'/' || byte.is_ascii_lowercase());
+    if !is_page || !next.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(bad_input("invalid field next; use a path under /console"));
     }
-    let principal = access::resolve_principal(state, parts, Some(&token))?;
+    let principal = match access::resolve_principal(state, parts, Some(&token)) {
+        Ok(principal) => principal,
+        Err(error) => {
+            let page = login_page(&next, Some(&error));
+            return Ok(super::render_into(error.into_response(None), state, parts, None, page));
+        }
+    };
     end(state, parts);
     let id = state.console.sessions.start(principal, token, Instant::now());
     Ok(redirect(state, next, &format!("{id:032x}")))

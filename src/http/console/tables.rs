@@ -48,6 +48,7 @@ pub(super) async fn list<D: Backend>(request: &DataRequest<D>) -> Result<Page, A
         row
     });
     let mut elements = Element::paged_table(&COLUMNS, rows, &request.query, &Link::to("tables"))?;
+    elements.push(Element::note("The figures come from one replica of each partition, and can lag behind."));
     if missing > 0 {
         let text = format!("The list lacks the items of {} that no owner reported.", plural(missing, "partition"));
         elements.insert(0, Element::finding(TextStyle::Warn, &text));

@@ -33,6 +33,8 @@ pub(super) enum ScriptedReply {
     Unavailable(FailureCode),
     /// Replies normally, and then executes this write of another client.
     Overtaken(UpdateRequest),
+    /// Fails the next request with the first code, and all later ones with the second.
+    FailThen(FailureCode, FailureCode),
     /// Never replies.
     Hang,
     /// Replies normally after a delay.
@@ -259,6 +261,10 @@ impl Backend for FakeBackend {
                 self.script(ScriptedReply::Unavailable(code));
                 Err(Failure::new(code, "no majority"))
             }
+            Some(ScriptedReply::FailThen(first, later)) => {
+                self.script(ScriptedReply::Unavailable(later));
+                Err(Failure::new(first, "first failure"))
+            }
             Some(ScriptedReply::Overtaken(write)) => {
                 let reply = self.execute(kind, body, timeout);
                 self.execute(Kind::Update, write.to_body(), timeout).and(reply)
@@ -280,6 +286,10 @@ impl Backend for FakeBackend {
     fn authenticate(&self, token: &str) -> Result<Role, Failure> {
         let principal = Role::client("shop").ok().filter(|_| token == TOKEN);
         principal.ok_or_else(|| Failure::new(FailureCode::NotAllowed, "unknown token"))
+    }
+
+    fn require_policy(&self) -> Result<(), Failure> {
+        Ok(())
     }
 
     fn authorize(&self, _: &Role, _: Resource<'_>, _: AccessLevel) -> Result<(), Failure> {

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::TestServer;
 use super::client::{TestRequest, call, get, put};
+use super::fake_node::ScriptedReply;
 
 const CART: &str = "/v1/record/carts/ann";
 
@@ -53,6 +54,13 @@ fn sloppy_update_writes_a_sibling_when_its_read_fails() {
     assert_eq!(server.send(&strict).assert_status(200).json()["versions"], 1);
     server.backend.fail(FailureCode::Unreadable, "the disk is failing", Vec::new());
     server.send(&strict).assert_error(503, "unreadable", &["the disk is failing"]);
+}
+
+#[test]
+fn rejection_after_an_unconfirmed_attempt_is_not_reported_as_definite() {
+    let server = TestServer::open();
+    server.backend.script(ScriptedReply::FailThen(FailureCode::QuorumNotMet, FailureCode::TooLarge));
+    server.send(&put(CART, "{}")).assert_error(503, "quorum_not_met", &["first failure"]);
 }
 
 #[test]

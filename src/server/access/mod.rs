@@ -126,6 +126,11 @@ impl AccessControl {
         })
     }
 
+    /// Fails with a retryable error while the policy is suspended.
+    pub(crate) fn require_policy(&self) -> Result<(), Failure> {
+        self.check(|| Ok(()))
+    }
+
     /// Runs a lookup in the policy, and turns its error message into a denial.
     fn check<T>(&self, lookup: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
         // Read this first, so that a final denial is never based on the policy from before the synchronization.

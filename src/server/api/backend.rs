@@ -184,6 +184,10 @@ impl Backend for NodeBackend {
         principal.map_err(|denial| self.explain(denial))
     }
 
+    fn require_policy(&self) -> Result<(), Failure> {
+        self.shared.access.require_policy()
+    }
+
     fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
         self.shared.access.authorize(principal, resource, level).map_err(|denial| self.explain(denial))
     }
