@@ -166,8 +166,8 @@ pub fn run(options: &DevOptions, ready: impl FnOnce(&DevCluster)) -> Result<(), 
     let started = runner.start().and_then(|()| runner.bootstrap()).and_then(|()| {
         runner.wait_until_connected()?;
         runner.s3_key = runner.ensure_access()?;
-        ready(&runner.write_profiles(reused)?);
-        runner.wait()
+        let cluster = runner.write_profiles(reused)?;
+        runner.wait(|| ready(&cluster))
     });
     runner.nodes.values().for_each(Node::stop);
     let mut result = started;
@@ -264,9 +264,9 @@ impl DevRunner<'_> {
     }
 
     /// Supervises the nodes until a stop signal arrives or a node fails.
-    fn wait(&mut self) -> Result<(), DevError> {
+    fn wait(&mut self, ready: impl FnOnce()) -> Result<(), DevError> {
         let mut result = Ok(());
-        let waited = super::run::wait_for_stop(|| {
+        let waited = super::run::wait_for_stop(ready, || {
             result = self.poll_nodes();
             result.is_err()
         });

@@ -83,9 +83,12 @@ fn run_supervised(
 }
 
 /// Blocks until SIGTERM or Ctrl-C, or until `should_stop` returns `true`. It is polled every [`POLL_INTERVAL`].
-pub(crate) fn wait_for_stop(should_stop: impl FnMut() -> bool) -> Result<(), NodeError> {
+///
+/// Calls `ready` once a signal can no longer kill the process.
+pub(crate) fn wait_for_stop(ready: impl FnOnce(), should_stop: impl FnMut() -> bool) -> Result<(), NodeError> {
     let runtime = runtime()?;
     let mut stop = StopSignals::listen(&runtime)?;
+    ready();
     runtime.block_on(stop.wait(should_stop));
     Ok(())
 }
