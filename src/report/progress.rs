@@ -84,7 +84,7 @@ impl ChangeProgress {
     pub fn new(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> Self {
         let (layout, settled) = (metadata.layout(), settled_partitions(metadata.layout(), reports));
         let mut progress = Self::default();
-        // The layout may still list a removed member, but the rebalance does not wait for it.
+        // The layout may still list a removed member. That needs a new layout, not a response from the member.
         for (node, reports) in reports.iter().filter(|(node, _)| metadata.registry().removal(**node).is_none()) {
             match (&reports.moves, reports.parameters) {
                 (None, _) => progress.unresponsive.push(*node),

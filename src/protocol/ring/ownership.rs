@@ -352,14 +352,13 @@ impl Ownership {
         if !is_current && !is_orphan || self.paused || self.desired.owners() == self.newest().owners() {
             return None;
         }
-        // If too many desired owners were removed to form a quorum, wait for a new layout.
-        let active = self.desired.owners().iter().filter(|owner| peers.registry.removal(**owner).is_none()).count();
-        if active < usize::from(self.quorum).min(self.desired.owners().len()) {
+        // A layout that was planned concurrently with a removal can list the removed node. Moving to such a set would
+        // give up a live replica for a dead one, so wait for the next layout.
+        if self.desired.owners().iter().any(|owner| peers.registry.removal(*owner).is_some()) {
             return None;
         }
         let owners = self.config.owners();
-        let learners = self.desired.owners().iter().filter(|owner| !owners.contains(owner));
-        let mut learners = learners.filter(|learner| peers.registry.removal(**learner).is_none());
+        let mut learners = self.desired.owners().iter().filter(|owner| !owners.contains(owner));
         let next = match self.incoming_owners(peers).next() {
             // A newest set whose nodes were all removed is never promoted, so bypass the limit on pending sets.
             None if self.desired > *self.newest() => ReplicaConfig::new(self.config.current().clone())

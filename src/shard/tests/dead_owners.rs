@@ -52,3 +52,22 @@ fn five_owners_with_one_dead_verify_one_restored_disk_but_not_two() {
         assert!((0..restored).all(|at| shard(&cluster, at).is_unverified() == (restored == 2)), "{restored} restored");
     }
 }
+
+/// Regression test for seed 1798489564524. A layout that was planned concurrently with a removal lists the dead node.
+/// Partitions moved to it, and a single restored disk then blocked them until `--accept-loss`.
+#[test]
+fn partition_keeps_its_owners_while_the_layout_assigns_it_to_a_dead_node() {
+    let (mut cluster, k) = (three_owners_of(5), address("k"));
+    let (backup, partition) = (cluster.nodes[0].disk.clone(), locate(&cluster, &k).0);
+    cluster.put(0, &put_request(&k, 1, "v", &Bytes::new())).unwrap_put();
+    cluster.crash(4);
+    mark_removed(&mut cluster, &[4], &forced_removal());
+    change_layout(&mut cluster, &[0, 1, 4]);
+    (0..3).for_each(|_| run_handoff(&mut cluster));
+    assert_eq!(owners(&cluster, 1, partition), [0, 1, 2]);
+
+    cluster.swap_disk(0, backup);
+    change_layout(&mut cluster, &[0, 1, 3]);
+    finish_rebalance(&mut cluster);
+    assert_eq!(values(&cluster.get(3, &k, 3).unwrap_get()), ["v"]);
+}

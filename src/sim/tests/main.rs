@@ -76,6 +76,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_415_200_568, "the checker counted an expired value that other replicas had purged as a sibling"),
     (825_897_211_325_832, "an attempt under last-writer-wins survived the overwrite of its retry under siblings"),
     (1_798_459_202_881, "the checker forbade a joining owner to coordinate a sloppy put that no owner answered"),
+    (1_798_489_564_524, "a partition moved to a node that was known to be dead, and one lost disk then blocked it"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
