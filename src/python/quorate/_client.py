@@ -65,8 +65,12 @@ class Client:
         if not profile.get("http"):
             raise ValueError(f'{path} has no URLs; add a line such as http = ["https://n1:7443"]')
         files = {name: path.parent / profile[name] for name in ("ca", "certificate", "key") if name in profile}
+        urls = [profile["http"]] if isinstance(profile["http"], str) else profile["http"]
+        if all(url.startswith("http://") for url in urls):
+            # The profile's certificates are then only for its QUIC addresses.
+            files = {}
         timeout = _parse_duration(str(profile["timeout"])) if "timeout" in profile else DEFAULT_TIMEOUT
-        client = cls(profile["http"], token=token, timeout=timeout, **files)
+        client = cls(urls, token=token, timeout=timeout, **files)
         client._r, client._w = profile.get("read_quorum"), profile.get("write_quorum")
         return client
 

@@ -45,6 +45,8 @@ class Node:
         if not parts.hostname or not re.fullmatch(r"https?://[^/?#@]+/?", url):
             # The URL is not quoted, because it may contain credentials.
             raise ValueError("invalid URL; use http://HOST:PORT or https://HOST:PORT, without credentials or a path")
+        if tls is not None and parts.scheme != "https":
+            raise ValueError(f"cannot use a CA or certificate with {url}, which is unencrypted; use https")
         self.url = url
         self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
         self._address = parts.hostname, parts.port or (443 if self._tls else 80)

@@ -135,6 +135,11 @@ def test_tls_verifies_the_node_and_accepts_a_token_or_certificate(cluster, table
             quorate.Client(url, ca=trusted, token=cluster.token).table(table.name).put("k", "v")
 
 
+def test_tls_arguments_are_refused_with_an_unencrypted_url(cluster):
+    with pytest.raises(ValueError, match="unencrypted; use https"):
+        quorate.Client([*cluster.tls_urls, cluster.urls[0]], ca=cluster.directory / "certs/ca.crt")
+
+
 def test_token_appears_in_no_repr_error_or_pickle(cluster, db, table):
     token = cluster.token
     assert token not in repr([db, vars(db), table, vars(table)])
