@@ -191,6 +191,16 @@ fn new_node_can_reuse_the_address_of_a_dead_member() {
 
 /// Two of three owners are lost one after the other. Unless the loss can be accepted later, the rebalance never ends.
 #[test]
+fn empty_change_replans_a_layout_that_lists_a_removed_member() {
+    let removed = dead(&["n4"]).apply(&cluster(4), &[], "ann").unwrap().unwrap();
+    let paused = set_paused(&cluster(4), true, "bob").unwrap().unwrap();
+    let merged = removed.join(set_paused(&paused, false, "bob").unwrap().unwrap());
+    assert!(merged.layout().nodes().contains(&NodeId::new(4)));
+    let replanned = DesiredChange::default().apply(&merged, &[], "ann").unwrap().unwrap();
+    assert_eq!(replanned.layout().nodes(), [1, 2, 3].map(NodeId::new));
+}
+
+#[test]
 fn loss_can_be_accepted_after_the_members_were_removed() {
     let first = dead(&["n1"]).apply(&cluster(4), &[], "ann").unwrap().unwrap();
     let second = dead(&["n2"]).apply(&first, &[], "bob").unwrap().unwrap();
