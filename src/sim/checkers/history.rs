@@ -56,7 +56,7 @@ pub(crate) struct ObservedVersion {
     pub(crate) checksum: u64,
     pub(crate) context: WriteContext,
     /// The versions that replace this one, as indices into the item's history. A version is omitted as redundant if its
-    /// causal context covers another version in this list.
+    /// context's version vector covers another version in this list.
     pub(crate) replaced_by: Vec<usize>,
     /// Whether tombstone GC has advanced far enough that a replica may keep no trace of this version.
     forgotten: bool,
@@ -116,13 +116,9 @@ impl ItemHistory {
             if !context.covers(dots[at].dot) || dots[at].dot == version.dot {
                 continue;
             }
-            // An LWW write does not add its client's previous dot to the version vector if the coordinator does not
-            // know that dot.
-            let covers = |dot: Dot| match is_lww {
-                true => context.context.vector.covers(dot),
-                false => context.covers(dot),
-            };
-            let proven = dots[at].replaced_by.iter().any(|by| covers(dots[*by].dot));
+            // Only the context's vector is certain to be stored with the write. A coordinator omits the client's
+            // previous dot if it does not know that dot.
+            let proven = dots[at].replaced_by.iter().any(|by| context.context.vector.covers(dots[*by].dot));
             if !proven {
                 self.versions[at].replaced_by.push(index);
             }

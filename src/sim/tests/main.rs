@@ -77,6 +77,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (825_897_211_325_832, "an attempt under last-writer-wins survived the overwrite of its retry under siblings"),
     (1_798_459_202_881, "the checker forbade a joining owner to coordinate a sloppy put that no owner answered"),
     (1_798_489_564_524, "a partition moved to a node that was known to be dead, and one lost disk then blocked it"),
+    (1_798_499_377_562, "the checker expected a put to record its client's previous write, which was destroyed"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
