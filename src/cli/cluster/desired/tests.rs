@@ -189,7 +189,6 @@ fn new_node_can_reuse_the_address_of_a_dead_member() {
     assert_eq!(replace.apply(&after, &[waiting(5)], "ann").unwrap(), None);
 }
 
-/// Two of three owners are lost one after the other. Unless the loss can be accepted later, the rebalance never ends.
 #[test]
 fn empty_change_replans_a_layout_that_lists_a_removed_member() {
     let removed = dead(&["n4"]).apply(&cluster(4), &[], "ann").unwrap().unwrap();
@@ -200,6 +199,7 @@ fn empty_change_replans_a_layout_that_lists_a_removed_member() {
     assert_eq!(replanned.layout().nodes(), [1, 2, 3].map(NodeId::new));
 }
 
+/// Two of three owners are lost one after the other. Unless the loss can be accepted later, the rebalance never ends.
 #[test]
 fn loss_can_be_accepted_after_the_members_were_removed() {
     let first = dead(&["n1"]).apply(&cluster(4), &[], "ann").unwrap().unwrap();
