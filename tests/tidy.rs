@@ -131,6 +131,22 @@ fn deterministic_crates_name_no_system_module() {
     assert_none(&violations);
 }
 
+/// The data models get clocks, timers and tasks from their store. Tokio's channels need no runtime, and a biased
+/// `select!` draws no random number.
+#[test]
+fn data_models_name_no_system_module_but_tokio_channels() {
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        if path.starts_with("src/model/") && !path.contains("/tests") {
+            let text: String = text.split_whitespace().collect();
+            let text = text.replace("tokio::sync::", "").replace("tokio::select!{biased;", "");
+            let named = NONDETERMINISTIC_PATHS.split(' ').filter(|name| text.contains(name));
+            violations.extend(named.map(|name| format!("{path}: {name}")));
+        }
+    }
+    assert_none(&violations);
+}
+
 /// nextest accepts a filter that matches nothing, so a renamed test would silently leave the quick tier.
 #[test]
 fn process_tests_of_the_quick_tier_exist() {

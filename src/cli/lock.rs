@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate_client::{ClientError, LockError, LockGuard};
+use quorate_client::{ClientError, ClientItemStore, LockError, LockGuard};
 use quorate_model::registers::{DEFAULT_LEASE, LEASE_RANGE};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
@@ -110,7 +110,7 @@ pub(crate) fn run(args: &LockArgs, connector: &Connector) -> anyhow::Result<Comm
 /// Starts the supervisor, and sends it the end of the lease and the received signals until it exits.
 async fn run_supervisor(
     args: &LockArgs,
-    guard: &LockGuard<ClientError>,
+    guard: &LockGuard<ClientItemStore>,
     signals: &mut SignalListener,
 ) -> anyhow::Result<CommandOutcome> {
     let mut exits = signal(SignalKind::child())?;

@@ -1,16 +1,18 @@
 //! The client's implementation of `ItemStore`, on which the data models are built.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
-use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
-use quorate_protocol::types::{Address, WallTime};
+use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_protocol::types::{self, Address, WallTime};
 use quorate_protocol::wire::{
     Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
     UpdateRequest,
 };
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::wall_clock_now;
@@ -100,6 +102,14 @@ impl ItemStore for ClientItemStore {
         wall_clock_now()
     }
 
+    fn instant(&self) -> types::Instant {
+        types::Instant::default().after(self.shared.created_at.elapsed())
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        sleep(duration).await;
+    }
+
     fn random_id(&self) -> u128 {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).expect("the OS random number generator is available after boot");
@@ -169,5 +179,16 @@ impl TimedItemStore for ClientItemStore {
             ClientError::NoResponse { .. } => true,
             _ => false,
         }
+    }
+}
+
+impl SpawningStore for ClientItemStore {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(task);
+    }
+
+    fn executor_id(&self) -> u64 {
+        // Tokio does not expose the number in a runtime's ID.
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(Handle::current().id())
     }
 }

@@ -46,6 +46,8 @@ pub(crate) struct ClientInner {
     /// The unique part of the next write ID. Starts at a random number.
     write_counter: AtomicU64,
     pub(crate) register_session: RegisterSession,
+    /// The origin of the monotonic clock that the data models read.
+    pub(crate) created_at: Instant,
 }
 
 impl ClientInner {
@@ -66,6 +68,7 @@ impl ClientInner {
             refresh_lock: tokio::sync::Mutex::default(),
             refresh_pending: AtomicBool::new(false),
             register_session: RegisterSession::default(),
+            created_at: Instant::now(),
             write_counter: AtomicU64::new(random_seed()),
         })
     }

@@ -1,12 +1,12 @@
 //! The `ItemStore` through which HTTP handlers use the data models.
 
 use std::mem::take;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::registers::{OpenAttempts, RegisterSession, RegisterStore, WriteError};
-use quorate_protocol::types::{WallTime, WriteId, backoff};
+use quorate_protocol::types::{self, WallTime, WriteId, backoff};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
     UpdateReply, UpdateRequest,
@@ -148,6 +148,15 @@ impl<D: Backend> ItemStore for HttpItemStore<D> {
 
     fn now(&self) -> WallTime {
         wall_clock()
+    }
+
+    fn instant(&self) -> types::Instant {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        types::Instant::default().after(ORIGIN.elapsed())
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
     }
 
     fn random_id(&self) -> u128 {

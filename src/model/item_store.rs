@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Expiry, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode,
@@ -35,6 +35,7 @@ impl Attempt {
 /// Read and write access to the items of a cluster, on which the data models are built.
 ///
 /// The Rust client and a node's HTTP and S3 APIs implement this trait. Clones access the same cluster.
+/// The store is also the models' only source of time and randomness, so that the simulator can run them.
 ///
 /// An implementation may retry a write with the same write ID, as an [`Attempt::Repeat`]. It never returns a version
 /// whose checksum does not match.
@@ -57,6 +58,22 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
 
     /// Returns the current wall-clock time. Safety does not depend on its accuracy.
     fn now(&self) -> WallTime;
+
+    /// Reads a monotonic clock that all clones of this store share. Timeouts and leases use it.
+    fn instant(&self) -> Instant;
+
+    /// Waits until the monotonic clock has advanced by at least `duration`.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send;
+
+    /// Waits until the monotonic clock has reached `end`. Does not yield if it already has.
+    fn sleep_until(&self, end: Instant) -> impl Future<Output = ()> + Send {
+        async move {
+            let remaining = end.since(self.instant());
+            if !remaining.is_zero() {
+                self.sleep(remaining).await;
+            }
+        }
+    }
 
     /// Returns a random number for use as a unique ID.
     fn random_id(&self) -> u128;

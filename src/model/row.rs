@@ -27,7 +27,7 @@
 use core::cmp::Reverse;
 use core::fmt;
 use std::str::FromStr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
 use quorate_protocol::types::WallTime;
@@ -151,8 +151,9 @@ impl Timestamp {
 }
 
 /// Converts a system time. Times before 1970 become the oldest possible timestamp.
-impl From<SystemTime> for Timestamp {
-    fn from(now: SystemTime) -> Self {
+#[expect(clippy::disallowed_types, reason = "the caller reads the clock")]
+impl From<std::time::SystemTime> for Timestamp {
+    fn from(now: std::time::SystemTime) -> Self {
         let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         Self(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
     }

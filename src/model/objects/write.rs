@@ -180,7 +180,6 @@ impl<I: RegisterStore> ObjectStore<I> {
             // Keep polling the writes in flight while waiting for the next chunk.
             next = loop {
                 tokio::select! {
-                    // A fixed polling order keeps the simulator deterministic.
                     biased;
                     Some(written) = in_flight.next() => drop(written?),
                     chunk = chunks.next() => break chunk.map_err(ObjectError::Source)?,

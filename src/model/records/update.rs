@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId, backoff};
 use quorate_protocol::wire::{FailureCode, PutReply, WriteMode};
-use tokio::time::{Instant, sleep};
 
 use super::{Attributes, RecordError, RecordUpdate};
 use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
@@ -47,17 +46,18 @@ impl RecordUpdate {
         ttl: Option<Duration>,
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
-        let deadline = Instant::now() + timeout;
+        let deadline = items.instant().after(timeout);
         let is_own_id = attempt == Attempt::First;
         // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
         let may_be_congested = |error: &I::Error, delay: Duration| {
-            I::failure_code(error) == Some(FailureCode::QuorumNotMet) && Instant::now() + delay + timeout / 2 < deadline
+            I::failure_code(error) == Some(FailureCode::QuorumNotMet)
+                && items.instant().after(delay + timeout / 2) < deadline
         };
         let (mut rounds, mut unconfirmed) = (0, None);
         // The error of an attempt that may have been stored. A later rejection must not claim that nothing was written.
         let mut indeterminate = None;
         loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
+            let remaining = deadline.since(items.instant());
             let [jitter, ..] = items.random_id().to_le_bytes();
             let delay = backoff(RETRY_DELAY_MIN, rounds, RETRY_DELAY_MAX) * u32::from(jitter) / 256;
             rounds += 1;
@@ -67,7 +67,7 @@ impl RecordUpdate {
             };
             let (value, mode, token) = match prepared {
                 Err(error) if may_be_congested(&error, delay) => {
-                    sleep(delay).await;
+                    items.sleep(delay).await;
                     continue;
                 }
                 Err(error) => return Err(indeterminate.unwrap_or(error)),
@@ -94,10 +94,10 @@ impl RecordUpdate {
                 }
                 _ => return Err(indeterminate.unwrap_or(error)),
             };
-            if Instant::now() + delay >= deadline {
+            if items.instant().after(delay) >= deadline {
                 return Err(RecordError::Contended(timeout.as_millis()).into());
             }
-            sleep(delay).await;
+            items.sleep(delay).await;
             (write_id, attempt) =
                 if needs_new_id { (items.new_write_id(), Attempt::First) } else { (write_id, Attempt::Repeat) };
         }

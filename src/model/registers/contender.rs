@@ -14,15 +14,12 @@
 use std::time::Duration;
 
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::Expiry;
+use quorate_protocol::types::{Expiry, Instant};
 use quorate_protocol::wire::FailureCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
 
-use super::clock::{jitter, now, sleep_until};
-use super::{LEASE_RANGE, Lock, LockError, RegisterStore, Snapshot, WriteError, write};
-use crate::item_store::TimedItemStore;
+use super::{LEASE_RANGE, Lock, LockError, Snapshot, SpawningStore, WriteError, jitter, write};
 
 /// Maximum number of holders and waiters. Every heartbeat rewrites all entries.
 pub(super) const ENTRIES_MAX: usize = 256;
@@ -98,21 +95,30 @@ pub(super) struct Contender<S> {
     expiry: watch::Sender<Instant>,
 }
 
-impl<S: RegisterStore + TimedItemStore> Contender<S> {
+impl<S: SpawningStore> Contender<S> {
     pub(super) fn new(mut lock: Lock<S>, expiry: watch::Sender<Instant>) -> Self {
         // A request that hangs must leave time for another one within the lease.
         lock.store = lock.store.with_timeout(lock.lease / 3);
         let lease_ms = u64::try_from(lock.lease.as_millis()).expect("the lease was validated");
         let entry = LockEntry { id: lock.store.random_id(), mode: lock.mode, lease_ms, heartbeat: 0 };
-        let (queue, revision) = (Vec::new(), Revision::default());
-        Self { lock, entry, queue, revision, token: None, renewed_at: now(), has_written: false, expiry }
+        let renewed_at = lock.store.instant();
+        Self {
+            lock,
+            entry,
+            queue: Vec::new(),
+            revision: Revision::default(),
+            token: None,
+            renewed_at,
+            has_written: false,
+            expiry,
+        }
     }
 
     /// Waits for the lock, sends the token to `grant`, and holds the lock until the guard is dropped.
     pub(super) async fn run(mut self, grant: oneshot::Sender<Revision>) -> Result<(), LockError<S::Error>> {
         let granted = self.wait().await;
         if let Ok(token) = granted {
-            self.expiry.send_replace(self.renewed_at + self.entry.lease());
+            self.expiry.send_replace(self.renewed_at.after(self.entry.lease()));
             grant.send(token).unwrap_or_default();
             self.hold().await;
             // After a lost lease, the holder may need the time until the takeover to stop its work.
@@ -122,29 +128,29 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
     }
 
     async fn wait(&mut self) -> Result<Revision, LockError<S::Error>> {
-        let started = now();
+        let started = self.now();
         let (mut blockers, mut advanced_at, mut setbacks) = (0, started, 0);
         let mut last_request = self.read().await;
         // A stream of short acquisitions could otherwise outrun every renewal of a more distant holder.
         if self.queue.iter().any(|it| self.is_renewal_late(it)) {
-            self.pause_until(now() + LATE_RENEWAL_PAUSE).await;
+            self.pause_until(self.now().after(LATE_RENEWAL_PAUSE)).await;
             last_request = self.read().await;
         }
         while !self.expiry.is_closed() {
-            let patience = self.lock.wait.saturating_sub(now() - started);
+            let patience = self.lock.wait.saturating_sub(self.now().since(started));
             match last_request {
                 Err(LockError::Store(error)) if Self::is_transient(&error) && !patience.is_zero() => {
-                    self.pause_until(now() + RETRY_DELAY).await;
+                    self.pause_until(self.now().after(RETRY_DELAY)).await;
                     last_request = self.read().await;
                     continue;
                 }
                 other => other?,
             }
             if std::mem::replace(&mut blockers, self.blockers().count()) != blockers {
-                advanced_at = now();
+                advanced_at = self.now();
             }
             // The holder needs enough of its lease for the next renewal.
-            if let Some(token) = self.token.filter(|_| now() < self.renewed_at + self.entry.lease() / 2) {
+            if let Some(token) = self.token.filter(|_| self.now() < self.renewed_at.after(self.entry.lease() / 2)) {
                 setbacks = 0;
                 if blockers == 0 {
                     return Ok(token);
@@ -159,24 +165,25 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
             }
             let write_at = match self.token {
                 Some(_) => self.blockers().map(|it| it.removable_at).fold(self.renewal_time(), Instant::min),
-                None if is_full => now() + POLL_MAX,
+                None if is_full => self.now().after(POLL_MAX),
                 None => started,
             };
-            let pause = if now() < write_at {
-                let interval = ((now() - advanced_at) / 8).clamp(POLL_MIN, POLL_MAX).min(write_at - now());
+            let pause = if self.now() < write_at {
+                let interval =
+                    (self.now().since(advanced_at) / 8).clamp(POLL_MIN, POLL_MAX).min(write_at.since(self.now()));
                 if patience.is_zero() { interval } else { interval.min(patience) }
             } else {
                 setbacks = SETBACKS_MAX.min(setbacks + 1);
-                let sent = now();
+                let sent = self.now();
                 let applied = self.send_heartbeat().await;
                 if !matches!(applied, Ok(false)) {
                     last_request = applied.map(drop);
                     continue;
                 }
                 // Waiters back off and holders do not, so that waiters cannot crowd out a renewal.
-                jitter(&self.lock.store, ((now() - sent) * 2 * setbacks).min(self.entry.lease() / 10))
+                jitter(&self.lock.store, (self.now().since(sent) * 2 * setbacks).min(self.entry.lease() / 10))
             };
-            self.pause_until(now() + pause).await;
+            self.pause_until(self.now().after(pause)).await;
             last_request = self.read().await;
         }
         Err(LockError::Canceled)
@@ -186,20 +193,20 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
     async fn hold(&mut self) {
         loop {
             self.pause_until(self.renewal_time()).await;
-            if self.expiry.is_closed() || *self.expiry.borrow() <= now() {
+            if self.expiry.is_closed() || *self.expiry.borrow() <= self.now() {
                 return;
             }
             let end = match self.send_heartbeat().await {
-                Ok(_) if self.token.is_some() => self.renewed_at + self.entry.lease(),
+                Ok(_) if self.token.is_some() => self.renewed_at.after(self.entry.lease()),
                 Err(LockError::Store(_)) => {
-                    self.pause_until(now() + RETRY_DELAY).await;
+                    self.pause_until(self.now().after(RETRY_DELAY)).await;
                     continue;
                 }
                 // The entry was removed, or the item was overwritten.
-                Ok(_) | Err(_) => now(),
+                Ok(_) | Err(_) => self.now(),
             };
             self.expiry.send_modify(|expiry| {
-                if now() < *expiry {
+                if self.now() < *expiry {
                     *expiry = end;
                 }
             });
@@ -208,14 +215,14 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
 
     /// Removes the entry. Writes even if the entry is not in the queue, so that a delayed write cannot add it.
     async fn leave(&mut self) -> Result<(), LockError<S::Error>> {
-        let deadline = now() + self.entry.lease().min(LEAVE_TIMEOUT);
+        let deadline = self.now().after(self.entry.lease().min(LEAVE_TIMEOUT));
         while self.has_written {
             match self.replace_queue(self.others().collect()).await {
                 Ok(true) => break,
-                Ok(false) if now() < deadline => {}
+                Ok(false) if self.now() < deadline => {}
                 Ok(false) => return Err(LockError::Busy),
-                Err(LockError::Store(error)) if Self::is_transient(&error) && now() < deadline => {
-                    sleep_until(now() + RETRY_DELAY).await;
+                Err(LockError::Store(error)) if Self::is_transient(&error) && self.now() < deadline => {
+                    self.lock.store.sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -226,7 +233,7 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
     /// Renews the entry, or appends it if it has no token, and removes expired entries. Returns whether that applied.
     async fn send_heartbeat(&mut self) -> Result<bool, LockError<S::Error>> {
         self.entry.heartbeat = self.lock.store.now().as_millis().max(self.entry.heartbeat + 1);
-        let sent = now();
+        let sent = self.now();
         let keep = |it: &ObservedEntry| match it.entry.id == self.entry.id {
             true => self.token.map(|_| self.entry),
             false => (sent < it.removable_at).then_some(it.entry),
@@ -238,7 +245,7 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
             self.renewed_at = sent;
             #[cfg(test)]
             if self.lock.lease_from_reply {
-                self.renewed_at = now();
+                self.renewed_at = self.now();
             }
         }
         Ok(is_applied)
@@ -291,14 +298,18 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
         self.token = self.token.filter(|_| value.queue.iter().any(|entry| entry.id == self.entry.id));
         let observe = |entry: LockEntry| match self.queue.iter().find(|old| old.entry.id == entry.id) {
             Some(old) if old.entry == entry => ObservedEntry { entry, ..*old },
-            old => ObservedEntry { entry, removable_at: now() + entry.lease() * 11 / 10, was_renewed: old.is_some() },
+            old => ObservedEntry {
+                entry,
+                removable_at: self.now().after(entry.lease() * 11 / 10),
+                was_renewed: old.is_some(),
+            },
         };
         (self.queue, self.revision) = (value.queue.into_iter().map(observe).collect(), revision);
     }
 
     /// Returns the unexpired entries of the other contenders.
     fn others(&self) -> impl Iterator<Item = LockEntry> {
-        self.queue.iter().filter(|it| it.entry.id != self.entry.id && now() < it.removable_at).map(|it| it.entry)
+        self.queue.iter().filter(|it| it.entry.id != self.entry.id && self.now() < it.removable_at).map(|it| it.entry)
     }
 
     /// Returns the entries that must leave the queue before the lock is granted.
@@ -319,8 +330,12 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
         (observed.entry.lease_ms / 2..observed.entry.lease_ms).contains(&age_ms)
     }
 
+    fn now(&self) -> Instant {
+        self.lock.store.instant()
+    }
+
     fn renewal_time(&self) -> Instant {
-        self.renewed_at + self.entry.lease() / 3
+        self.renewed_at.after(self.entry.lease() / 3)
     }
 
     fn is_transient(error: &S::Error) -> bool {
@@ -332,7 +347,7 @@ impl<S: RegisterStore + TimedItemStore> Contender<S> {
         tokio::select! {
             biased;
             () = self.expiry.closed() => {}
-            () = sleep_until(end) => {}
+            () = self.lock.store.sleep_until(end) => {}
         }
     }
 }

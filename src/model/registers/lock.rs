@@ -2,19 +2,16 @@
 //!
 //! This module has the interface. `contender` has the protocol, which a background task runs for each acquisition.
 
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use quorate_protocol::register::Revision;
-use quorate_protocol::types::{Address, TableKindError};
+use quorate_protocol::types::{Address, Instant, TableKindError};
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
-use super::RegisterStore;
-use super::clock::{now, sleep_until};
+use super::SpawningStore;
 use super::contender::{Contender, ENTRIES_MAX, LockMode};
-use crate::item_store::TimedItemStore;
 
 /// The lease of a lock unless [`Lock::lease`] sets another.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(15);
@@ -63,7 +60,7 @@ pub struct Lock<S> {
     pub(super) lease_from_reply: bool,
 }
 
-impl<S: RegisterStore + TimedItemStore> Lock<S> {
+impl<S: SpawningStore> Lock<S> {
     /// Creates a builder for the lock at `address`. Nothing else may write that item.
     pub const fn new(store: S, address: Address) -> Self {
         Self {
@@ -99,28 +96,29 @@ impl<S: RegisterStore + TimedItemStore> Lock<S> {
     }
 
     /// Waits until the lock is granted. If the future is dropped, a background task leaves the queue.
-    pub async fn acquire(self) -> Result<LockGuard<S::Error>, LockError<S::Error>> {
+    pub async fn acquire(self) -> Result<LockGuard<S>, LockError<S::Error>> {
         self.acquire_unless(std::future::pending()).await
     }
 
     /// Like [`Lock::acquire`], but if `cancel` completes first, leaves the queue and only then returns.
-    pub async fn acquire_unless(
-        self,
-        cancel: impl Future<Output = ()>,
-    ) -> Result<LockGuard<S::Error>, LockError<S::Error>> {
+    pub async fn acquire_unless(self, cancel: impl Future<Output = ()>) -> Result<LockGuard<S>, LockError<S::Error>> {
         self.address.table().require_linearizable()?;
         if !LEASE_RANGE.contains(&self.lease) {
             return Err(LockError::InvalidLease(self.lease));
         }
-        let ((grant, granted), (expiry_sender, expiry)) = (oneshot::channel(), watch::channel(now()));
-        let task = tokio::spawn(Contender::new(self, expiry_sender).run(grant));
+        let store = self.store.clone();
+        let (grant, granted) = oneshot::channel();
+        let (expiry_sender, expiry) = watch::channel(store.instant());
+        let (finish, task) = oneshot::channel();
+        let contender = Contender::new(self, expiry_sender);
+        store.spawn(async move { finish.send(contender.run(grant).await).unwrap_or_default() });
         let token = tokio::select! {
             biased;
             () = cancel => None,
             token = granted => token.ok(),
         };
         if let Some(token) = token {
-            return Ok(LockGuard { token, expiry, task });
+            return Ok(LockGuard { store, token, expiry, task });
         }
         drop(expiry);
         join(task).await.and(Err(LockError::Canceled))
@@ -128,16 +126,23 @@ impl<S: RegisterStore + TimedItemStore> Lock<S> {
 }
 
 /// A granted lock, whose lease a background task renews. Dropping the guard releases the lock in the background.
-#[derive(Debug)]
 #[must_use = "the lock is released when the guard is dropped"]
-pub struct LockGuard<E> {
+pub struct LockGuard<S: SpawningStore> {
+    store: S,
     token: Revision,
     /// The end of the lease. Dropping this receiver makes the task release the lock.
     expiry: watch::Receiver<Instant>,
-    task: JoinHandle<Result<(), LockError<E>>>,
+    /// The result of the background task.
+    task: oneshot::Receiver<Result<(), LockError<S::Error>>>,
 }
 
-impl<E> LockGuard<E> {
+impl<S: SpawningStore> fmt::Debug for LockGuard<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard").field("token", &self.token).finish_non_exhaustive()
+    }
+}
+
+impl<S: SpawningStore> LockGuard<S> {
     /// Returns the fencing token, which is higher than that of every earlier holder that conflicts with this one.
     ///
     /// A process can be paused beyond its lease at any point. The protected resource should therefore refuse a write
@@ -151,7 +156,7 @@ impl<E> LockGuard<E> {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         // The clock is read during the borrow, so a renewal cannot revive a lease that was seen to have ended.
-        self.expiry.borrow().saturating_duration_since(now())
+        self.expiry.borrow().since(self.store.instant())
     }
 
     /// Completes when the lease has ended, which is a tenth of a lease before the lock can be taken over.
@@ -161,19 +166,19 @@ impl<E> LockGuard<E> {
             let end = *expiry.borrow_and_update();
             tokio::select! {
                 biased;
-                () = sleep_until(end) => {}
+                () = self.store.sleep_until(end) => {}
                 Ok(()) = expiry.changed() => {}
             }
         }
     }
 
     /// Releases the lock and waits for the confirmation. After an error, a waiter takes over when the lease has ended.
-    pub async fn release(self) -> Result<(), LockError<E>> {
+    pub async fn release(self) -> Result<(), LockError<S::Error>> {
         drop(self.expiry);
         join(self.task).await
     }
 }
 
-async fn join<T>(task: JoinHandle<T>) -> T {
-    task.await.expect("the runtime on which a lock was acquired keeps running until its release")
+async fn join<T>(task: oneshot::Receiver<T>) -> T {
+    task.await.expect("the executor on which a lock was acquired keeps running until its release")
 }

@@ -5,7 +5,6 @@
 //! [`update()`] and [`Lock`] are built on these two.
 
 mod callers;
-mod clock;
 mod contender;
 mod lock;
 mod outcome;
@@ -14,6 +13,8 @@ pub mod test_util;
 #[cfg(test)]
 mod tests;
 mod update;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, Revision};
@@ -25,7 +26,7 @@ pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
 use self::update::UpdateQueues;
 pub use self::update::{Edit, UpdateResult, update};
-use crate::item_store::{Attempt, ItemStore};
+use crate::item_store::{Attempt, ItemStore, TimedItemStore};
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
 const WRITE_IDS_MAX: usize = 4;
@@ -52,6 +53,15 @@ pub trait RegisterStore: ItemStore {
     fn try_reserve_write(&self, _bytes: usize) -> Option<impl Send> {
         Some(())
     }
+}
+
+/// A store whose owner runs the background tasks of [`update()`] and [`Lock`].
+pub trait SpawningStore: RegisterStore + TimedItemStore {
+    /// Starts `task` on the executor of the calling task, without polling it.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
+
+    /// Identifies the executor of the calling task.
+    fn executor_id(&self) -> u64;
 }
 
 /// The state that all writers of linearizable items in one client or node share.
@@ -223,4 +233,9 @@ fn check_table<S: RegisterStore>(address: &Address) -> Result<(), WriteError<S::
     let checked = address.table().require_linearizable();
     checked
         .map_err(|error| WriteError::NotApplied(S::local_error(Failure::new(FailureCode::BadInput, error.to_string()))))
+}
+
+/// Returns a random duration below `limit`.
+fn jitter(store: &impl ItemStore, limit: Duration) -> Duration {
+    limit / 256 * u32::from(store.random_id().to_le_bytes()[0])
 }

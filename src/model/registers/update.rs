@@ -4,22 +4,19 @@
 //! their functions in order, and writes the last value if the revision is unchanged. Otherwise it runs the functions
 //! again on the value in the reply. No call joins a batch later, so a batch that changes nothing needs only its read.
 
-use std::collections::HashMap;
+use std::any::Any;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Decision, Failure, FailureCode};
-use tokio::runtime;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 
-use super::clock::{jitter, now, sleep_until};
-use super::{RegisterStore, Snapshot, WriteError, check_table, write};
-use crate::item_store::TimedItemStore;
+use super::{RegisterStore, Snapshot, SpawningStore, WriteError, check_table, jitter, write};
 
 /// Maximum number of calls that wait for one item. It bounds the time for which a batch occupies its thread.
 const QUEUE_MAX: usize = 16_384;
@@ -49,15 +46,16 @@ pub struct UpdateResult {
 }
 
 type UpdateFn = Box<dyn FnMut(Option<&Bytes>) -> Edit + Send>;
-/// Each runtime has its own queues, so that a runtime that is idle or shuts down cannot strand the calls of another.
-type QueueKey = (runtime::Id, Address);
+type PanicPayload = Box<dyn Any + Send>;
+/// Each executor has its own queues, so that one that is idle or shuts down cannot strand the calls of another.
+type QueueKey = (u64, Address);
 
 /// The queues of the items that have updates in progress.
 #[derive(Debug, Default)]
-pub(super) struct UpdateQueues(Mutex<HashMap<QueueKey, mpsc::Sender<UpdateCall>>>);
+pub(super) struct UpdateQueues(Mutex<BTreeMap<QueueKey, mpsc::Sender<UpdateCall>>>);
 
 impl UpdateQueues {
-    pub(super) fn lock(&self) -> MutexGuard<'_, HashMap<QueueKey, mpsc::Sender<UpdateCall>>> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<QueueKey, mpsc::Sender<UpdateCall>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -69,7 +67,7 @@ pub(super) struct UpdateCall {
     timeout: Duration,
     /// The result of the function's latest run, which counts only if the batch succeeds.
     tentative: UpdateResult,
-    reply: oneshot::Sender<std::thread::Result<Result<UpdateResult, WriteError<Failure>>>>,
+    reply: oneshot::Sender<Result<Result<UpdateResult, WriteError<Failure>>, PanicPayload>>,
 }
 
 impl UpdateCall {
@@ -88,7 +86,7 @@ impl UpdateCall {
 ///
 /// # Panics
 /// Resumes a panic of `function`. The other calls for the item are not affected.
-pub async fn update<S: RegisterStore + TimedItemStore>(
+pub async fn update<S: SpawningStore>(
     store: &S,
     address: Address,
     timeout: Duration,
@@ -97,20 +95,21 @@ pub async fn update<S: RegisterStore + TimedItemStore>(
     check_table::<S>(&address)?;
     let (reply, result) = oneshot::channel();
     let tentative = UpdateResult::default();
-    enqueue(store, address, UpdateCall { function: Box::new(function), started: now(), timeout, tentative, reply });
-    match result.await.expect("the task of a queue answers every call while its runtime is running") {
+    let started = store.instant();
+    enqueue(store, address, UpdateCall { function: Box::new(function), started, timeout, tentative, reply });
+    match result.await.expect("the task of a queue answers every call while its executor is running") {
         Ok(result) => result.map_err(|error| error.map(S::local_error)),
         Err(panic) => resume_unwind(panic),
     }
 }
 
-fn enqueue<S: RegisterStore + TimedItemStore>(store: &S, address: Address, call: UpdateCall) {
-    let key = (runtime::Handle::current().id(), address);
+fn enqueue<S: SpawningStore>(store: &S, address: Address, call: UpdateCall) {
+    let key = (store.executor_id(), address);
     let mut queues = store.session().updates.lock();
     if queues.get(&key).is_none_or(mpsc::Sender::is_closed) {
         let (sender, calls) = mpsc::channel(QUEUE_MAX);
         queues.insert(key.clone(), sender);
-        tokio::spawn(serve_queue(store.clone(), key.clone(), calls));
+        store.spawn(serve_queue(store.clone(), key.clone(), calls));
     }
     let sent = queues[&key].try_send(call);
     drop(queues);
@@ -121,11 +120,7 @@ fn enqueue<S: RegisterStore + TimedItemStore>(store: &S, address: Address, call:
 }
 
 /// Commits one batch after the other, and removes the queue once it is empty.
-async fn serve_queue<S: RegisterStore + TimedItemStore>(
-    store: S,
-    key: QueueKey,
-    mut calls: mpsc::Receiver<UpdateCall>,
-) {
+async fn serve_queue<S: SpawningStore>(store: S, key: QueueKey, mut calls: mpsc::Receiver<UpdateCall>) {
     loop {
         let batch = {
             let mut queues = store.session().updates.lock();
@@ -143,7 +138,7 @@ async fn serve_queue<S: RegisterStore + TimedItemStore>(
                         call.finish(Ok(()));
                     }
                     if let Some(pause) = pause {
-                        sleep_until(now() + pause).await;
+                        store.sleep(pause).await;
                     }
                 }
                 // An invalid value, such as one that is too large, must fail only the call that produced it.
@@ -175,12 +170,12 @@ async fn commit<S: RegisterStore>(
     batch: &mut Vec<UpdateCall>,
 ) -> Result<Option<Duration>, WriteError<S::Error>> {
     let mut item = Snapshot::read(store, address).await.map_err(WriteError::NotApplied)?;
-    while let Some(change) = run_functions(batch, item.value) {
-        let sent = now();
+    while let Some(change) = run_functions(store, batch, item.value) {
+        let sent = store.instant();
         let Decision { current, contended, .. } =
             write(store, address.clone(), Condition::Revision(item.revision), change).await?;
         let Some(current) = current else {
-            return Ok(contended.then(|| jitter(store, PAUSE_MAX.min((now() - sent) * 2))));
+            return Ok(contended.then(|| jitter(store, PAUSE_MAX.min(store.instant().since(sent) * 2))));
         };
         item = Snapshot::from_reply::<S>(current).map_err(WriteError::NotApplied)?;
     }
@@ -189,10 +184,10 @@ async fn commit<S: RegisterStore>(
 
 /// Runs the functions in order, and returns their combined change. Removes the calls that were dropped, have timed out
 /// or panic.
-fn run_functions(batch: &mut Vec<UpdateCall>, mut value: Option<Bytes>) -> Option<Change> {
+fn run_functions(store: &impl RegisterStore, batch: &mut Vec<UpdateCall>, mut value: Option<Bytes>) -> Option<Change> {
     let mut is_changed = false;
     for mut call in std::mem::take(batch).into_iter().filter(|call| !call.reply.is_closed()) {
-        if now() - call.started >= call.timeout {
+        if store.instant().since(call.started) >= call.timeout {
             let message =
                 format!("the update did not get its turn within {:?} and was not applied; retry", call.timeout);
             call.finish(Err(WriteError::NotApplied(Failure::new(FailureCode::NotApplied, message))));

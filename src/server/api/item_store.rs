@@ -8,7 +8,7 @@ use quorate_http::ClientIdentity;
 use quorate_model::item_store::{Attempt, ItemStore, drop_corrupt_items};
 use quorate_model::registers::{OpenAttempts, RegisterSession, RegisterStore, WriteError};
 use quorate_pki::Role;
-use quorate_protocol::types::{Address, WallTime};
+use quorate_protocol::types::{self, Address, WallTime};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
     UpdateReply, UpdateRequest, WireError, decode_control,
@@ -159,6 +159,14 @@ impl ItemStore for NodeItemStore {
     fn now(&self) -> WallTime {
         // Other nodes collect uploads and chunks by the times that this node records.
         self.shared.peer_clocks.corrected_wall_time(self.shared.clock.now())
+    }
+
+    fn instant(&self) -> types::Instant {
+        self.shared.clock.instant()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
     }
 
     fn random_id(&self) -> u128 {

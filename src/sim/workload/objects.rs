@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -30,7 +31,7 @@ use quorate_model::objects::{
 };
 use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Address, WallTime};
+use quorate_protocol::types::{Address, Instant, WallTime};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, UpdateReply,
@@ -205,6 +206,14 @@ impl ItemStore for SimItemStore {
 
     fn now(&self) -> WallTime {
         self.queue().wall_time
+    }
+
+    fn instant(&self) -> Instant {
+        unreachable!("the object store uses only the wall clock")
+    }
+
+    async fn sleep(&self, _: Duration) {
+        unreachable!("the object store uses only the wall clock")
     }
 
     fn random_id(&self) -> u128 {

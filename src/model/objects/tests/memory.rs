@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::register::{Ballot, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, OBJECT_GC_TABLE, WallTime};
+use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
 use quorate_protocol::wire::{
     Decision, Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, StoredCopies, UpdateReply,
@@ -286,6 +286,14 @@ impl ItemStore for MemoryStore {
 
     fn now(&self) -> WallTime {
         WallTime::from_millis(self.state().now)
+    }
+
+    fn instant(&self) -> Instant {
+        Instant::default().after(Duration::from_millis(self.state().now))
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.state().now += u64::try_from(duration.as_millis()).unwrap();
     }
 
     fn random_id(&self) -> u128 {

@@ -54,7 +54,7 @@ fn takeover_margin(reply_ms: u64, lease_from_reply: bool) -> Option<Duration> {
             now()
         };
         let (lost, taken) = tokio::join!(lost, takeover);
-        taken.checked_duration_since(lost)
+        taken.checked_sub(lost)
     })
 }
 
@@ -89,7 +89,7 @@ fn unknown_outcomes_neither_lose_the_lock_nor_leave_an_entry() {
             let (store, started) = (TestStore::new(), now());
             store.link().next_write = Some(fault);
             let guard = lock(&store).acquire().await.unwrap();
-            assert!(now() - started < LEASE / 10);
+            assert!(now() < started + LEASE / 10);
             assert_eq!(guard.token(), store.server().state.revision());
             store.link().next_write = Some(fault);
             sleep_ms(10_000).await;
@@ -184,7 +184,7 @@ fn overwritten_lock_is_lost_and_the_value_is_kept() {
             let guard = lock(&store).acquire().await.unwrap();
             write(&store, address(), Condition::None, change.clone()).await.unwrap();
             guard.lost().await;
-            assert!(now() - started < LEASE / 2);
+            assert!(now() < started + LEASE / 2);
             assert_eq!(matches!(guard.release().await, Err(LockError::NotALock(_))), change != Change::Delete);
             assert_eq!(store.value().as_ref(), change.value());
         });

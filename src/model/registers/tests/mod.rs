@@ -2,23 +2,65 @@
 
 mod lock;
 mod update;
-pub(super) mod virtual_time;
 
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use quorate_protocol::register::{Evaluation, ProposalId, RegisterClock, RegisterState};
-use quorate_protocol::types::{Expiry, Hlc, WallTime};
+use quorate_protocol::types::{Expiry, Hlc, Instant, WallTime};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{PutReply, PutRequest, RangeReply, RangeRequest};
-use tokio::time::Instant;
+use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_128;
 
-use self::virtual_time::{now, run, sleep_ms};
 use super::*;
-use crate::item_store::TimedItemStore;
 
 const VALUE_MAX: usize = 64 * 1024;
+
+thread_local! {
+    static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static TIMERS: RefCell<BTreeMap<Duration, Vec<oneshot::Sender<()>>>> = RefCell::default();
+}
+
+fn now() -> Duration {
+    NOW.get()
+}
+
+async fn sleep(duration: Duration) {
+    if !duration.is_zero() {
+        let (timer, fired) = oneshot::channel();
+        TIMERS.with_borrow_mut(|timers| timers.entry(now() + duration).or_default().push(timer));
+        fired.await.unwrap();
+    }
+}
+
+async fn sleep_ms(millis: u64) {
+    sleep(Duration::from_millis(millis)).await;
+}
+
+/// Runs `test`, and jumps to the next timer whenever all tasks are idle. Panics after ten virtual minutes.
+///
+/// Tokio's own paused clock needs its `test-util` feature, with which every dependent crate would be compiled twice.
+fn run<T: Send + 'static>(test: impl Future<Output = T> + Send + 'static) -> T {
+    let advance = || {
+        while let Some((end, timers)) = TIMERS.with_borrow_mut(BTreeMap::pop_first) {
+            if timers.into_iter().filter_map(|timer| timer.send(()).ok()).count() > 0 {
+                return NOW.set(end);
+            }
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().on_thread_park(advance).build().unwrap();
+    // The runtime parks even if the future of `block_on` is ready, so the test must be a task.
+    let task = runtime.spawn(async {
+        tokio::select! {
+            biased;
+            () = sleep_ms(600_000) => panic!("the test is stuck"),
+            result = test => result,
+        }
+    });
+    runtime.block_on(task).unwrap()
+}
 
 fn address() -> Address {
     Address::new("test.cas".into(), "key".into(), Bytes::new()).unwrap()
@@ -26,7 +68,7 @@ fn address() -> Address {
 
 struct Server {
     state: RegisterState,
-    started: Instant,
+    started: Duration,
     random: u64,
     applied: usize,
     /// Whether a condition has failed since the last applied write.
@@ -59,7 +101,7 @@ struct TestStore {
 
 impl Server {
     fn now(&self) -> WallTime {
-        WallTime::from_millis(1_000_000_000 + u64::try_from((now() - self.started).as_millis()).unwrap())
+        WallTime::from_millis(1_000_000_000 + u64::try_from(now().saturating_sub(self.started).as_millis()).unwrap())
     }
 
     fn apply(&mut self, request: &UpdateRequest) -> UpdateReply {
@@ -141,6 +183,14 @@ impl ItemStore for TestStore {
         WallTime::from_millis(self.server().now().as_millis() + self.link().clock_ahead_ms)
     }
 
+    fn instant(&self) -> Instant {
+        Instant::default().after(now())
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        sleep(duration).await;
+    }
+
     fn random_id(&self) -> u128 {
         let mut server = self.server();
         server.random += 1;
@@ -191,5 +241,15 @@ impl RegisterStore for TestStore {
 
     fn local_error(failure: Failure) -> Failure {
         failure
+    }
+}
+
+impl SpawningStore for TestStore {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(task);
+    }
+
+    fn executor_id(&self) -> u64 {
+        0
     }
 }
