@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_model::set::{RANGE_START, item, read};
+use quorate_model::set::{RANGE_START, SetWrite, read};
 use quorate_protocol::types::{Address, AddressError};
-use quorate_protocol::wire::{Cursor, WriteMode};
+use quorate_protocol::wire::Cursor;
 
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
@@ -72,14 +72,16 @@ impl ValueSet {
 
     /// Returns a request that adds a value to the set. Adding an existing value leaves the set unchanged.
     pub fn add(&self, value: impl Into<Bytes>) -> Put<'_> {
-        let (address, content) = item(&self.first, value.into());
-        Put::new(&self.shared, address, WriteMode::Replace, content).require_ordinary("sets")
+        self.put(SetWrite::add(&self.first, value.into()))
     }
 
     /// Returns a request that removes a value from the set, if present. A concurrent add of the same value wins.
     pub fn remove(&self, value: impl Into<Bytes>) -> Put<'_> {
-        Put::new(&self.shared, item(&self.first, value.into()).0, WriteMode::DeleteCurrent, Bytes::new())
-            .require_ordinary("sets")
+        self.put(SetWrite::remove(&self.first, value.into()))
+    }
+
+    fn put(&self, write: SetWrite) -> Put<'_> {
+        Put::new(&self.shared, write.address, write.mode, write.content).require_ordinary("sets")
     }
 
     /// Returns the first value of the set, or `None` if the set is empty.

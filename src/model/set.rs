@@ -12,9 +12,9 @@
 //! If a value is added and removed concurrently, the addition wins, because the removal has not seen it.
 
 use bytes::Bytes;
-use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::wire::{Cursor, CursorError, RangeRequest};
+use quorate_protocol::types::{Address, Expiry, WriteId};
+use quorate_protocol::wire::{Cursor, CursorError, PutRequest, RangeRequest, WriteMode};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
@@ -55,6 +55,38 @@ pub fn item(key: &Address, value: Bytes) -> (Address, Bytes) {
     let (sort, content) = encode_value(value);
     let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), sort);
     (address.expect("table and key are already valid, and a set's sort keys fit the limit"), content)
+}
+
+/// The write of one item that adds a value to a set or removes it.
+#[derive(Debug, Clone)]
+pub struct SetWrite {
+    /// The item that represents the value.
+    pub address: Address,
+    /// The write mode, which needs no context.
+    pub mode: WriteMode,
+    /// The item's new content.
+    pub content: Bytes,
+}
+
+impl SetWrite {
+    /// Returns the write that adds `value` to the set at `key`.
+    #[must_use]
+    pub fn add(key: &Address, value: Bytes) -> Self {
+        let (address, content) = item(key, value);
+        Self { address, mode: WriteMode::Replace, content }
+    }
+
+    /// Returns the write that removes `value` from the set at `key`.
+    #[must_use]
+    pub fn remove(key: &Address, value: Bytes) -> Self {
+        Self { address: item(key, value).0, mode: WriteMode::DeleteCurrent, content: Bytes::new() }
+    }
+
+    /// Builds the request. An added value has the table's default TTL.
+    #[must_use]
+    pub fn into_request(self, quorum: QuorumOptions, write_id: WriteId) -> PutRequest {
+        quorum.put((self.address, write_id), self.mode, (self.content, Expiry::NEVER), Bytes::new())
+    }
 }
 
 /// Reads up to `limit` values of a set. Returns each value with the cursor that follows it, and the cursor of the next

@@ -16,11 +16,11 @@ use axum::body::Body;
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
-use bytes::Bytes;
 use quorate_model::item_store::QuorumOptions;
+use quorate_model::set::SetWrite;
 use quorate_model::{json, set};
-use quorate_protocol::types::{Address, Expiry, Strictness, WriteId};
-use quorate_protocol::wire::{Cursor, RANGE_ITEMS_MAX, WriteMode};
+use quorate_protocol::types::{Address, Strictness, WriteId};
+use quorate_protocol::wire::{Cursor, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -89,10 +89,8 @@ async fn write<D: Backend>(
     let (client, params) =
         (client_identity(parts)?, SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?);
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
-    let (address, content) = set::item(&params.key, buffered.value.clone());
-    let (mode, content) =
-        if params.remove { (WriteMode::DeleteCurrent, Bytes::new()) } else { (WriteMode::Replace, content) };
-    let request = params.options.put((address, write_id), mode, (content, Expiry::NEVER), Bytes::new());
+    let write = if params.remove { SetWrite::remove } else { SetWrite::add };
+    let request = write(&params.key, buffered.value.clone()).into_request(params.options, write_id);
     let reply = put(state, client, &request, attempt_of(&parts.headers), params.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
