@@ -35,7 +35,7 @@ use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, RingParameters, Roster};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::ClusterSpec;
 pub use server::NodeAction;
-pub(super) use server::ServerProcess;
+use server::ServerProcess;
 
 use crate::observer::MonitoredProcess;
 
@@ -101,9 +101,9 @@ impl Default for LocalClusterOptions {
 }
 
 /// Time allowed for the nodes to start and connect to each other: ten times what they need on two busy cores.
-pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(40);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(40);
 /// Delay between attempts to reach a server that is starting.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one administrative request to a local node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -370,7 +370,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
 }
 
 /// Issues a certificate for `role` and writes it with its key to `dir`, where other processes can load them.
-pub(crate) fn issue_credentials(
+fn issue_credentials(
     ca: &Authority,
     dir: &ScratchDir,
     name: &str,
@@ -392,7 +392,7 @@ fn profile(dir: &ScratchDir, addresses: &[SocketAddr]) -> Profile {
     }
 }
 
-pub(crate) fn monitored_process(server: &ServerProcess) -> Option<MonitoredProcess> {
+fn monitored_process(server: &ServerProcess) -> Option<MonitoredProcess> {
     server.pid().map(|pid| MonitoredProcess { name: server.name.clone(), pid, is_server: true })
 }
 
@@ -404,11 +404,11 @@ fn random_u64() -> Result<u64, LocalClusterError> {
 
 /// A new, private temporary directory that is removed on drop.
 #[derive(Debug)]
-pub(crate) struct ScratchDir(PathBuf);
+struct ScratchDir(PathBuf);
 
 impl ScratchDir {
     /// Creates a temporary directory with a random name in `parent`, creating `parent` too if needed.
-    pub(crate) fn create(parent: Option<&Path>) -> Result<Self, LocalClusterError> {
+    fn create(parent: Option<&Path>) -> Result<Self, LocalClusterError> {
         let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
         fs::create_dir_all(&parent).map_err(|source| LocalClusterError::file(&parent, source))?;
         let parent = fs::canonicalize(&parent).map_err(|source| LocalClusterError::file(&parent, source))?;
@@ -417,11 +417,7 @@ impl ScratchDir {
         Ok(Self(path))
     }
 
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
-
-    pub(crate) fn write(&self, name: &str, text: &str) -> Result<(), LocalClusterError> {
+    fn write(&self, name: &str, text: &str) -> Result<(), LocalClusterError> {
         let path = self.0.join(name);
         let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
         file.and_then(|mut file| file.write_all(text.as_bytes()))

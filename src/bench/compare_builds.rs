@@ -8,19 +8,85 @@
 //! take about four seconds together, so each run is compared only with its partner
 //! ([`Comparison::from_pairs`](crate::compare::Comparison::from_pairs)).
 
-use quorate_client::Client;
+use std::time::Duration;
 
-use crate::error::LoadError;
+use quorate_client::{Client, REQUEST_TIMEOUT};
+
+use crate::error::{LoadError, SettingsError};
 use crate::observer::{MonitoredProcess, NoopObserver};
+use crate::operations::OpMix;
 use crate::report::RunReport;
 use crate::rng::WorkloadRng;
 use crate::run::{Preparation, prepare, run};
-use crate::settings::RunSettings;
-use crate::versus::{ComparisonConfig, StoreRequest};
+use crate::settings::{KeyDistribution, Pacing, RunSettings, ValueSize};
 
-/// The request types on which two server builds are benchmarked against each other. Puts without a causal context are
-/// excluded because early builds stored them as siblings.
+/// Unmeasured warmup before each short run, which lets caches fill and the CPU frequency settle.
+const WARMUP: Duration = Duration::from_millis(250);
+
+/// A request type on which two builds are compared.
+#[derive(Debug, Clone, Copy)]
+enum StoreRequest {
+    /// A put with the context of the value that it replaces.
+    Put,
+    /// A quorum read.
+    Get,
+}
+
+/// The request types of one round, in order.
 const REQUESTS: [StoreRequest; 2] = [StoreRequest::Put, StoreRequest::Get];
+
+/// The workload settings for an interleaved benchmark of two builds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ComparisonConfig {
+    /// Value size in bytes.
+    pub value_bytes: usize,
+    /// Number of concurrent requests.
+    pub in_flight: usize,
+    /// Number of distinct keys.
+    pub keys: u64,
+    /// Number of rounds. Each round measures every request type once.
+    pub rounds: u32,
+    /// Duration of each measurement within a round, in whole seconds.
+    pub duration: Duration,
+    /// Seed for the order of the measurements and the choice of keys.
+    pub seed: u64,
+}
+
+impl ComparisonConfig {
+    /// Validates the workload settings for every request type.
+    ///
+    /// # Errors
+    /// Returns the first invalid field, with its limit and a remedy.
+    pub fn check(&self) -> Result<(), SettingsError> {
+        REQUESTS.into_iter().try_for_each(|request| self.settings(request).check())
+    }
+
+    /// Returns the run settings for measuring one request type.
+    fn settings(&self, request: StoreRequest) -> RunSettings {
+        let mix = match request {
+            StoreRequest::Put => OpMix { put: 1, ..OpMix::default() },
+            StoreRequest::Get => OpMix { get: 1, ..OpMix::default() },
+        };
+        RunSettings {
+            mix,
+            keys: KeyDistribution::Uniform,
+            key_count: self.keys,
+            items_per_key: 1,
+            value: ValueSize::Fixed(self.value_bytes),
+            pace: Pacing::Closed,
+            in_flight: self.in_flight,
+            duration: self.duration,
+            warmup: WARMUP,
+            blind: false,
+            replace: false,
+            verify: false,
+            timeout: REQUEST_TIMEOUT,
+            seed: self.seed,
+            processes: 1,
+            table: format!("bench{}", self.value_bytes),
+        }
+    }
+}
 
 /// Benchmarks two clusters against each other: writes the initial data to both, then runs the same workloads on them
 /// alternately. Each returned pair holds one report per cluster, in the order of `clusters`.
@@ -40,7 +106,8 @@ pub async fn run_interleaved(
         prepare(first, &load_settings, Preparation::Load, &mut NoopObserver).await?,
         prepare(second, &load_settings, Preparation::Load, &mut NoopObserver).await?,
     ];
-    let (mut rng, mut pairs) = (WorkloadRng::new(config.seed, 0), Vec::new());
+    let mut rng = WorkloadRng::new(config.seed, 0);
+    let mut pairs = Vec::new();
     for round in 0..config.rounds {
         for request in REQUESTS {
             let settings = RunSettings { seed: config.seed.wrapping_add(round.into()), ..config.settings(request) };

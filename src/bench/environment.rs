@@ -198,7 +198,6 @@ impl Report {
             machine: MachineInfo::detect(),
             cluster,
             runs,
-            baseline: None,
         }
     }
 }

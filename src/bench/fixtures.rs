@@ -128,7 +128,6 @@ pub(crate) fn report(runs: Vec<RunReport>) -> Report {
             versions: vec!["0.1.0".to_owned()],
         },
         runs,
-        baseline: None,
     }
 }
 

@@ -30,7 +30,6 @@ pub fn render(report: &Report) -> String {
     let mut page = HtmlPage::default();
     write_header(&mut page, report);
     summary::runs(&mut page, report);
-    summary::baseline(&mut page, report);
     cpu::section(&mut page, report);
     for run in &report.runs {
         section(&mut page, run);

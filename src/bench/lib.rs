@@ -1,13 +1,12 @@
 //! The load-testing harness behind `quorate bench`.
 //!
 //! Users run it to find out whether a cluster can handle their traffic. Developers run it to find out whether a change
-//! made Quorate faster. Workers send requests through the Rust client and record the results. A separate baseline
-//! measures the cost of transport and storage alone on the same machine.
+//! made Quorate faster. Workers send requests through the Rust client and record the results.
 //!
 //! ```text
-//!   RunSettings --> run: workers --> Client --> cluster                 baseline
-//!                    |  schedule, keys, operations, values, verify         |
-//!                    v                                                     v
+//!   RunSettings --> run: workers --> Client --> cluster
+//!                    |  schedule, keys, operations, values, verify
+//!                    v
 //!                RunReport (counts, latencies, timeline, processes) --> Report --> JSON, table, HTML, comparison
 //! ```
 //!
@@ -39,9 +38,7 @@
 //! | [`cluster`] | A local cluster of server processes |
 //! | [`fault_script`], [`recovery`] | Scheduled faults in a local cluster, and the time to recover from them |
 //! | [`max_rate`] | Search for the highest request rate within a latency bound |
-//! | [`baseline`] | The minimum cost of an operation: transport and storage only |
 //! | `statistics`, [`compare`] | Significance tests, and comparison of two reports |
-//! | [`versus`], [`redis`] | Alternating runs of one workload against Quorate and Redis |
 //! | [`compare_builds`] | Alternating runs of one workload against two builds of Quorate |
 //! | [`suite`] | The fixed set of standard runs |
 //! | [`report`], [`report_file`], [`html`] | Report types, their JSON files, and their HTML rendering |
@@ -61,7 +58,6 @@ mod totals;
 mod worker;
 mod worker_share;
 
-pub mod baseline;
 pub mod cluster;
 pub mod compare;
 pub mod compare_builds;
@@ -76,7 +72,6 @@ pub mod max_rate;
 pub mod multi_process;
 pub mod observer;
 pub mod recovery;
-pub mod redis;
 pub mod report;
 pub mod report_file;
 pub mod run;
@@ -84,7 +79,6 @@ pub mod settings;
 pub mod suite;
 pub mod values;
 pub mod verify;
-pub mod versus;
 pub mod ycsb;
 
 #[cfg(test)]

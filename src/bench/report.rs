@@ -33,8 +33,6 @@ pub struct Report {
     pub cluster: ClusterInfo,
     /// The benchmark runs, in execution order.
     pub runs: Vec<RunReport>,
-    /// The CPU cost of transport and storage alone on this machine, if it was measured.
-    pub baseline: Option<Baseline>,
 }
 
 /// The hardware and kernel of the machine that ran the load generator.
@@ -197,37 +195,6 @@ pub struct ScheduleStats {
     pub late_max_us: u64,
     /// Number of requests that were due during the measurement but still unsent when it ended.
     pub unsent: u64,
-}
-
-/// The measured CPU cost of QUIC and RocksDB alone, as a reference for benchmark results.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Baseline {
-    /// One measurement for each combination of operation, value size and concurrency.
-    pub steps: Vec<BaselineStep>,
-}
-
-/// The CPU cost of QUIC and RocksDB alone for one operation type, value size and concurrency.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct BaselineStep {
-    /// The operation type: `put` or `get`.
-    pub operation: String,
-    /// Value size in bytes.
-    pub value_bytes: usize,
-    /// Number of requests in flight across the cluster.
-    pub in_flight: usize,
-    /// Number of messages in flight per QUIC stream: the cluster's concurrent requests divided evenly among the nodes.
-    pub stream_frames: usize,
-    /// CPU time of one QUIC round trip, summed over both ends, in microseconds.
-    pub echo_us: f64,
-    /// QUIC round trips per second.
-    pub echo_rate: f64,
-    /// CPU time of one RocksDB access in microseconds, measured with a node's RocksDB options and `batch` operations
-    /// per write batch.
-    pub storage_us: f64,
-    /// Number of operations per RocksDB batch.
-    pub batch: usize,
-    /// CPU time of all round trips and storage accesses of one quorum operation, in microseconds.
-    pub operation_us: f64,
 }
 
 impl LatencyDistribution {

@@ -5,10 +5,8 @@
 //! significant work.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use procfs::ProcResult;
-use rustix::time::{ClockId, clock_gettime};
 
 use crate::observer::MonitoredProcess;
 use crate::report::ProcessStats;
@@ -154,12 +152,6 @@ impl UsageSample {
 
 fn process(pid: u32) -> ProcResult<procfs::process::Process> {
     procfs::process::Process::new(i32::try_from(pid).unwrap_or(-1))
-}
-
-/// Returns the CPU time used by all threads of this process.
-pub(crate) fn process_cpu_time() -> Duration {
-    let used = clock_gettime(ClockId::ProcessCPUTime);
-    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
 }
 
 #[cfg(test)]

@@ -31,8 +31,6 @@ pub struct Suite {
     pub duration: Duration,
     /// Duration of the warmup before each run.
     pub warmup: Duration,
-    /// Duration of each measurement when benchmarking QUIC and RocksDB alone.
-    pub baseline_time: Duration,
 }
 
 /// Rate of the open-loop runs, as a fraction of the highest closed-loop throughput.
@@ -53,7 +51,6 @@ impl Suite {
             keys: 20_000,
             duration: Duration::from_secs(7),
             warmup: Duration::from_secs(2),
-            baseline_time: Duration::from_millis(600),
         }
     }
 
@@ -65,7 +62,6 @@ impl Suite {
             keys: 3000,
             duration: Duration::from_secs(1),
             warmup: Duration::from_millis(300),
-            baseline_time: Duration::from_millis(50),
             ..Self::full()
         }
     }
@@ -179,8 +175,7 @@ mod tests {
     fn full_suite_takes_about_three_minutes() {
         let suite = Suite::full();
         let each = suite.duration + suite.warmup;
-        let baseline = suite.baseline_time.mul_f64(1.5) * u32::try_from(suite.sizes.len() * 10).unwrap();
-        let total = each * u32::try_from(suite.count()).unwrap() + baseline;
+        let total = each * u32::try_from(suite.count()).unwrap();
         assert!((120..=190).contains(&total.as_secs()), "{total:?} excluding cluster startup");
     }
 }

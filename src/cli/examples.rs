@@ -332,29 +332,6 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
-        "bench versus redis",
-        &[
-            (
-                "quorate bench versus redis",
-                "Run the full comparison (about eight minutes on an otherwise idle machine)",
-            ),
-            (
-                "quorate bench versus redis --durability os --value-size 1024 --rounds 10",
-                "Compare one value size, with more rounds for higher confidence",
-            ),
-        ],
-    ),
-    (
-        "bench baseline",
-        &[
-            ("quorate bench baseline", "Measure QUIC and RocksDB alone on this machine"),
-            (
-                "quorate bench baseline --value-size 4096 --in-flight 512,32 --time 3s",
-                "Measure larger values for a longer time",
-            ),
-        ],
-    ),
-    (
         "bench compare",
         &[
             (

@@ -1,4 +1,4 @@
-//! Tests of the reports of `quorate bench`: baseline, search, timeline, suite, HTML pages and comparisons.
+//! Tests of the reports of `quorate bench`: search, timeline, suite, HTML pages and comparisons.
 
 use std::fs;
 use std::path::Path;
@@ -71,28 +71,6 @@ fn only_run(report: &Report) -> &RunReport {
 }
 
 #[test]
-fn baseline_components_are_positive_and_add_up() {
-    let dir = BenchDir::new();
-    let baseline_args =
-        ["baseline", "--value-size", "100", "--in-flight", "12,1", "--time", "50ms", "--dir", "clusters"];
-    let output = dir.bench(baseline_args.into_iter().chain(["--json"])).expect_code(0);
-    let steps = output.json()["steps"].as_array().cloned().expect("steps is an array");
-    assert_eq!(steps.len(), 4, "{output}");
-    for step in &steps {
-        let number = |name: &str| step[name].as_f64().expect("the field is a number");
-        let (echo, storage, sum) = (number("echo_us"), number("storage_us"), number("operation_us"));
-        assert!(echo > 0.0 && storage > 0.0 && number("echo_rate") > 0.0, "{step}");
-        let times = if step["operation"] == "put" { 3.0 } else { 2.0 };
-        assert!((sum - times * (echo + storage)).abs() < 1e-6, "{step}");
-    }
-    let text = dir.bench(baseline_args).expect_code(0).text();
-    println!("{text}");
-    assert!(text.contains("put = 3 round trips + 3 read-modify-writes"), "{text}");
-    dir.bench(["baseline", "--in-flight", "0"]).expect_code(2).expect_stderr(&["in flight must be from 1 to 4096"]);
-    dir.assert_clean();
-}
-
-#[test]
 fn local_run_starts_its_cluster_and_removes_it() {
     let dir = BenchDir::new();
     let local = ["run", "--local", "--durability", "interval", "--dir", "clusters", "--duration", "1s"];
@@ -102,8 +80,6 @@ fn local_run_starts_its_cluster_and_removes_it() {
     let report = dir.report("run.json");
     assert_eq!(report.runs.len(), 2, "{output}");
     assert_eq!(report.cluster.durability, ["interval"]);
-    assert!(report.baseline.is_some_and(|baseline| baseline.steps.len() == 2), "expected a put step and a get step");
-    assert!(output.text().contains("times as much"), "{output}");
     let measured: Vec<&str> = report.runs[1].processes.iter().map(|process| &*process.name).collect();
     assert_eq!(measured, ["n1", "n2", "n3", "client"]);
     assert!(is_html_report(&dir.text("run.html")));
@@ -231,8 +207,6 @@ fn quick_suite_writes_a_report_and_a_page() {
         assert!(run.operations[ALL_OPERATIONS].count > 0 && run.invalid.is_empty(), "{run:?}");
         assert!(output.text().contains(&run.name), "no {:?} in {output}", run.name);
     }
-    let baseline = report.baseline.expect("the suite measures a baseline");
-    assert_eq!(baseline.steps.len(), 8, "expected put and get at two sizes and two concurrency levels");
     assert!(is_html_report(&dir.text("new/bench/report.html")));
     dir.assert_clean();
     // A report does not differ from itself.

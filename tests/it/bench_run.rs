@@ -253,32 +253,6 @@ fn open_loop_keeps_its_rate_and_several_processes_share_it() {
 }
 
 #[test]
-fn versus_redis_measures_both_systems_in_every_round() {
-    let empty_dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let versus = |line: &str| {
-        let command = CliCommand::new().current_dir(empty_dir.path()).args(["bench", "versus", "redis"]);
-        command.args(line.split(' ')).run()
-    };
-    let output =
-        versus("--durability sync --value-size 300 --keys 2000 --rounds 2 --duration 1s --json").expect_code(0);
-    let found: serde_json::Value = serde_json::from_slice(&output.stdout).expect("invalid JSON");
-    assert_eq!((&found[0]["durability"], &found[0]["value_bytes"]), (&"sync".into(), &300.into()));
-    for line in ["redis_put", "put", "put_without_context", "redis_get", "get"] {
-        let slices = found[0]["slices"][line].as_array().expect("each operation has an array of slices");
-        assert_eq!(slices.len(), 2, "{line}");
-        for slice in slices {
-            assert!(["cpu_us", "rate", "p50_us"].iter().all(|of| slice[of].as_f64() > Some(0.0)), "{line}: {slice}");
-        }
-    }
-    let rejected = versus("--redis /nonexistent/redis-server").expect_code(1);
-    rejected.expect_stderr(&["/nonexistent/redis-server", "apt install redis-server"]);
-    versus("--duration 1500ms").expect_code(2).expect_stderr(&["--duration: ", "whole seconds"]);
-    versus("--keys 2000 --in-flight 1024 --value-size 9000000")
-        .expect_code(2)
-        .expect_stderr(&["--value-size: ", "8388608"]);
-}
-
-#[test]
 fn two_builds_are_compared_in_alternating_rounds() {
     let empty_dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let report = empty_dir.path().join("report.json");

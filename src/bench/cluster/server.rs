@@ -12,10 +12,10 @@ use super::error::LocalClusterError;
 
 /// A restartable server child process that is killed on drop.
 #[derive(Debug)]
-pub(crate) struct ServerProcess {
-    pub(crate) name: String,
+pub(super) struct ServerProcess {
+    pub(super) name: String,
     program: PathBuf,
-    arguments: Vec<OsString>,
+    config: PathBuf,
     log: PathBuf,
     child: Option<Child>,
     is_stopped: bool,
@@ -62,16 +62,10 @@ const LOG_TAIL_BYTES: usize = 2000;
 impl ServerProcess {
     /// Creates the handle of a Quorate server without starting the process.
     pub(super) fn new(name: &str, program: &Path, dir: &Path) -> Self {
-        let config = dir.join(format!("{name}.toml"));
-        Self::with_arguments(name, program, vec!["server".into(), "--config".into(), config.into()], dir)
-    }
-
-    /// Creates the handle of an arbitrary server, such as Redis, without starting the process.
-    pub(crate) fn with_arguments(name: &str, program: &Path, arguments: Vec<OsString>, dir: &Path) -> Self {
         Self {
             name: name.to_owned(),
             program: program.to_owned(),
-            arguments,
+            config: dir.join(format!("{name}.toml")),
             log: dir.join(format!("{name}.log")),
             child: None,
             is_stopped: false,
@@ -84,7 +78,7 @@ impl ServerProcess {
     }
 
     /// Starts the server, appending its standard error to the log file.
-    pub(crate) fn start(&mut self) -> Result<(), LocalClusterError> {
+    pub(super) fn start(&mut self) -> Result<(), LocalClusterError> {
         if self.child.is_some() {
             return Err(LocalClusterError::InvalidState {
                 node: self.name.clone(),
@@ -95,7 +89,7 @@ impl ServerProcess {
         let failed = |source| LocalClusterError::Start { program: self.program.clone(), source };
         let output = OpenOptions::new().create(true).append(true).open(&self.log).map_err(failed)?;
         let mut command = Command::new(&self.program);
-        command.args(&self.arguments);
+        command.args(["server", "--config"]).arg(&self.config);
         // Environment variables override a server's configuration, so do not pass on those of the harness.
         for variable in variables_to_remove(std::env::vars_os().map(|(name, _)| name)) {
             command.env_remove(variable);
@@ -144,7 +138,7 @@ impl ServerProcess {
     }
 
     /// Returns an error if the server has exited unexpectedly.
-    pub(crate) fn check_alive(&mut self) -> Result<(), LocalClusterError> {
+    pub(super) fn check_alive(&mut self) -> Result<(), LocalClusterError> {
         let Some(child) = &mut self.child else { return Ok(()) };
         match child.try_wait() {
             Ok(None) => Ok(()),
@@ -161,7 +155,7 @@ impl ServerProcess {
     }
 
     /// Returns the end of the server's log.
-    pub(crate) fn log_tail(&self) -> String {
+    pub(super) fn log_tail(&self) -> String {
         let log = fs::read(&self.log).unwrap_or_default();
         let tail = log.get(log.len().saturating_sub(LOG_TAIL_BYTES)..).unwrap_or_default();
         String::from_utf8_lossy(tail).trim().to_owned()

@@ -1,4 +1,4 @@
-//! The chart of CPU time per operation: one bar per run, stacked by process, with a marker for the baseline.
+//! The chart of CPU time per operation: one bar per run, stacked by process.
 
 use super::markup::{HtmlPage, coord, escape, format_compact, legend_entry};
 use super::plot::{Panel, Scale, WIDTH, truncate_label, write_text};
@@ -15,7 +15,6 @@ const COLORS: usize = 6;
 struct CpuBar<'a> {
     name: &'a str,
     parts: Vec<(usize, f64)>,
-    baseline: Option<f64>,
 }
 
 /// Writes the CPU chart of all runs that have CPU measurements.
@@ -30,7 +29,7 @@ pub(super) fn section(page: &mut HtmlPage, report: &Report) {
             }
         }
     }
-    let bars: Vec<CpuBar<'_>> = report.runs.iter().filter_map(|run| bar(report, run, &names)).collect();
+    let bars: Vec<CpuBar<'_>> = report.runs.iter().filter_map(|run| bar(run, &names)).collect();
     if bars.is_empty() {
         return;
     }
@@ -40,7 +39,7 @@ pub(super) fn section(page: &mut HtmlPage, report: &Report) {
     page.line("</section>");
 }
 
-fn bar<'a>(report: &Report, run: &'a RunReport, names: &[&str]) -> Option<CpuBar<'a>> {
+fn bar<'a>(run: &'a RunReport, names: &[&str]) -> Option<CpuBar<'a>> {
     let count = run.all().ok()?.count;
     if count == 0 {
         return None;
@@ -48,8 +47,7 @@ fn bar<'a>(report: &Report, run: &'a RunReport, names: &[&str]) -> Option<CpuBar
     let of = |name: &str| -> u64 { run.processes.iter().filter(|p| p.name == name).map(|p| p.cpu_us).sum() };
     let parts = names.iter().enumerate().map(|(index, name)| (index, of(name) as f64 / count as f64));
     let parts: Vec<(usize, f64)> = parts.filter(|(_, us)| *us > 0.0).collect();
-    let baseline = report.baseline.as_ref().and_then(|baseline| baseline.cpu_us_for(run)).filter(|us| us.is_finite());
-    (!parts.is_empty()).then_some(CpuBar { name: &run.name, parts, baseline })
+    (!parts.is_empty()).then_some(CpuBar { name: &run.name, parts })
 }
 
 impl CpuBar<'_> {
@@ -60,12 +58,8 @@ impl CpuBar<'_> {
 
 fn figure(page: &mut HtmlPage, bars: &[CpuBar<'_>], names: &[&str]) {
     let panel = Panel { left: 8.0, top: 8.0, right: WIDTH - 58.0, bottom: 8.0 + bars.len() as f64 * ROW_HEIGHT };
-    let scale = Scale::linear(bars.iter().flat_map(|bar| [bar.sum(), bar.baseline.unwrap_or(0.0)]));
-    let has_baseline = bars.iter().any(|bar| bar.baseline.is_some());
-    let mut legend: String = names.iter().enumerate().map(|(index, name)| legend_entry(&color(index), name)).collect();
-    if has_baseline {
-        legend.push_str(&legend_entry("baseline", "baseline of this machine"));
-    }
+    let scale = Scale::linear(bars.iter().map(CpuBar::sum));
+    let legend: String = names.iter().enumerate().map(|(index, name)| legend_entry(&color(index), name)).collect();
     let subtitle = "user and system time of each process per completed operation";
     page.open_plot("wide", "Microseconds by process", subtitle, &legend, (WIDTH, panel.bottom + 40.0));
     let ticks = scale.ticks().into_iter().map(|tick| (scale.normalize(tick), format_compact(tick))).collect::<Vec<_>>();
@@ -110,15 +104,6 @@ fn row(page: &mut HtmlPage, panel: Panel, scale: Scale, bar: &CpuBar<'_>, names:
         upper + 13.5,
         &format!("{} us", format_compact(so_far)),
     );
-    if let Some(baseline) = bar.baseline {
-        page.line(&format!(
-            "<line class=\"baseline\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"><title>baseline: {} us</title></line>",
-            coord(upper - 3.0),
-            coord(upper + BAR_HEIGHT + 3.0),
-            format_compact(baseline),
-            x = coord(panel.x(scale.normalize(baseline)))
-        ));
-    }
 }
 
 fn color(index: usize) -> String {

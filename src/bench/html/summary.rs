@@ -22,18 +22,15 @@ pub(super) fn runs(page: &mut HtmlPage, report: &Report) {
         "errors",
         "servers us/op",
         "clients us/op",
-        "baseline us/op",
-        "x baseline",
     ];
-    let caption = "Successful operations per second, latency, and CPU time per operation. The baseline is the CPU \
-         time of QUIC and RocksDB alone; the last column divides server and client CPU time by it.";
-    let rows = report.runs.iter().map(|run| (!run.invalid.is_empty(), row(report, run)));
+    let caption = "Successful operations per second, latency, and CPU time per operation.";
+    let rows = report.runs.iter().map(|run| (!run.invalid.is_empty(), row(run)));
     table(page, caption, &columns, rows);
 }
 
-fn row(report: &Report, run: &RunReport) -> Vec<String> {
-    let baseline = report.baseline.as_ref().and_then(|baseline| baseline.cpu_us_for(run));
-    let (servers, clients) = (run.cpu_us(true), run.cpu_us(false));
+fn row(run: &RunReport) -> Vec<String> {
+    let servers = run.cpu_us(true);
+    let clients = run.cpu_us(false);
     let or_dash = |is_known: bool, formatted: String| if is_known { formatted } else { "-".to_owned() };
     let mut cells = vec![run.name.clone(), format_compact(run.rate())];
     if let Ok(all) = run.all().map(|all| &all.latency) {
@@ -46,51 +43,7 @@ fn row(report: &Report, run: &RunReport) -> Vec<String> {
     cells.push(errors.to_string());
     cells.push(or_dash(servers > 0.0, format_compact(servers)));
     cells.push(or_dash(clients > 0.0, format_compact(clients)));
-    cells.push(baseline.map_or_else(|| "-".to_owned(), format_compact));
-    // Without the servers' CPU time, the ratio would be misleadingly low.
-    let ratio =
-        baseline.filter(|baseline| *baseline > 0.0 && servers > 0.0).map(|baseline| (servers + clients) / baseline);
-    cells.push(ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.1}")));
     cells
-}
-
-/// Writes an HTML table with the CPU costs of QUIC and RocksDB alone, if the benchmark report includes them.
-pub(super) fn baseline(page: &mut HtmlPage, report: &Report) {
-    let Some(baseline) = report.baseline.as_ref().filter(|baseline| !baseline.steps.is_empty()) else { return };
-    page.line("<section>");
-    page.line("<h2>Baseline of this machine</h2>");
-    let (replicas, reads) = (report.cluster.replicas, report.cluster.read_quorum);
-    page.line(&format!(
-        "<p>CPU time of QUIC and RocksDB alone: a put is {replicas} x (round trip + read-modify-write), and a get \
-         is {reads} x (round trip + read).</p>"
-    ));
-    let columns = [
-        "operation",
-        "value B",
-        "in flight",
-        "frames/stream",
-        "round trip us",
-        "round trips/s",
-        "batch",
-        "storage us",
-        "total us",
-    ];
-    let rows = baseline.steps.iter().map(|step| {
-        let cells = vec![
-            step.operation.clone(),
-            step.value_bytes.to_string(),
-            step.in_flight.to_string(),
-            step.stream_frames.to_string(),
-            format_compact(step.echo_us),
-            format_compact(step.echo_rate),
-            step.batch.to_string(),
-            format_compact(step.storage_us),
-            format_compact(step.operation_us),
-        ];
-        (false, cells)
-    });
-    table(page, "Microseconds of CPU, both ends and all threads", &columns, rows);
-    page.line("</section>");
 }
 
 /// Writes the numbers of failed conditions and of errors of each kind in a benchmark run to the HTML report.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::fixtures;
-use crate::report::{Baseline, BaselineStep, FaultEvent, LatencyDistribution, ProcessStats};
+use crate::report::{FaultEvent, LatencyDistribution, ProcessStats};
 
 /// Asserts that tags are properly nested, attributes are quoted and all entities are known.
 fn assert_well_formed(page: &str) {
@@ -55,27 +55,11 @@ fn assert_finite_numbers(page: &str) {
     assert!(!page.contains("http:") && !page.contains("https:") && !page.contains("url("), "external URL");
 }
 
-fn baseline() -> Baseline {
-    let step = |operation: &str, operation_us| BaselineStep {
-        operation: operation.to_owned(),
-        value_bytes: 128,
-        in_flight: 64,
-        stream_frames: 22,
-        echo_us: 4.0,
-        echo_rate: 150_000.0,
-        storage_us: 1.4,
-        batch: 22,
-        operation_us,
-    };
-    Baseline { steps: vec![step("put", 16.2), step("get", 9.1)] }
-}
-
 #[test]
 fn page_of_typical_runs_is_well_formed() {
     let mut run = fixtures::run("put 128 B, 64 in flight", &[20_000.0, 21_000.0, 19_000.0], &[4000.0, 4100.0, 3900.0]);
     run.settings.duration = std::time::Duration::from_secs(3);
-    let mut report = fixtures::report(vec![run, fixtures::open_run(9000.0, 2500.0), fixtures::run_with_faults()]);
-    report.baseline = Some(baseline());
+    let report = fixtures::report(vec![run, fixtures::open_run(9000.0, 2500.0), fixtures::run_with_faults()]);
     let page = render(&report);
     assert_well_formed(&page);
     assert_finite_numbers(&page);
@@ -83,16 +67,12 @@ fn page_of_typical_runs_is_well_formed() {
         "Latency by percentile",
         "Second by second",
         "Microseconds by process",
-        "Baseline of this machine",
         "kill n2 at 3 s",
-        "class=\"baseline\"",
         "360 x timeout",
         "from the actual send time",
     ] {
         assert!(page.contains(expected), "no {expected:?}");
     }
-    // The CPU time of all processes divided by the baseline: 42 us / 16.2 us.
-    assert!(page.contains("<td>16.2</td><td>2.6</td>"), "{page}");
 }
 
 #[test]
@@ -117,10 +97,6 @@ fn untrusted_strings_in_report_are_escaped() {
     report.command.push(hostile.to_owned());
     report.machine.cpu = hostile.to_owned();
     report.cluster.versions = vec![hostile.to_owned()];
-    report.baseline = Some(baseline());
-    if let Some(step) = report.baseline.as_mut().and_then(|baseline| baseline.steps.first_mut()) {
-        step.operation = hostile.to_owned();
-    }
     let page = render(&report);
     assert_well_formed(&page);
     assert_finite_numbers(&page);
@@ -147,11 +123,7 @@ fn empty_and_degenerate_runs_render_only_finite_numbers() {
         all.latency = LatencyDistribution(vec![(0, 5)]);
         all.count = 5;
     }
-    let mut report = fixtures::report(vec![empty, bare, one, broken, zero]);
-    let mut steps = baseline();
-    steps.steps[0].operation_us = f64::NAN;
-    steps.steps[1].echo_us = f64::INFINITY;
-    report.baseline = Some(steps);
+    let report = fixtures::report(vec![empty, bare, one, broken, zero]);
     let page = render(&report);
     assert_well_formed(&page);
     assert_finite_numbers(&page);

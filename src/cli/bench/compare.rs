@@ -9,9 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use quorate_bench::cluster::LocalClusterOptions;
 use quorate_bench::compare::{Comparison, Measurement, Metric, MetricComparison, RunComparison, Verdict};
-use quorate_bench::compare_builds::run_interleaved;
+use quorate_bench::compare_builds::{ComparisonConfig, run_interleaved};
 use quorate_bench::report::{Report, RunReport};
-use quorate_bench::versus::ComparisonConfig;
 use quorate_client::REQUEST_TIMEOUT;
 
 use super::super::connection::block_on;
@@ -57,7 +56,7 @@ pub(super) struct CompareArgs {
     durability: Option<String>,
 }
 
-/// Duration of each run when comparing builds, as in `quorate bench versus`.
+/// Duration of each run when comparing builds.
 const SLICE_DURATION: Duration = Duration::from_secs(2);
 
 /// Runs `quorate bench compare`.

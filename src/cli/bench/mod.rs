@@ -1,6 +1,5 @@
 //! `quorate bench`: measurement of a cluster's throughput, latency and resource usage.
 
-mod baseline;
 mod compare;
 mod html;
 mod load;
@@ -12,7 +11,6 @@ mod suite;
 mod table;
 mod target;
 mod timeline;
-mod versus;
 mod worker;
 
 use clap::{Args, Subcommand};
@@ -37,8 +35,6 @@ enum BenchCommand {
     Search(Box<search::SearchArgs>),
     Timeline(Box<timeline::TimelineArgs>),
     Suite(suite::SuiteArgs),
-    Baseline(baseline::BaselineArgs),
-    Versus(versus::VersusArgs),
     Compare(compare::CompareArgs),
     Page(html::HtmlArgs),
     Worker(worker::WorkerArgs),
@@ -54,8 +50,6 @@ pub(crate) fn run(args: &BenchArgs, connector: &Connector) -> anyhow::Result<Com
         BenchCommand::Search(args) => search::run(args, connector),
         BenchCommand::Timeline(args) => timeline::run(args),
         BenchCommand::Suite(args) => suite::run(args),
-        BenchCommand::Baseline(args) => baseline::run(args),
-        BenchCommand::Versus(args) => versus::run(args),
         BenchCommand::Compare(args) => compare::run(args),
         BenchCommand::Page(args) => html::run(args),
         BenchCommand::Worker(args) => worker::run(args, connector),

@@ -10,8 +10,8 @@ use super::super::exit_code::CommandOutcome;
 use super::load::LoadArgs;
 use super::progress::ProgressDisplay;
 use super::report_output::OutputArgs;
+use super::table;
 use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster, with_running_cluster};
-use super::{baseline, table};
 
 /// Run a workload and measure throughput, latency and resource usage.
 ///
@@ -39,11 +39,6 @@ pub(super) struct RunArgs {
     /// Number of repetitions, from which `quorate bench compare` estimates the variation between runs.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     repeat: u64,
-    /// After the run, measure the CPU cost of QUIC and RocksDB alone on this machine [default: yes with --local].
-    #[arg(long, value_name = "yes|no", hide_possible_values = true,
-          num_args = 0..=1, require_equals = true, default_missing_value = "yes",
-          value_parser = clap::builder::BoolishValueParser::new())]
-    baseline: Option<bool>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -68,11 +63,7 @@ pub(super) fn run(args: &RunArgs, connector: &Connector) -> anyhow::Result<Comma
             args.run_repetitions(target, &settings).await
         })?
     };
-    let mut report = Report::new(cluster, runs, crate::COMMIT);
-    if args.baseline.unwrap_or(args.local) {
-        report.baseline =
-            baseline::measure_for_report(&report, args.cluster.dir.as_deref(), baseline::DEFAULT_STEP_TIME)?;
-    }
+    let report = Report::new(cluster, runs, crate::COMMIT);
     args.output.publish(&report, table::render)
 }
 

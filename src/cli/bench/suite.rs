@@ -13,13 +13,13 @@ use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::progress::ProgressDisplay;
 use super::target::{BenchTarget, LocalClusterArgs, with_local_cluster};
-use super::{baseline, report_output, table};
+use super::{report_output, table};
 
 /// Run the standard three-minute benchmark of puts and gets on a local cluster.
 ///
 /// The suite starts three nodes with durability os. It measures values of 128 B and 1 KiB at 256, 64 and 1 requests in
 /// flight, and an open loop at half the highest rate, which shows the latency that users would see. It then measures
-/// puts with durability sync, and the baseline cost of QUIC and RocksDB alone.
+/// puts with durability sync.
 ///
 /// The results are printed as a table and written as JSON and HTML. The load generator and the servers share this
 /// machine, which should be otherwise idle.
@@ -61,8 +61,7 @@ pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
     let Some(mut cluster) = cluster else { return Ok(CommandOutcome::Failed) };
     cluster.durability.sort();
     cluster.durability.dedup();
-    let mut report = Report::new(cluster, runs, crate::COMMIT);
-    report.baseline = baseline::measure_for_report(&report, args.dir.as_deref(), suite.baseline_time)?;
+    let report = Report::new(cluster, runs, crate::COMMIT);
     let (json, html) = (args.out_dir.join("report.json"), args.out_dir.join("report.html"));
     report_output::write(&report, Some(&json), Some(&html))?;
     output::print(table::render_suite(&report).as_bytes())?;

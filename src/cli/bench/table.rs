@@ -15,7 +15,7 @@ use std::fmt::Write as _;
 use quorate_bench::compare::BACKGROUND_LOAD_MAX;
 use quorate_bench::recovery::{Recovery, recoveries};
 use quorate_bench::report::{
-    ALL_OPERATIONS, Baseline, ClusterInfo, LatencyDistribution, MachineInfo, OpStats, Report, RunReport,
+    ALL_OPERATIONS, ClusterInfo, LatencyDistribution, MachineInfo, OpStats, Report, RunReport,
 };
 use quorate_bench::settings::Pacing;
 use quorate_bench::ycsb::OpKind;
@@ -30,7 +30,7 @@ const PERCENTILES: [(f64, &str); 5] = [(0.5, "p50"), (0.9, "p90"), (0.99, "p99")
 pub(super) fn render(report: &Report) -> String {
     let mut out = String::new();
     for run in &report.runs {
-        out.push_str(&render_run(run, report.baseline.as_ref()));
+        out.push_str(&render_run(run));
         out.push('\n');
     }
     out.push_str(&render_environment(report));
@@ -60,7 +60,7 @@ pub(super) fn render_timeline(report: &Report) -> String {
             line(&format!("  {event} at {at:.1} s: {recovered}; {errors}, max latency {longest}"));
         }
         line("");
-        out.push_str(&render_run(run, report.baseline.as_ref()));
+        out.push_str(&render_run(run));
         out.push('\n');
     }
     out.push_str(&render_environment(report));
@@ -86,18 +86,13 @@ fn timeline_rows(run: &RunReport) -> Vec<Vec<String>> {
     std::iter::once(header).chain(rows).collect()
 }
 
-/// Formats a table with the throughput, latency and CPU cost of each benchmark run. The CPU cost is also shown as a
-/// multiple of what QUIC and RocksDB alone need.
+/// Formats a table with the throughput, latency and CPU cost of each benchmark run.
 pub(super) fn render_run_table(report: &Report) -> String {
-    let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client", "baseline", "x baseline"]
-        .map(str::to_owned);
+    let header = ["run", "", "per s", "errors", "p50", "p99", "p99.9", "servers", "client"].map(str::to_owned);
     let rows = report.runs.iter().map(|run| {
         let all = run.operations.get(ALL_OPERATIONS).cloned().unwrap_or_default();
         let errors: u64 = all.errors.values().sum();
         let at = |quantile: f64| format_micros(all.latency.quantile(quantile));
-        let (servers, client) = (run.cpu_us(true), run.cpu_us(false));
-        let baseline = report.baseline.as_ref().and_then(|baseline| baseline.cpu_us_for(run)).filter(|us| *us > 0.0);
-        let ratio = baseline.filter(|_| servers > 0.0).map(|baseline| format!("{:.1}", (servers + client) / baseline));
         vec![
             run.name.clone(),
             if run.invalid.is_empty() { String::new() } else { "invalid".to_owned() },
@@ -106,10 +101,8 @@ pub(super) fn render_run_table(report: &Report) -> String {
             at(0.5),
             at(0.99),
             at(0.999),
-            format!("{servers:.1} us"),
-            format!("{client:.1} us"),
-            baseline.map_or_else(|| "-".to_owned(), |us| format!("{us:.1} us")),
-            ratio.unwrap_or_else(|| "-".to_owned()),
+            format!("{:.1} us", run.cpu_us(true)),
+            format!("{:.1} us", run.cpu_us(false)),
         ]
     });
     let rows: Vec<Vec<String>> = std::iter::once(header.to_vec()).chain(rows).collect();
@@ -127,7 +120,7 @@ pub(super) fn render_run_table(report: &Report) -> String {
 }
 
 /// Formats the summary, latencies, resource usage and warnings of one run.
-pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String {
+fn render_run(run: &RunReport) -> String {
     let mut out = String::new();
     let mut line = |text: String| {
         out.push_str(text.trim_end());
@@ -144,9 +137,6 @@ pub(super) fn render_run(run: &RunReport, baseline: Option<&Baseline>) -> String
     }
     line(String::new());
     line(format!("  {}", summary(run)));
-    if let Some(text) = baseline.and_then(|baseline| format_baseline_ratio(run, baseline)) {
-        line(format!("  {text}"));
-    }
     line(String::new());
     grid(&latency_rows(run)).into_iter().for_each(&mut line);
     if run.settings.pace != Pacing::Closed {
@@ -183,19 +173,6 @@ fn summary(run: &RunReport) -> String {
         false => format!("client {client:.1} us"),
     };
     format!("{:.0} operations/s, {errors}; CPU per operation {cost}", run.rate())
-}
-
-/// Formats a benchmark run's CPU time as a multiple of what QUIC and RocksDB alone need. Returns `None` if there is no
-/// comparable measurement.
-fn format_baseline_ratio(run: &RunReport, baseline: &Baseline) -> Option<String> {
-    let needed = baseline.cpu_us_for(run).filter(|us| *us > 0.0)?;
-    // Without the servers' CPU time, the ratio would be misleadingly low.
-    run.processes.iter().find(|process| process.is_server)?;
-    let used = run.cpu_us(true) + run.cpu_us(false);
-    Some(format!(
-        "baseline {needed:.1} us of CPU per operation (QUIC and RocksDB alone); this run used {:.1} times as much",
-        used / needed
-    ))
 }
 
 fn latency_rows(run: &RunReport) -> Vec<Vec<String>> {
@@ -306,7 +283,7 @@ pub(super) fn render_environment(report: &Report) -> String {
 }
 
 /// Formats microseconds with three significant digits, in `us`, `ms` or `s`.
-pub(super) fn format_micros(us: u64) -> String {
+fn format_micros(us: u64) -> String {
     let (value, unit) = match us {
         0..1_000 => return format!("{us} us"),
         1_000..1_000_000 => (us as f64 / 1e3, "ms"),

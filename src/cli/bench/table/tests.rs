@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_bench::report::{BaselineStep, FaultEvent, ProcessStats, ScheduleStats, VerificationStats, VersionStats};
+use quorate_bench::report::{FaultEvent, ProcessStats, ScheduleStats, VerificationStats, VersionStats};
 use quorate_bench::settings::{KeyDistribution, OpMix, RunSettings, ValueSize};
 
 use super::*;
@@ -84,7 +84,6 @@ fn report(pace: Pacing) -> Report {
             versions: vec!["0.1.0".to_owned()],
         },
         runs: vec![run],
-        baseline: None,
     }
 }
 
@@ -123,29 +122,6 @@ fn open_loop_report_shows_latency_and_service_time() {
     assert!(text.contains("  put  latency  1000.0       2  712 us"), "{text}");
     assert!(text.contains("       service                  712 us"), "{text}");
     assert!(text.contains("1000/s offered; 3 requests sent more than 1 ms late, by up to 4.20 ms"), "{text}");
-}
-
-#[test]
-fn run_is_compared_with_the_matching_baseline_step() {
-    let mut report = report(Pacing::Closed);
-    let step = |operation: &str, in_flight, operation_us| BaselineStep {
-        operation: operation.to_owned(),
-        value_bytes: 1024,
-        in_flight,
-        stream_frames: 1,
-        echo_us: 1.0,
-        echo_rate: 1.0,
-        storage_us: 1.0,
-        batch: 8,
-        operation_us,
-    };
-    report.baseline =
-        Some(Baseline { steps: vec![step("get", 64, 1.0), step("put", 256, 10.0), step("put", 64, 20.0)] });
-    let text = render(&report);
-    assert!(
-        text.contains("baseline 20.0 us of CPU per operation (QUIC and RocksDB alone); this run used 2.0 times"),
-        "{text}"
-    );
 }
 
 #[test]
