@@ -262,8 +262,8 @@ impl Attributes {
             && self.by_name.get(name).is_none_or(|own| own.value.is_none())
     }
 
-    /// Drops the attribute tombstones and version vector entries older than `horizon`, the cutoff for tombstone garbage
-    /// collection. The cutoff must come from the read that returned the attributes.
+    /// Drops the attribute tombstones and version vector entries older than `horizon`, the purge horizon. The horizon
+    /// must come from the read that returned the attributes.
     fn purge(&mut self, horizon: Hlc) {
         self.by_name.retain(|_, state| state.value.is_some() || state.stamp.hlc >= horizon);
         self.history.prune(horizon);

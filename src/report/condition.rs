@@ -98,45 +98,44 @@ impl From<BackupStatus> for LastBackup {
     }
 }
 
-/// The progress of tombstone garbage collection and what delays it, as reported in a node's status.
+/// The purge progress and what delays it, as reported in a node's status.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Purge")]
 pub struct PurgeCondition {
     /// Whether the node may take part in replication. False while it has an empty or restored data directory and has
-    /// not learned the current round of tombstone garbage collection.
+    /// not learned the current purge epoch.
     pub admitted: bool,
-    /// The number of the cluster-wide tombstone garbage collection round that the node has reached.
+    /// The number of the purge epoch that the node has reached.
     pub epoch: u32,
     /// The `purge_after` setting in milliseconds, which is the age at which tombstones normally become removable.
     pub purge_after_ms: u64,
-    /// The age in milliseconds of the garbage collection cutoff: tombstones older than the cutoff are removed. Null
-    /// until the cluster has a cutoff.
+    /// The age in milliseconds of the purge horizon: tombstones older than the horizon are removed. Null until the
+    /// cluster has a horizon.
     pub horizon_age_ms: Option<u64>,
-    /// The number of garbage collection rounds that must finish without disruption before more tombstones can be
-    /// removed: 1, or more after a restart, repair or ring change.
+    /// The number of purge epochs that must finish without disruption before more tombstones can be removed: 1, or more
+    /// after a restart, repair or ring change.
     pub epochs_to_go: u32,
-    /// The members that hold up the next round of tombstone garbage collection.
+    /// The members that hold up the next purge epoch.
     pub blocked_by: Vec<BlockingMember>,
     /// The name of the member that reported the earliest wall-clock time. Tombstones newer than that time cannot be
     /// removed.
     pub slowest_clock: Option<String>,
 }
 
-/// A member that delays tombstone garbage collection because it has not reported finishing the current cluster-wide
-/// round.
+/// A member that delays purging because it has not reported finishing the current purge epoch.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct BlockingMember {
     /// The member's name.
     pub node: String,
-    /// The reason why the member delays tombstone garbage collection: `unreachable`, `not_admitted`, `member_list`,
-    /// `unverified`, `rebalancing`, `exchange`, `hints` or `requests`.
+    /// The reason why the member delays purging: `unreachable`, `not_admitted`, `member_list`, `unverified`,
+    /// `rebalancing`, `exchange`, `hints` or `requests`.
     pub reason: &'static str,
-    /// A human-readable explanation of why the member delays tombstone garbage collection.
+    /// A human-readable explanation of why the member delays purging.
     pub message: String,
 }
 
 impl PurgeCondition {
-    /// Returns a node's progress in tombstone garbage collection, or `None` if the node is not a cluster member.
+    /// Returns a node's purge progress, or `None` if the node is not a cluster member.
     #[must_use]
     pub fn of(node: &NodeStatus) -> Option<Self> {
         let summary = node.purge.as_ref()?;

@@ -13,11 +13,11 @@ use crate::condition::{LastBackup, PurgeCondition};
 use crate::member_status::MemberStatus;
 use crate::units;
 
-/// Threshold for the warning in `quorate status` that tombstone garbage collection is late, as a multiple of the
-/// tombstone retention time `purge_after`.
+/// Threshold for the warning in `quorate status` that purging is late, as a multiple of the tombstone retention time
+/// `purge_after`.
 ///
-/// Tombstones are removed up to a cutoff time, and the warning appears when the age of the cutoff exceeds this
-/// threshold. A single restart raises that age to about 2.3 times `purge_after`.
+/// The warning appears when the age of the purge horizon exceeds this threshold. A single restart raises that age to
+/// about 2.3 times `purge_after`.
 const HORIZON_LATE_FACTOR: u64 = 3;
 /// The age from which a backup is highlighted. It equals the threshold of the alert `QuorateBackupTooOld`.
 pub const BACKUP_LATE_AGE: Duration = Duration::from_hours(26);
@@ -30,8 +30,8 @@ pub fn is_member(member: &MemberStatus, view: Option<&ViewReply>) -> bool {
     member.status.is_ok() || member.node.is_some() || view.is_none()
 }
 
-/// Returns the status line that shows how far tombstone garbage collection has advanced and what holds it back. The
-/// line is based on the report of the member that is furthest ahead.
+/// Returns the status line that shows how far the purge horizon has advanced and what holds it back. The line is based
+/// on the report of the member that is furthest ahead.
 #[must_use]
 pub fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));

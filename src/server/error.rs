@@ -37,10 +37,10 @@ pub enum NodeError {
     /// The node cannot start serving with the cluster definition that it received.
     #[error("this node cannot join the cluster: {0}")]
     JoinFailed(String),
-    /// The data directory has missed too many tombstone GC rounds and could bring deleted values back. Its items are
+    /// The data directory has missed too many purge epochs and could bring deleted values back. Its items are
     /// unchanged, and a restart fails again.
     #[error(
-        "the data directory {} is too old to rejoin the cluster: it is in purge epoch (tombstone GC round) {epoch} \
+        "the data directory {} is too old to rejoin the cluster: it is in purge epoch {epoch} \
          and the cluster in {cluster_epoch}, so it could bring deleted values back; {remedy}", path.display()
     )]
     StaleDirectory { path: PathBuf, epoch: PurgeEpoch, cluster_epoch: PurgeEpoch, remedy: StaleRemedy },

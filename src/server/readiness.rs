@@ -105,7 +105,7 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
 fn check_data(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> Result<(), &'static str> {
     if !shared.is_admitted() {
         return Err("this node has an empty or restored data directory and is waiting to learn the purge epoch \
-             (tombstone GC round) from other members");
+             from other members");
     }
     match shared.verification() {
         Verification::Verified if shared.cached_reports().all(|(_, it)| it.unverified_partitions.is_empty()) => Ok(()),

@@ -266,8 +266,7 @@ impl NodeShared {
         *self.purge.lock().unwrap_or_else(PoisonError::into_inner) = Some(summary);
     }
 
-    /// Returns whether the node has learned the cluster's current tombstone GC round. Until then, its shards reject
-    /// requests.
+    /// Returns whether the node has learned the cluster's current purge epoch. Until then, its shards reject requests.
     pub(crate) fn is_admitted(&self) -> bool {
         self.purge.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|summary| summary.admitted)
     }

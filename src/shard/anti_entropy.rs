@@ -70,8 +70,8 @@ struct RunningExchange {
     /// copy gets a new number whenever it may have lost data. The run fails if either number changes.
     incarnation: u64,
     peer_incarnation: Option<u64>,
-    /// Whether anti-entropy with the peer must be repeated because the peer was behind in tombstone GC. Either it had
-    /// not entered the current GC round, or it was still purging tombstones.
+    /// Whether anti-entropy with the peer must be repeated because the peer was behind. Either it had not entered the
+    /// current purge epoch, or it was still purging tombstones.
     peer_lags: bool,
     /// Whether the other replica may lack acknowledged writes.
     peer_unverified: bool,
@@ -227,8 +227,8 @@ impl AntiEntropy {
         self.wake_by(cx.now().instant);
     }
 
-    /// Restarts all anti-entropy exchanges when a new tombstone GC round begins, because only those that start within a
-    /// round count toward completing it.
+    /// Restarts all anti-entropy exchanges when a new purge epoch begins, because only those that start within an epoch
+    /// count toward completing it.
     pub(crate) fn handle_new_epoch(&mut self, cx: &mut ShardContext<'_>) {
         for exchange_id in self.running.keys().copied().collect::<Vec<_>>() {
             self.fail_exchange(cx, exchange_id);

@@ -137,7 +137,7 @@ impl Dispatcher {
         }
     }
 
-    /// Adopts the node's current tombstone GC state, which allows the shard to take part in replication.
+    /// Adopts the node's current purge state, which allows the shard to take part in replication.
     pub(crate) fn handle_purge_state(&mut self, cx: &mut ShardContext<'_>, state: PurgeState) {
         let now = cx.now().instant;
         let previous = std::mem::replace(&mut cx.env_mut().purge, state);
@@ -321,7 +321,7 @@ impl Dispatcher {
     }
 
     /// Runs the due timers of every state machine in the shard. Background work runs only while the shard knows the
-    /// current tombstone GC round and may therefore replicate.
+    /// current purge epoch and may therefore replicate.
     pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
         let now = cx.now();
         self.requests.handle_tick(cx);

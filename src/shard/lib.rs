@@ -250,8 +250,8 @@ impl Shard {
         self.local.readiness().unverified_partitions()
     }
 
-    /// Sets the shard's tombstone GC round and cutoff, as instructed by a `PurgeOutput::Apply`. With `None`, the shard
-    /// takes no part in replication.
+    /// Sets the shard's purge epoch and horizon, as instructed by a `PurgeOutput::Apply`. With `None`, the shard takes
+    /// no part in replication.
     pub fn set_purge_state(&mut self, now: Now, state: Option<PurgeState>, storage: &mut dyn Storage) {
         match state {
             Some(state) => self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_purge_state(cx, state)),
@@ -259,8 +259,8 @@ impl Shard {
         }
     }
 
-    /// Returns this shard's progress in the current tombstone GC round, from which the node decides when to report the
-    /// round as complete.
+    /// Returns this shard's progress in the current purge epoch, from which the node decides when to report the epoch
+    /// as complete.
     #[must_use]
     pub fn purge_progress(&self) -> ShardProgress {
         let (blocker, disturbances) = (self.dispatcher.confirmation.blocker, self.env.counters.purge_disturbances);

@@ -9,7 +9,7 @@ use quorate_protocol::types::Durability;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BootRecord {
     pub(crate) records: EpochRecords,
-    /// The node's most recently persisted tombstone GC state, in encoded form.
+    /// The node's most recently persisted purge state, in encoded form.
     pub(crate) purge_record: Option<Bytes>,
     /// Recovery will find that the write-ahead log has lost fsynced batches.
     pub(crate) wal_corrupt: bool,

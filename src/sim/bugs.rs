@@ -15,7 +15,7 @@ use quorate_shard::InjectedBug;
 pub enum SimBug {
     /// A bug in the shard code.
     Shard(InjectedBug),
-    /// A bug in `PurgeTracker`, which decides when tombstones may be garbage-collected.
+    /// A bug in `PurgeTracker`, which decides when tombstones may be purged.
     Purge(PurgeBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).

@@ -98,9 +98,9 @@ pub(crate) struct SimCluster {
     /// The incarnation number for the next process that starts on a copy of a node's disk. It exceeds the numbers of
     /// all earlier such processes, so that their pending events are discarded.
     pub(crate) clone_incarnation: u32,
-    /// The highest tombstone GC round and cutoff timestamp that any node has reached.
+    /// The highest purge epoch and horizon that any node has reached.
     pub(crate) purge: PurgeState,
-    /// The timestamp below which tombstone GC must have cleaned up everything after the injected faults have ended.
+    /// The timestamp below which everything must have been purged after the injected faults have ended.
     pub(crate) required_horizon: Hlc,
     /// The smallest replica set of any layout so far. R and W are capped at this size.
     pub(crate) replicas_min: usize,

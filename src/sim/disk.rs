@@ -70,8 +70,8 @@ pub(crate) struct SimDisk {
     boot_generation: u64,
     pub(crate) boot_record: BootRecord,
     pending: VecDeque<(u64, Vec<Mutation>)>,
-    /// The data needed to roll back each recent write batch: the tombstone GC state at that time, and the mutations
-    /// that revert the batch.
+    /// The data needed to roll back each recent write batch: the purge state at that time, and the mutations that
+    /// revert the batch.
     undo_log: VecDeque<(Option<Bytes>, Vec<Mutation>)>,
     /// The encoded items in the running process's cache, which may differ from those on the disk.
     cached: BTreeMap<Bytes, Bytes>,
@@ -560,7 +560,7 @@ impl SimDisk {
             .filter(|key| key.ends_with(item.as_bytes()))
     }
 
-    /// Returns whether the tombstone GC index lists an item that is due for cleanup before the timestamp `horizon`.
+    /// Returns whether the purge index lists an item that is due for cleanup before the timestamp `horizon`.
     pub(crate) fn has_purge_rows_below(&self, horizon: Hlc) -> bool {
         let end = DueIndex::Purge.row_key(horizon.to_bits(), &[]);
         self.committed

@@ -36,7 +36,7 @@ pub(crate) enum SimEvent {
     Control(ControlMessage),
     /// A node's failure detector processes its inbox and timers.
     Gossip { node: u16, incarnation: u32 },
-    /// All nodes poll their shards for progress in the current tombstone GC round.
+    /// All nodes poll their shards for progress in the current purge epoch.
     PurgeTick,
     /// All nodes check their own addresses and look for members that have moved.
     AddressTick,

@@ -60,7 +60,7 @@ const DATAGRAMS_MAX: u64 = 20;
 /// The maximum time to fetch the cluster metadata from another member, in milliseconds.
 const FETCH_MS_MAX: u64 = 100;
 
-/// Applies a node's new cluster metadata to its failure detector, disk rollback detector and tombstone GC tracker.
+/// Applies a node's new cluster metadata to its failure detector, disk rollback detector and purge tracker.
 pub(crate) fn update_metadata(sim: &mut SimCluster, node_idx: u16) {
     let now = Instant::from_nanos(sim.now);
     let node = &mut sim.nodes[usize::from(node_idx)];

@@ -77,10 +77,10 @@ pub(crate) struct SimNode {
     /// The time of the node's latest possible loss of data, until that loss is repaired (see `degraded`).
     pub(crate) degraded_at: Option<u64>,
     pub(crate) purge_tracker: Option<PurgeTracker>,
-    /// The node's current tombstone GC round. After a start it is `PurgeEpoch::NONE`, and the node does not replicate,
-    /// until the node has established that its disk is too recent to resurrect deleted data.
+    /// The node's current purge epoch. After a start it is `PurgeEpoch::NONE`, and the node does not replicate, until
+    /// the node has established that its disk is too recent to resurrect deleted data.
     pub(crate) purge_epoch: PurgeEpoch,
-    /// The time until which gossip about tombstone GC is dropped on its way to this node.
+    /// The time until which purge gossip is dropped on its way to this node.
     pub(crate) purge_gossip_lost_until: u64,
     pub(crate) restore_loop: Option<RestoreLoop>,
     /// Whether corruption was injected into the node's disk, or into the disk that it was copied from.

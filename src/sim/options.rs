@@ -65,8 +65,8 @@ pub struct SimOptions {
     pub hint_bytes_max: u64,
     /// The maximum size of a partition's change log, in bytes.
     pub log_bytes_max: usize,
-    /// The interval at which nodes try to report that they have completed a tombstone GC round, in milliseconds. No
-    /// round can be shorter.
+    /// The interval at which nodes try to report that they have completed a purge epoch, in milliseconds. No epoch can
+    /// be shorter.
     pub purge_tick_ms: u64,
     /// The time that a partition move waits for an unreachable replica, in milliseconds. The server waits one minute,
     /// but no simulated fault lasts that long, so the simulator varies this timeout.
@@ -317,10 +317,9 @@ pub enum Fault {
     ShrinkCluster,
     /// Up to N nodes are destroyed simultaneously, leaving at least N, and an administrator accepts the data loss.
     AcceptLoss,
-    /// Gossip about tombstone GC is lost on its way to a node, so the node falls behind or waits to be admitted to
-    /// replication.
+    /// Purge gossip is lost on its way to a node, so the node falls behind or waits to be admitted to replication.
     LosePurgeGossip,
-    /// A node is restored from a backup in every tombstone GC round, each time with the same old data.
+    /// A node is restored from a backup in every purge epoch, each time with the same old data.
     RestoreLoop,
     /// A node restarts on another address, or swaps addresses with another node. It may forget earlier changes.
     ChangeAddress,
@@ -503,8 +502,8 @@ impl SimOptions {
         options
     }
 
-    /// Spreads simulated requests and faults out in time, so that tombstone GC advances between them. Otherwise the
-    /// workload would end first, and no request or fault would encounter a garbage-collected item.
+    /// Spreads simulated requests and faults out in time, so that the purge horizon advances between them. Otherwise
+    /// the workload would end first, and no request or fault would encounter a purged item.
     pub(crate) fn purge_under_load(&mut self) {
         (self.partitions, self.purge_tick_ms, self.nemesis.lull_ms) = (8, 80, 4_000);
         (self.network.latency_us_min, self.network.latency_us_max) = (100, 2_000);

@@ -21,24 +21,24 @@ use crate::input::ShardInput;
 use crate::node::SimNode;
 use crate::{degraded, process};
 
-/// The interval at which simulated nodes poll their tombstone GC progress after the client workload has ended.
+/// The interval at which simulated nodes poll their purge progress after the client workload has ended.
 const HEAL_TICK_NS: u64 = 100 * MS;
 
-/// The state of `Fault::RestoreLoop`, which repeatedly restores a node from a backup to test that tombstone GC waits
-/// for enough rounds without data loss.
+/// The state of `Fault::RestoreLoop`, which repeatedly restores a node from a backup to test that purging waits for
+/// enough epochs without data loss.
 ///
-/// The node is restored in every GC round, and the next backup is taken as soon as it may replicate again, before it is
-/// repaired. Old data thus survives any number of rounds without the disk being rejected as too old.
+/// The node is restored in every purge epoch, and the next backup is taken as soon as it may replicate again, before it
+/// is repaired. Old data thus survives any number of epochs without the disk being rejected as too old.
 #[derive(Debug)]
 pub(crate) struct RestoreLoop {
     backup: DiskImage,
-    /// The cluster's tombstone GC round when the node was last restored from a backup.
+    /// The cluster's purge epoch when the node was last restored from a backup.
     restored_in: PurgeEpoch,
     restores_left: u32,
 }
 
-/// Starts a fault that restores a node from the same backup in every tombstone GC round. Does nothing if the node is
-/// already in such a [`RestoreLoop`], or if the cluster cannot tolerate losing the node's data.
+/// Starts a fault that restores a node from the same backup in every purge epoch. Does nothing if the node is already
+/// in such a [`RestoreLoop`], or if the cluster cannot tolerate losing the node's data.
 pub(crate) fn start_restore_loop(sim: &mut SimCluster, node_idx: u16) {
     if sim.nodes[usize::from(node_idx)].restore_loop.is_none() && degraded::try_degrade(sim, node_idx) {
         let node = &mut sim.nodes[usize::from(node_idx)];
@@ -61,7 +61,7 @@ fn continue_restore_loop(sim: &mut SimCluster, node_idx: u16) {
     sim.nodes[at].restore_loop = Some(state);
 }
 
-/// Creates the tombstone GC tracker of a simulated process that is starting.
+/// Creates the `PurgeTracker` of a simulated process that is starting.
 pub(crate) fn start(sim: &mut SimCluster, node_idx: u16, origin: DiskOrigin) {
     let (now, node) = (Instant::from_nanos(sim.now), &mut sim.nodes[usize::from(node_idx)]);
     // The ticks set the pace, so the tracker's own minimum only has to be shorter than a tick.
@@ -81,8 +81,7 @@ pub(crate) fn peers_of(node: &SimNode) -> Vec<NodeId> {
     node.metadata.registry().members().map(|member| member.id).filter(|id| *id != node.view.me).collect()
 }
 
-/// Lets every node that is not paused report its progress in the current tombstone GC round, and schedules the next
-/// such poll.
+/// Lets every node that is not paused report its progress in the current purge epoch, and schedules the next such poll.
 pub(crate) fn tick(sim: &mut SimCluster) {
     // A node that missed the start of an epoch cannot complete an exchange until a peer's tick repeats the gossip.
     let lags = |node: &SimNode| {
@@ -109,7 +108,7 @@ pub(crate) fn tick(sim: &mut SimCluster) {
     }
 }
 
-/// Executes the actions that a simulated node's tombstone GC tracker has requested.
+/// Executes the actions that a simulated node's `PurgeTracker` has requested.
 pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
     let at = usize::from(node_idx);
     let Some(tracker) = &mut sim.nodes[at].purge_tracker else { return };
@@ -130,7 +129,7 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
 }
 
 /// Empties a node's data directory and restarts the node. This simulates what an operator must do when the directory is
-/// rejected for being too far behind in tombstone GC.
+/// rejected for being too many purge epochs behind.
 fn empty_stale_disk(sim: &mut SimCluster, node_idx: u16, stale: &StaleDisk) {
     if !sim.nodes[usize::from(node_idx)].is_degraded() {
         sim.report_violation(

@@ -81,11 +81,11 @@ pub struct SimStats {
     pub clones_admitted: u64,
     /// The number of connections from node clones that a peer rejected.
     pub clones_rejected: u64,
-    /// The number of stored items that tombstone GC removed entirely.
+    /// The number of stored items that were purged entirely.
     pub purged: u64,
-    /// The number of stored items that tombstone GC removed while requests and faults were still in progress.
+    /// The number of stored items that were purged while requests and faults were still in progress.
     pub purged_under_load: u64,
-    /// The number of data directories that were rejected for being too far behind in tombstone GC.
+    /// The number of data directories that were rejected for being too many purge epochs behind.
     pub fenced_disks: u64,
     /// The number of nodes whose data loss was repaired during the load phase.
     pub repaired_nodes: u64,

@@ -144,8 +144,7 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     }
 }
 
-/// Adjusts the simulation options so that a bug injected into the rules for the tombstone GC cutoff is likely to be
-/// detected.
+/// Adjusts the simulation options so that a bug injected into the rules for the purge horizon is likely to be detected.
 fn purge_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
     match shard_bug {
         InjectedBug::StampBelowCut => {
@@ -308,7 +307,8 @@ fn with_single_replica_rebalancing(options: &mut SimOptions, kinds: &[Fault]) {
     (options.load.sloppy, options.load.think_us_max, options.load.batch_max) = (0, 100_000, 1);
 }
 
-/// Configures three nodes on which tombstone GC advances under light writes and deletes, with only the given faults.
+/// Configures three nodes on which the purge horizon advances under light writes and deletes, with only the given
+/// faults.
 fn with_purging(options: &mut SimOptions, kinds: &[Fault]) {
     options.disable_faults();
     (options.nodes, options.initial_nodes, options.shards) = (3, 3, vec![1; 3]);

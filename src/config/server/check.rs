@@ -24,8 +24,8 @@ use crate::{memory, suggest};
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 const PURGE_AFTER_DEFAULT: Duration = Duration::from_secs(3_600);
-/// The lowest allowed tombstone retention time. Tombstone garbage collection advances on a timer that ticks ten times a
-/// second, so its rounds cannot be any shorter.
+/// The lowest allowed tombstone retention time. The purge horizon advances on a timer that ticks ten times a second, so
+/// purge epochs cannot be any shorter.
 const PURGE_AFTER_MIN: Duration = Duration::from_secs(1);
 /// The highest allowed tombstone retention time: three times the default of Cassandra's `gc_grace_seconds`. A longer
 /// time is probably a wrong unit.

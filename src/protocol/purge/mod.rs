@@ -35,38 +35,37 @@ pub use self::tracker::PurgeBug;
 pub use self::tracker::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeStatus, PurgeTracker, StaleDisk};
 use crate::types::Hlc;
 
-/// The number of consecutive tombstone GC rounds that must pass without a restart, data loss, partition move or
-/// membership change before older tombstones can be purged.
+/// The number of consecutive purge epochs that must pass without a disturbance before older tombstones can be purged.
 ///
 /// An exhaustive model of the rules needs 6 without disk faults, 8 with detected losses, 10 with one undetected loss
-/// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the rounds.
+/// and 12 with both. With one less, it finds a deleted value that returns. To purge sooner, shorten the epochs.
 pub const QUIET_EPOCHS: u32 = 12;
 
-/// The number of a purge epoch: a cluster-wide round of tombstone garbage collection that ends when every member has
-/// repaired its partitions. A new cluster starts in epoch 1.
+/// The number of a purge epoch: a cluster-wide period that ends when every member has repaired its partitions. A new
+/// cluster starts in epoch 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct PurgeEpoch(u32);
 
 impl PurgeEpoch {
-    /// The placeholder for "no tombstone GC round", used by an empty data directory and in a client's frames.
+    /// The placeholder for "no purge epoch", used by an empty data directory and in a client's frames.
     pub const NONE: Self = Self(0);
-    /// The tombstone GC round in which a new cluster starts.
+    /// The purge epoch in which a new cluster starts.
     pub const FIRST: Self = Self(1);
 
-    /// Wraps the raw number of a tombstone GC round.
+    /// Wraps the raw number of a purge epoch.
     #[must_use]
     pub const fn new(number: u32) -> Self {
         Self(number)
     }
 
-    /// Returns the number of this purge epoch (tombstone GC round).
+    /// Returns the number of this purge epoch.
     #[must_use]
     pub const fn as_u32(self) -> u32 {
         self.0
     }
 
-    /// Returns whether a member in this tombstone GC round accepts data from round `label`, which may be at most one
-    /// round older.
+    /// Returns whether a member in this purge epoch accepts data from epoch `label`, which may be at most one epoch
+    /// older.
     #[must_use]
     pub fn accepts(self, label: Self) -> bool {
         label.plus(1) >= self
@@ -83,26 +82,24 @@ impl fmt::Display for PurgeEpoch {
     }
 }
 
-/// The tombstone GC state that a node passes to its shards: the current round, the minimum timestamp for new writes and
-/// the timestamp below which tombstones are purged.
+/// The purge state that a node passes to its shards: the current epoch, the cut and the purge horizon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeState {
-    /// The node's current tombstone GC round.
+    /// The node's current purge epoch.
     pub epoch: PurgeEpoch,
-    /// The lowest timestamp that the node may give a write in the current tombstone GC round.
+    /// The lowest timestamp that the node may give a write in the current purge epoch.
     pub cut: Hlc,
-    /// The timestamp below which tombstones, retry deduplication receipts and version vector entries can be purged.
-    /// Zero until the first [`QUIET_EPOCHS`] GC rounds have passed.
+    /// The timestamp below which tombstones, receipts and version vector entries can be purged. Zero until the first
+    /// [`QUIET_EPOCHS`] purge epochs have passed.
     pub horizon: Hlc,
 }
 
-/// A shard's progress in the current round of tombstone garbage collection, from which its node decides when to report
-/// the round as finished.
+/// A shard's progress in the current purge epoch, from which its node decides when to report the epoch as finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardProgress {
-    /// The tombstone GC round that the shard is in.
+    /// The purge epoch that the shard is in.
     pub epoch: PurgeEpoch,
-    /// The reason why the shard cannot finish its tombstone GC round yet, or `None` once it has.
+    /// The reason why the shard cannot finish its purge epoch yet, or `None` once it has.
     pub blocker: Option<PurgeBlocker>,
     /// The number of times that the shard has lost data or moved a partition since the process started.
     pub disturbances: u64,

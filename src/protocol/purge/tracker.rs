@@ -11,39 +11,37 @@ use super::{PurgeBlocker, PurgeEpoch, PurgeGossip, PurgeReport, PurgeState, QUIE
 use crate::types::{Hlc, Instant, NodeId, WallTime};
 use crate::wire::{WireError, decode_control, encode_control};
 
-/// Lower bound of the interval at which unchanged tombstone GC gossip is resent. The interval is the duration of a GC
-/// round, clamped between this and `RESEND_INTERVAL_MAX`.
+/// Lower bound of the interval at which unchanged purge gossip is resent. The interval is the duration of a purge
+/// epoch, clamped between this and `RESEND_INTERVAL_MAX`.
 const RESEND_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const RESEND_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// Age at which a member's last tombstone GC gossip is too old for status output, which then shows the member as
-/// unreachable.
+/// Age at which a member's last purge gossip is too old for status output, which then shows the member as unreachable.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a node whose data is too old to rejoin the cluster listens to gossip before it stops, so that it can
 /// tell its operator what is safe to do.
 const STALE_LISTEN_TIME: Duration = Duration::from_secs(3);
-/// The number of further tombstone GC rounds in which a node keeps reporting an event that delays GC, such as a restart
-/// or data loss.
+/// The number of further purge epochs in which a node keeps reporting a disturbance.
 ///
-/// A node that lost its disk does not know which round it last reported as finished. If it rejoins in round `r`, it may
-/// already have reported round `r + 1` before the loss.
+/// A node that lost its disk does not know which epoch it last reported as finished. If it rejoins in epoch `r`, it may
+/// already have reported epoch `r + 1` before the loss.
 const DISTURBED_EPOCHS: u32 = 2;
-/// The least amount by which the minimum timestamp for new writes rises per tombstone GC round: one millisecond.
+/// The least amount by which the cut rises per purge epoch: one millisecond.
 const CUT_STEP: u64 = 1 << 16;
 
-/// The settings of tombstone garbage collection on one node, such as the minimum time to keep a tombstone.
+/// The purge settings of one node, such as the minimum time to keep a tombstone.
 #[derive(Debug, Clone, Copy)]
 pub struct PurgeConfig {
     /// This node.
     pub me: NodeId,
-    /// The least time for which a tombstone is kept. A tombstone GC round lasts at least `purge_after / QUIET_EPOCHS`.
+    /// The least time for which a tombstone is kept. A purge epoch lasts at least `purge_after / QUIET_EPOCHS`.
     pub purge_after: Duration,
     /// Whether the operator has accepted that this data directory may bring back deleted values. It then takes part in
     /// replication immediately, regardless of its age.
     pub accept_loss: bool,
 }
 
-/// The origin of a data directory at process start, used to decide whether the node must learn the cluster's tombstone
-/// GC round before it takes part in replication.
+/// The origin of a data directory at process start, used to decide whether the node must learn the cluster's purge
+/// epoch before it takes part in replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOrigin {
     /// The directory belongs to an initial member of a new cluster.
@@ -54,27 +52,27 @@ pub enum DiskOrigin {
     Replaced,
 }
 
-/// A data directory that has missed too many purge epochs (tombstone GC rounds) to rejoin the cluster, because it could
-/// bring deleted values back.
+/// A data directory that has missed too many purge epochs to rejoin the cluster, because it could bring deleted values
+/// back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaleDisk {
-    /// The last tombstone GC round that the outdated data directory reached.
+    /// The last purge epoch that the outdated data directory reached.
     pub epoch: PurgeEpoch,
-    /// The cluster's tombstone GC round, as reported by another member.
+    /// The cluster's purge epoch, as reported by another member.
     pub cluster_epoch: PurgeEpoch,
     /// The members that are known to have complete and current data. This node's outdated data directory may hold the
     /// last copy of some items, unless all other owners of its partitions are in this set.
     pub verified: BTreeSet<NodeId>,
 }
 
-/// An action requested by the tombstone GC state machine, which the caller must execute in order.
+/// An action requested by the `PurgeTracker`, which the caller must execute in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PurgeOutput {
-    /// Store the encoded tombstone GC state for the next process, and fsync it before executing any later output.
+    /// Store the encoded purge state for the next process, and fsync it before executing any later output.
     Persist(Bytes),
-    /// Pass the new tombstone GC state to all shards. `None` means that they must take no part in replication.
+    /// Pass the new purge state to all shards. `None` means that they must take no part in replication.
     Apply(Option<PurgeState>),
-    /// Send this node's tombstone GC progress to a member. The message may be dropped if there is no connection.
+    /// Send this node's purge progress to a member. The message may be dropped if there is no connection.
     Send(NodeId, PurgeGossip),
     /// Stop the node, because its data directory is so old that it could bring deleted values back.
     Stop(StaleDisk),
@@ -83,45 +81,42 @@ pub enum PurgeOutput {
 /// A summary for operators of the progress of tombstone purging.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PurgeStatus {
-    /// This node's tombstone GC state: its current round, its minimum timestamp for new writes and the timestamp below
-    /// which it purges tombstones.
+    /// This node's purge state.
     pub state: PurgeState,
-    /// The number of GC rounds that must still pass without a restart, data loss, partition move or membership change
-    /// before more tombstones can be purged. One in normal operation.
+    /// The number of purge epochs that must still pass without a disturbance before more tombstones can be purged. One
+    /// in normal operation.
     pub epochs_to_go: u32,
-    /// The members that hold up the next tombstone GC round, which may include this node.
+    /// The members that hold up the next purge epoch, which may include this node.
     pub blocked_by: Vec<(NodeId, PurgeBlocker)>,
-    /// The member that reported the earliest wall clock time in the latest tombstone GC reports, and that time. GC
-    /// cannot raise the minimum timestamp for new writes beyond that time.
+    /// The member that reported the earliest wall clock time in the latest purge reports, and that time. Purging cannot
+    /// raise the cut beyond that time.
     pub slowest_clock: Option<(NodeId, WallTime)>,
 }
 
-/// A deliberate violation of one safety rule of tombstone GC, to show that the simulator detects it.
+/// A deliberate violation of one safety rule of purging, to show that the simulator detects it.
 #[cfg(feature = "fault-injection")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PurgeBug {
-    /// An injected bug that lets a data directory take part in replication however many tombstone GC rounds it has
-    /// missed.
+    /// An injected bug that lets a data directory take part in replication however many purge epochs it has missed.
     AdmitStaleDisk,
     /// An injected bug that lets an empty or restored data directory take part in replication before it has learned the
-    /// current tombstone GC round.
+    /// current purge epoch.
     SkipAdmission,
-    /// An injected bug that counts GC rounds with a restart, data loss or similar event toward the wait before
-    /// tombstones are purged.
+    /// An injected bug that counts purge epochs with a disturbance toward the wait before tombstones are purged.
     IgnoreDisturbances,
 }
 
-/// The persistent state of a node's tombstone garbage collection.
+/// The persistent state of a [`PurgeTracker`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct PurgeRecord {
     state: PurgeState,
     quiet_cuts: Vec<Hlc>,
     admitted: bool,
-    /// The highest tombstone GC round that this data directory may adopt from another member.
+    /// The highest purge epoch that this data directory may adopt from another member.
     joinable: PurgeEpoch,
 }
 
-/// One node's state machine for deciding when tombstones can safely be removed. It starts the next GC round once all
+/// One node's state machine for deciding when tombstones can safely be removed. It starts the next purge epoch once all
 /// members have reported their repairs, and rejects a data directory that is old enough to resurrect deleted values.
 ///
 /// Reports and disturbances are not stored. Instead, every process start counts as a disturbance, which also covers a
@@ -134,17 +129,17 @@ pub struct PurgeTracker {
     peers: BTreeMap<NodeId, Option<(Instant, PurgeGossip)>>,
     members_hash: u64,
     entered_at: Instant,
-    /// The time at which the cutoff for purging tombstones last advanced, or else the start of the process.
+    /// The time at which the purge horizon last advanced, or else the start of the process.
     advanced_at: Instant,
     report: Result<PurgeReport, PurgeBlocker>,
     verified: bool,
-    /// The last tombstone GC round for which this node reports an event that delays purging, such as a restart.
+    /// The last purge epoch for which this node reports a disturbance.
     disturbed_until: PurgeEpoch,
     /// The number of data losses and partition moves across all shards, as of the last tick. A change in this count
-    /// delays tombstone GC.
+    /// delays purging.
     disturbances: u64,
     slowest_clock: Option<(NodeId, WallTime)>,
-    /// The tombstone GC round that this data directory is too old to join, and the time at which that was detected.
+    /// The purge epoch that this data directory is too old to join, and the time at which that was detected.
     stale: Option<(PurgeEpoch, Instant)>,
     resend_at: Instant,
     outputs: VecDeque<PurgeOutput>,
@@ -153,10 +148,10 @@ pub struct PurgeTracker {
 }
 
 impl PurgeTracker {
-    /// Creates a member's tombstone GC state machine. `stored` is the latest [`PurgeOutput::Persist`] of this data
-    /// directory, if any, and `peers` are the other members that have not been removed.
+    /// Creates a member's tracker. `stored` is the latest [`PurgeOutput::Persist`] of this data directory, if any, and
+    /// `peers` are the other members that have not been removed.
     ///
-    /// The shards must start without a tombstone GC state, and wait for the first [`PurgeOutput::Apply`].
+    /// The shards must start without a purge state, and wait for the first [`PurgeOutput::Apply`].
     ///
     /// # Errors
     ///
@@ -197,7 +192,7 @@ impl PurgeTracker {
         Ok(tracker)
     }
 
-    /// Disables one safety rule of tombstone GC, to test that the simulator detects it. Must be called right after
+    /// Disables one safety rule of purging, to test that the simulator detects it. Must be called right after
     /// [`Self::new`].
     #[cfg(feature = "fault-injection")]
     pub fn inject_bug(&mut self, bug: PurgeBug) {
@@ -213,8 +208,8 @@ impl PurgeTracker {
         self.record.admitted && self.stale.is_none()
     }
 
-    /// Sets the other members that have not been removed. A change delays tombstone GC and withdraws this node's report
-    /// that it has finished the current GC round.
+    /// Sets the other members that have not been removed. A change delays purging and withdraws this node's report that
+    /// it has finished the current purge epoch.
     pub fn set_peers(&mut self, now: Instant, peers: impl IntoIterator<Item = NodeId>) {
         let mut previous = std::mem::take(&mut self.peers);
         self.peers = peers.into_iter().map(|node| (node, previous.remove(&node).flatten())).collect();
@@ -231,12 +226,12 @@ impl PurgeTracker {
         }
     }
 
-    /// Handles a new connection to a member, which may be waiting to learn the current tombstone GC round.
+    /// Handles a new connection to a member, which may be waiting to learn the current purge epoch.
     pub fn handle_link_up(&mut self, node: NodeId) {
         self.outputs.push_back(PurgeOutput::Send(node, self.gossip()));
     }
 
-    /// Handles a member's gossip message about its progress in tombstone GC.
+    /// Handles a member's gossip message about its purge progress.
     pub fn handle_gossip(&mut self, now: Instant, from: NodeId, gossip: PurgeGossip) {
         let is_valid = gossip.quiet_cuts.len() < QUIET_EPOCHS as usize && gossip.state.horizon <= gossip.state.cut;
         let Some(latest) = self.peers.get_mut(&from).filter(|_| is_valid) else { return };
@@ -254,8 +249,8 @@ impl PurgeTracker {
         self.advance_if_all_reported(now);
     }
 
-    /// Runs the timers of tombstone GC, and must be called several times per GC round. Reports the round as finished
-    /// once its minimum duration has passed and all `shards` have finished it. Also resends gossip.
+    /// Runs the timers, and must be called several times per purge epoch. Reports the epoch as finished once its
+    /// minimum duration has passed and all `shards` have finished it. Also resends gossip.
     ///
     /// `verified` is whether this node is known to hold all writes that it acknowledged, so that its replies count
     /// toward R.
@@ -296,7 +291,7 @@ impl PurgeTracker {
         self.outputs.drain(..)
     }
 
-    /// Returns the progress of tombstone GC and the members that hold it back.
+    /// Returns the purge progress and the members that hold it back.
     #[must_use]
     pub fn status(&self, now: Instant) -> PurgeStatus {
         let state = self.record.state;
@@ -318,8 +313,8 @@ impl PurgeTracker {
         }
     }
 
-    /// Returns the age of the cutoff timestamp for purging tombstones, or `None` if there is none yet. If wrong clocks
-    /// have put the cutoff into the future, returns the time since it last advanced, so that a stall is still noticed.
+    /// Returns the age of the purge horizon, or `None` if there is none yet. If wrong clocks have put the horizon into
+    /// the future, returns the time since it last advanced, so that a stall is still noticed.
     #[must_use]
     pub fn horizon_age(&self, now: Instant, wall_time: WallTime) -> Option<Duration> {
         let horizon = self.record.state.horizon;
@@ -327,16 +322,16 @@ impl PurgeTracker {
             .then(|| Hlc::at(wall_time).ahead_of(horizon.wall_time()).max(now.since(self.advanced_at)))
     }
 
-    /// Lets this node take part in replication without asking another member for the current tombstone GC round. The
-    /// node continues in the round stored in its data directory.
+    /// Lets this node take part in replication without asking another member for the current purge epoch. The node
+    /// continues in the epoch stored in its data directory.
     fn admit_as_is(&mut self, now: Instant) {
         let state = PurgeState { epoch: self.record.state.epoch.max(PurgeEpoch::FIRST), ..self.record.state };
         self.enter(now, state, self.record.quiet_cuts.clone());
         self.disturb();
     }
 
-    /// Lets this node take part in replication if every other member is also waiting to learn the current tombstone GC
-    /// round. The newest data directory then determines the round.
+    /// Lets this node take part in replication if every other member is also waiting to learn the current purge epoch.
+    /// The newest data directory then determines the epoch.
     fn admit_if_all_wait(&mut self, now: Instant) {
         if self.record.admitted || self.stale.is_some() || self.peers.values().any(Option::is_none) {
             return;
@@ -348,8 +343,8 @@ impl PurgeTracker {
         }
     }
 
-    /// Adopts the tombstone GC state of a member whose round number is authoritative, unless this node's data directory
-    /// is too old for that round.
+    /// Adopts the purge state of a member whose epoch number is authoritative, unless this node's data directory is too
+    /// old for that epoch.
     fn follow(&mut self, now: Instant, theirs: &PurgeGossip) {
         let (ours, was_admitted) = (self.record.state, self.record.admitted);
         let is_fenced = ours.epoch != PurgeEpoch::NONE && !self.config.accept_loss;

@@ -56,7 +56,7 @@ pub enum KeyKind {
     TransferProgress = 10,
     /// An entry in [`DueIndex::Expiry`], the index of items by the time at which their TTL ends.
     ExpiryIndex = 11,
-    /// An entry in [`DueIndex::Purge`], the index of items that await tombstone garbage collection.
+    /// An entry in [`DueIndex::Purge`], the index of items that await purging.
     PurgeIndex = 12,
     /// A row of the digest index, with the hash and length of one item record.
     Digest = 13,
@@ -80,8 +80,7 @@ pub enum HintKind {
 pub enum DueIndex {
     /// Items with a value that expires, by milliseconds since 1970.
     Expiry,
-    /// The index of items with tombstones or other metadata to garbage-collect, ordered by raw hybrid logical clock
-    /// timestamp.
+    /// The index of items with tombstones or other metadata to purge, ordered by raw hybrid logical clock timestamp.
     Purge,
 }
 
@@ -119,16 +118,15 @@ impl DueIndex {
     }
 }
 
-/// The prefix of a hint's storage key, which identifies its target node, partition and purge epoch (tombstone GC
-/// round).
+/// The prefix of a hint's storage key, which identifies its target node, partition and purge epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HintId {
     /// The owner that the hint is kept for.
     pub target: NodeId,
     /// The partition of the item.
     pub partition: PartitionId,
-    /// The oldest tombstone GC round that the hint's data comes from. Hints from different rounds are stored
-    /// separately, so that new writes to a hot key cannot keep an old hint alive.
+    /// The oldest purge epoch that the hint's data comes from. Hints from different epochs are stored separately, so
+    /// that new writes to a hot key cannot keep an old hint alive.
     pub epoch: PurgeEpoch,
 }
 

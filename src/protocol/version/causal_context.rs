@@ -14,9 +14,9 @@ pub struct CausalContext {
     pub own: Option<Dot>,
     /// The highest timestamp that the client has seen.
     pub hlc: Hlc,
-    /// Whether the client has seen a retried write that is not yet marked as overwritten in the item's retry
-    /// deduplication receipts. If so, a put with this causal context reads a quorum first. The put needs the receipt to
-    /// replace all attempts of the retried write.
+    /// Whether the client has seen a retried write that is not yet marked as overwritten in the item's receipts. If so,
+    /// a put with this causal context reads a quorum first. The put needs the receipt to replace all attempts of the
+    /// retried write.
     pub has_open_receipt: bool,
 }
 

@@ -15,7 +15,7 @@ pub struct DueTimes {
     /// The earliest expiry time of a value.
     pub expiry: Option<WallTime>,
     /// The timestamp of the item's oldest tombstone or other purgeable metadata. [`Siblings::purge`] has something to
-    /// remove once the tombstone GC cutoff passes this timestamp.
+    /// remove once the purge horizon passes this timestamp.
     pub purge: Option<Hlc>,
 }
 
@@ -31,12 +31,12 @@ impl Siblings {
         expired.map(|version| (version.tombstone, version.value) = (true, Bytes::new())).count()
     }
 
-    /// Garbage-collects the item's tombstones, retry deduplication receipts and version vector entries with timestamps
-    /// below `horizon`. Never removes a value.
+    /// Purges the item's tombstones, receipts and version vector entries with timestamps below `horizon`. Never removes
+    /// a value.
     ///
-    /// This is safe only if the versions that this metadata supersedes are gone from the whole cluster. The tombstone
-    /// GC protocol guarantees that for `horizon` (see [`crate::purge`]). A version vector of up to
-    /// [`VECTOR_ENTRIES_KEPT`] entries stays as long as the item has a version.
+    /// This is safe only if the versions that this metadata supersedes are gone from the whole cluster. The purge
+    /// protocol guarantees that for `horizon` (see [`crate::purge`]). A version vector of up to [`VECTOR_ENTRIES_KEPT`]
+    /// entries stays as long as the item has a version.
     pub fn purge(&mut self, horizon: Hlc) {
         if self.register.is_some() {
             return self.purge_register(horizon);
@@ -68,8 +68,8 @@ impl Siblings {
     }
 }
 
-/// Returns the timestamp that the GC cutoff must pass before the tombstone `version` is purged, or `None` if `version`
-/// is a value.
+/// Returns the timestamp that the purge horizon must pass before the tombstone `version` is purged, or `None` if
+/// `version` is a value.
 fn purge_stamp(version: &Version) -> Option<Hlc> {
     let expired_at = version.expires_at.time().map_or(Hlc::ZERO, Hlc::at);
     version.tombstone.then(|| version.hlc.max(expired_at))

@@ -65,39 +65,37 @@ pub struct EvictedReceipts {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Receipts {
     entries: Vec<Receipt>,
-    /// A summary of the evicted retry deduplication receipts. It is boxed because it is almost always absent, and items
-    /// are moved often.
+    /// A summary of the evicted receipts. It is boxed because it is almost always absent, and items are moved often.
     evicted: Option<Box<EvictedReceipts>>,
 }
 
 impl Receipts {
-    /// Creates an item's set of retry deduplication receipts from decoded parts. Returns `None` unless `entries` is
-    /// strictly ascending.
+    /// Creates an item's set of receipts from decoded parts. Returns `None` unless `entries` is strictly ascending.
     pub(super) fn from_sorted(entries: Vec<Receipt>, evicted: Option<EvictedReceipts>) -> Option<Self> {
         entries
             .is_sorted_by(|a, b| a.identity() < b.identity())
             .then(|| Self { entries, evicted: evicted.map(Box::new) })
     }
 
-    /// Returns all retry deduplication receipts.
+    /// Returns all receipts.
     #[must_use]
     pub fn entries(&self) -> &[Receipt] {
         &self.entries
     }
 
-    /// Returns the summary of the evicted retry deduplication receipts.
+    /// Returns the summary of the evicted receipts.
     #[must_use]
     pub fn evicted(&self) -> Option<EvictedReceipts> {
         self.evicted.as_deref().copied()
     }
 
-    /// Returns whether there are neither retry deduplication receipts nor a summary of evicted ones.
+    /// Returns whether there are neither receipts nor a summary of evicted ones.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.evicted.is_none()
     }
 
-    /// Returns the retry deduplication receipts with this write ID.
+    /// Returns the receipts with this write ID.
     pub fn of(&self, write_id: WriteId) -> impl Iterator<Item = &Receipt> {
         let start = self.entries.partition_point(|receipt| receipt.write_id < write_id);
         self.entries[start..].iter().take_while(move |receipt| receipt.write_id == write_id)
@@ -117,7 +115,7 @@ impl Receipts {
     }
 
     /// Returns whether the causal context includes a retried write that is not yet marked as overwritten in the item's
-    /// retry deduplication receipts.
+    /// receipts.
     pub(super) fn has_open(&self, context: &CausalContext) -> bool {
         self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
     }
@@ -136,8 +134,8 @@ impl Receipts {
         self.evict_oldest();
     }
 
-    /// Removes the retry deduplication receipts with timestamps below `horizon`, except those that `is_needed` selects.
-    /// Also drops the summary of evicted receipts if it is that old.
+    /// Removes the receipts with timestamps below `horizon`, except those that `is_needed` selects. Also drops the
+    /// summary of evicted receipts if it is that old.
     pub(super) fn purge(&mut self, horizon: Hlc, is_needed: impl Fn(&Receipt) -> bool) {
         self.entries.retain(|receipt| receipt.stamp >= horizon || is_needed(receipt));
         self.evicted.take_if(|evicted| evicted.stamp < horizon);

@@ -346,7 +346,7 @@ fn encode_receipts(receipts: &Receipts, out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes the retry deduplication receipts at the end of an item header.
+/// Decodes the receipts at the end of an item header.
 fn decode_receipts(mut rest: &[u8]) -> Result<Receipts, RecordError> {
     if rest.is_empty() {
         return Ok(Receipts::default());

@@ -375,7 +375,7 @@ impl Siblings {
     /// - A version that the other copy has replaced is dropped.
     /// - Of several last-writer-wins versions, the latest is kept.
     /// - A sibling is never dropped for a last-writer-wins write that had not seen it.
-    /// - A sibling is dropped if a retry deduplication receipt shows that it duplicates an overwritten write.
+    /// - A sibling is dropped if a receipt shows that it duplicates an overwritten write.
     /// - A value that expiry has turned into a tombstone in either copy is a tombstone in the result.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         if self.register.is_some() || other.register.is_some() {
@@ -435,8 +435,8 @@ impl Siblings {
 
     /// Removes the siblings that are leftover attempts of a retried write that has since been overwritten.
     ///
-    /// The item's retry deduplication receipts identify such writes. The item's last version always stays, because
-    /// nothing is left that could have replaced it.
+    /// The item's receipts identify such writes. The item's last version always stays, because nothing is left that
+    /// could have replaced it.
     ///
     /// A removed sibling's dot is added to the version vector, which then also covers the same actor's earlier writes.
     /// That is safe because items are always replicated whole. Each earlier write was therefore either already
@@ -464,7 +464,7 @@ impl Siblings {
     }
 
     /// Checks whether `version` is a leftover duplicate of a retried write that has been overwritten. Returns the
-    /// timestamp of the overwrite, or `None` if the item's retry deduplication receipts show none.
+    /// timestamp of the overwrite, or `None` if the item's receipts show none.
     fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
         let receipts = self.receipts.of(version.write_id);
         let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));

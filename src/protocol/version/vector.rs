@@ -11,9 +11,9 @@ pub struct VectorEntry {
     /// The actor and its highest known write counter. The entry covers that write and all of the actor's earlier writes
     /// to the item.
     pub dot: Dot,
-    /// The timestamp of the latest write that replaced one of this actor's versions. Once the tombstone GC cutoff
-    /// passes this timestamp, no replica still holds the replaced versions. The version vector entry can then be
-    /// pruned, according to invariant I13 (pruning needs proof).
+    /// The timestamp of the latest write that replaced one of this actor's versions. Once the purge horizon passes this
+    /// timestamp, no replica still holds the replaced versions. The version vector entry can then be pruned, according
+    /// to invariant I13 (pruning needs proof).
     pub stamp: Hlc,
 }
 

@@ -389,17 +389,17 @@ pub struct NodeStatus {
     pub backups: Option<Vec<BackupStatus>>,
 }
 
-/// A member's tombstone garbage collection progress, as shown in its status report.
+/// A member's purge progress, as shown in its status report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeSummary {
-    /// Whether the node has learned the cluster's current tombstone GC round and therefore takes part in replication.
+    /// Whether the node has learned the cluster's current purge epoch and therefore takes part in replication.
     pub admitted: bool,
     /// The node's `purge_after` setting.
     pub purge_after: Duration,
-    /// The age of the tombstone GC cutoff, measured by the node's clock. Older tombstones are purged. `None` until the
-    /// cluster has established a cutoff.
+    /// The age of the purge horizon, measured by the node's clock. Older tombstones are purged. `None` until the
+    /// cluster has established a horizon.
     pub horizon_age: Option<Duration>,
-    /// The current tombstone GC round, and the members that keep it from ending.
+    /// The current purge epoch, and the members that keep it from ending.
     pub status: PurgeStatus,
 }
 

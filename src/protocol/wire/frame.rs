@@ -49,8 +49,8 @@ pub struct Header {
     pub layout_number: u32,
     /// The first 64 bits of the hash of the sender's layout.
     pub layout_hash: u64,
-    /// The tombstone GC round from which the data in the frame originates. Only nodes set it, in frames to other nodes.
-    /// It is zero in client traffic.
+    /// The purge epoch from which the data in the frame originates. Only nodes set it, in frames to other nodes. It is
+    /// zero in client traffic.
     pub purge_epoch: PurgeEpoch,
 }
 
@@ -64,7 +64,7 @@ pub struct Frame {
 }
 
 impl Header {
-    /// Creates a frame header with no flags and no tombstone GC round set.
+    /// Creates a frame header with no flags and no purge epoch set.
     #[must_use]
     pub const fn new(kind: Kind, correlation: u64, budget_ms: u32, layout: LayoutId) -> Self {
         Self {
@@ -78,7 +78,7 @@ impl Header {
         }
     }
 
-    /// Labels the frame with the tombstone GC round that its data comes from.
+    /// Labels the frame with the purge epoch that its data comes from.
     #[must_use]
     pub const fn with_purge_epoch(mut self, epoch: PurgeEpoch) -> Self {
         self.purge_epoch = epoch;

@@ -68,8 +68,8 @@ kinds! {
     /// The reply to a disk rollback check, listing the write progress that the peer remembers and the requester's disk
     /// lacks.
     EpochCheckReply = 6,
-    /// Announces the sender's current tombstone GC round and its progress in that round: a
-    /// [`crate::purge::PurgeGossip`]. There is no reply.
+    /// Announces the sender's current purge epoch and its progress in that epoch: a [`crate::purge::PurgeGossip`].
+    /// There is no reply.
     PurgeGossip = 7,
     /// Requests a member's failure detector state for all members.
     Members = 8,

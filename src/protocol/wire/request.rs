@@ -47,8 +47,8 @@ pub struct GetReply {
     pub token: Bytes,
     /// The concurrent live versions in dot order.
     pub versions: Vec<Version>,
-    /// The tombstone GC cutoff, if the read is known to reflect every write older than that cutoff. Otherwise zero.
-    /// Always zero in range reads.
+    /// The purge horizon, if the read is known to reflect every write older than that horizon. Otherwise zero. Always
+    /// zero in range reads.
     pub horizon: Hlc,
 }
 

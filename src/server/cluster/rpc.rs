@@ -60,9 +60,9 @@ pub(crate) enum ControlCommand {
     MetadataReply(NodeId, Box<ClusterMetadata>),
     /// Merge and persist a change of the access policy. The reply is the resulting cluster metadata.
     ChangeAccess(AccessPolicy, oneshot::Sender<Result<Bytes, Failure>>),
-    /// Record the tombstone GC progress that another member announced.
+    /// Record the purge progress that another member announced.
     PurgeGossip(NodeId, PurgeGossip),
-    /// Send this node's tombstone GC state to a member whose gossip connection has come up.
+    /// Send this node's purge state to a member whose gossip connection has come up.
     LinkUp(NodeId),
     /// Recheck the gossip connections to other members, because one went up or down.
     LinksChanged,
@@ -335,9 +335,8 @@ impl ControlHandler {
     }
 
     fn handle_purge_gossip(&self, peer: &Peer, frame: &Frame) -> Result<(), Failure> {
-        let node = peer.node().ok_or_else(|| {
-            Failure::new(FailureCode::NotAllowed, "only nodes can send purge gossip (tombstone GC progress)")
-        })?;
+        let node =
+            peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can send purge gossip"))?;
         let gossip = decode_control(&frame.body, "purge gossip").map_err(bad_input)?;
         // Gossip is sent periodically, so a full queue only delays it.
         drop(self.0.commands.try_send(ControlCommand::PurgeGossip(node, gossip)));

@@ -66,7 +66,7 @@ pub(super) fn expired(stats: &NodeStats, out: &mut Samples) {
     }
 }
 
-/// Adds a metric sample for each member that keeps the current tombstone GC round from ending.
+/// Adds a metric sample for each member that keeps the current purge epoch from ending.
 pub(super) fn purge_blockers(stats: &NodeStats, out: &mut Samples) {
     for blocker in PurgeCondition::of(&stats.status).into_iter().flat_map(|purge| purge.blocked_by) {
         out.push(&[&blocker.node, blocker.reason], 1.0);

@@ -74,10 +74,10 @@ pub(super) struct ControlPlane {
     pub(super) shards: Vec<ShardThread>,
     pub(super) epochs: EpochTracker,
     pub(super) announcer: AddressAnnouncer,
-    /// The state machine that tracks the cluster's tombstone GC rounds, or `None` until the node is a member.
+    /// The tracker of purge epochs, or `None` until the node is a member.
     pub(super) purge: Option<PurgeTracker>,
     /// Whether this process found the data directory as the previous process left it, or replaced by a copy. It is used
-    /// to start tombstone GC on a node that is already a cluster member.
+    /// to start the `PurgeTracker` on a node that is already a cluster member.
     disk_origin: DiskOrigin,
     pub(super) spec: Option<ClusterSpec>,
     pub(super) policy_fetches: PolicyFetches,

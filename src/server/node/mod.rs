@@ -86,7 +86,7 @@ impl Node {
         self.shared.view().is_some()
     }
 
-    /// Returns whether the node has learned the cluster's current tombstone GC round. Until then, it rejects requests.
+    /// Returns whether the node has learned the cluster's current purge epoch. Until then, it rejects requests.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.shared.is_admitted()

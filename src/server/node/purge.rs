@@ -15,12 +15,11 @@ use crate::error::{NodeError, StaleRemedy};
 use crate::shard::inbox::ShardInput;
 use crate::state::NodeShared;
 
-/// The key under which the node's tombstone GC state is stored in the `meta` column family.
+/// The key under which the node's purge state is stored in the `meta` column family.
 const PURGE_RECORD: &str = "purge-epoch";
 
 impl ControlPlane {
-    /// Creates the tracker of tombstone GC rounds. Must precede the start of the shards, which need its state for their
-    /// first request.
+    /// Creates the `PurgeTracker`. Must precede the start of the shards, which need its state for their first request.
     pub(super) async fn start_purge(&mut self, origin: DiskOrigin, roster: &Roster) -> Result<(), NodeError> {
         let store = self.store.as_ref().expect("the store is open before the shards start");
         let stored = store.meta().record(PURGE_RECORD)?;
@@ -38,7 +37,7 @@ impl ControlPlane {
         self.update_purge(|_, _| {}).await
     }
 
-    /// Passes the time and the shards' progress to the tracker of tombstone GC rounds.
+    /// Passes the time and the shards' progress to the `PurgeTracker`.
     pub(super) async fn tick_purge(&mut self) -> Result<(), NodeError> {
         let shards = self.shared.inboxes.iter().map(|inbox| inbox.status_cache().purge_progress());
         let Some(shards) = shards.collect::<Option<Vec<_>>>() else { return Ok(()) };
@@ -47,8 +46,8 @@ impl ControlPlane {
         self.update_purge(|tracker, now| tracker.handle_tick(now, wall_time, &shards, verified)).await
     }
 
-    /// Applies `input` to the tracker of tombstone GC rounds and executes the actions that it requests, in order. Does
-    /// nothing before the node is a member.
+    /// Applies `input` to the `PurgeTracker` and executes the actions that it requests, in order. Does nothing before
+    /// the node is a member.
     pub(super) async fn update_purge(
         &mut self,
         input: impl FnOnce(&mut PurgeTracker, Instant),

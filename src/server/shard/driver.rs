@@ -78,7 +78,7 @@ pub(crate) struct ShardDriver<'db> {
     published_unverified: bool,
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,
-    /// The tombstone GC progress that the shard last published to the other threads.
+    /// The purge progress that the shard last published to the other threads.
     purge_progress: Option<ShardProgress>,
     failed_sends: Vec<(PeerIndex, u64)>,
 }

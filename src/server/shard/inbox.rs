@@ -75,7 +75,7 @@ pub(crate) enum ShardInput {
     DiskLevel(DiskLevel, DiskSpace),
     /// Whether this node may have lost acknowledged writes and therefore does not count toward read quorums.
     Unverified(bool),
-    /// The node's tombstone GC state, or `None` if the shard must take no part in replication.
+    /// The node's purge state, or `None` if the shard must take no part in replication.
     PurgeState(Option<PurgeState>),
     /// The range in which this node's wall clock agrees with most members' clocks.
     ClockBounds(ClockBounds),

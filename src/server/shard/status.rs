@@ -108,8 +108,8 @@ impl ShardReport {
 #[derive(Debug, Default)]
 pub(crate) struct StatusCache {
     report: Mutex<Option<Arc<ShardReport>>>,
-    /// The shard's tombstone GC progress, which the node reports to other members. The shard publishes every change,
-    /// because an outdated value could hide an event that must delay GC, such as data loss.
+    /// The shard's purge progress, which the node reports to other members. The shard publishes every change, because
+    /// an outdated value could hide a disturbance.
     purge_progress: Mutex<Option<ShardProgress>>,
 }
 
@@ -128,7 +128,7 @@ impl StatusCache {
         *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
     }
 
-    /// Returns the shard's tombstone GC progress, or `None` before the first iteration of its event loop.
+    /// Returns the shard's purge progress, or `None` before the first iteration of its event loop.
     pub(crate) fn purge_progress(&self) -> Option<ShardProgress> {
         *self.purge_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }

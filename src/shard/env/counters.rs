@@ -126,15 +126,15 @@ counters! {
     merkle_trees_scrubbed: u64 => "quorate_merkle_trees_scrubbed_total",
     /// Number of times that a scrub found that a partition's data had changed without a write.
     corruptions_detected: u64 => "quorate_corruptions_detected_total",
-    /// Number of times that a partition lost an item or changed owners, which restarts the wait for tombstone GC.
+    /// Number of times that a partition lost an item or changed owners, which restarts the wait for purging.
     purge_disturbances: u64 => "quorate_purge_disturbances_total",
     /// Number of corrupt items replaced with the copies of the other owners.
     corrupt_items_repaired: u64 => "quorate_corrupt_items_repaired_total",
-    /// Number of tombstones removed because they were older than the cluster's tombstone GC cutoff.
+    /// Number of tombstones removed because they were older than the cluster's purge horizon.
     tombstones_purged: u64 => "quorate_tombstones_purged_total",
-    /// Number of version vector entries removed because they were older than the tombstone GC cutoff.
+    /// Number of version vector entries removed because they were older than the purge horizon.
     vector_entries_pruned: u64 => "quorate_vector_entries_pruned_total",
-    /// Number of frames from other members rejected because they were from an old purge epoch (tombstone GC round).
+    /// Number of frames from other members rejected because they were from an old purge epoch.
     frames_fenced: u64 => "quorate_frames_fenced_total",
     /// Number of items repaired although W or more copies were corrupt, so that an acknowledged write may be lost.
     lossy_repairs: u64 => "quorate_lossy_repairs_total",

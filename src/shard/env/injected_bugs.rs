@@ -61,19 +61,19 @@ pub enum InjectedBug {
     /// Deliberately violates I3 (retries are idempotent): a forwarding node returns the reply to a write's first
     /// attempt although it has sent a retry.
     AcceptFirstAttemptReply,
-    /// Violates I8 (deletes are permanent): a coordinator timestamps writes by its wall clock alone, ignoring the
-    /// minimum timestamp of the current tombstone GC round.
+    /// Violates I8 (deletes are permanent): a coordinator timestamps writes by its wall clock alone, ignoring the cut
+    /// of the current purge epoch.
     StampBelowCut,
-    /// Violates I8 (deletes are permanent): a node reports a tombstone GC round as complete without running
-    /// anti-entropy with the other owners.
+    /// Violates I8 (deletes are permanent): a node reports a purge epoch as complete without running anti-entropy with
+    /// the other owners.
     ReportUnrepaired,
-    /// Deliberately violates I8 (deletes are permanent): a node reports a purge epoch (tombstone GC round) as complete
-    /// while it has hints or requests from earlier epochs.
+    /// Deliberately violates I8 (deletes are permanent): a node reports a purge epoch as complete while it has hints or
+    /// requests from earlier epochs.
     ReportUndrained,
-    /// Violates I8 (deletes are permanent): a hint is labeled with the current tombstone GC round, regardless of the
-    /// age of its data.
+    /// Violates I8 (deletes are permanent): a hint is labeled with the current purge epoch, regardless of the age of
+    /// its data.
     ResetHintEpoch,
-    /// Violates I8 (deletes are permanent): a node accepts frames that peers sent in outdated tombstone GC rounds.
+    /// Violates I8 (deletes are permanent): a node accepts frames that peers sent in outdated purge epochs.
     AcceptOldFrames,
     /// Deliberately violates I13 (pruning needs proof): a write copies version vector entries from the client's causal
     /// context without renewing their timestamps, so the entries can be pruned too early.

@@ -53,8 +53,8 @@ use self::peers::Peers;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum and maximum delay before a shard retries work that it must finish to complete a tombstone GC round. Within
-/// these bounds, the delay is half the time since the shard entered the round.
+/// Minimum and maximum delay before a shard retries work that it must finish to complete a purge epoch. Within these
+/// bounds, the delay is half the time since the shard entered the epoch.
 const PURGE_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
 /// The settings with which a shard is created.
@@ -116,8 +116,8 @@ pub(crate) struct ShardEnv {
     pub(crate) last_rpc_id: u64,
     pub(crate) purge: PurgeState,
     pub(crate) purge_epoch_entered_at: Instant,
-    /// Whether the shard has learned the cluster's current tombstone GC round. Until then, the GC state in `purge` is
-    /// not valid and the shard takes no part in replication.
+    /// Whether the shard has learned the cluster's current purge epoch. Until then, `purge` is not valid and the shard
+    /// takes no part in replication.
     pub(crate) admitted: bool,
     /// The range in which this node's wall clock agrees with those of most members.
     pub(crate) clock_bounds: ClockBounds,
@@ -187,14 +187,14 @@ impl ShardEnv {
         }
     }
 
-    /// Returns whether data sent in the tombstone GC round `label` is recent enough to use. Older data could resurrect
-    /// deleted values: I8 (deletes are permanent).
+    /// Returns whether data sent in the purge epoch `label` is recent enough to use. Older data could resurrect deleted
+    /// values: I8 (deletes are permanent).
     pub(crate) fn accepts_epoch(&self, label: PurgeEpoch) -> bool {
         self.admitted && (self.purge.epoch.accepts(label) || self.has_bug(InjectedBug::AcceptOldFrames))
     }
 
-    /// Rejects a request if the shard has yet to learn the current tombstone GC round, or if another member sent the
-    /// request in a round that is too old.
+    /// Rejects a request if the shard has yet to learn the current purge epoch, or if another member sent the request
+    /// in an epoch that is too old.
     pub(crate) fn check_purge_epoch(&mut self, header: &Header) -> Result<(), Failure> {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
@@ -216,7 +216,7 @@ impl ShardEnv {
         Err(Failure::new(FailureCode::Stale, message))
     }
 
-    /// Returns the time at which to retry a step that keeps this shard from completing the current tombstone GC round.
+    /// Returns the time at which to retry a step that keeps this shard from completing the current purge epoch.
     pub(crate) fn purge_retry_at(&self, now: Instant) -> Instant {
         now.after((now.since(self.purge_epoch_entered_at) / 2).clamp(PURGE_RETRY_DELAY.0, PURGE_RETRY_DELAY.1))
     }
@@ -268,7 +268,7 @@ impl ShardEnv {
             .with_purge_epoch(self.purge.epoch)
     }
 
-    /// Returns the frame header for a response, which identifies this node's partition layout and tombstone GC round.
+    /// Returns the frame header for a response, which identifies this node's partition layout and purge epoch.
     pub(crate) fn response_header(&self, kind: Kind, correlation: u64) -> Header {
         Header::new(kind, correlation, 0, self.view.layout.id()).with_purge_epoch(self.purge.epoch)
     }

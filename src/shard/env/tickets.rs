@@ -25,7 +25,7 @@ pub(crate) enum Ticket {
     Exchange(u64),
     /// A read of an item whose expired values or old tombstones are due for removal.
     Purge(u64),
-    /// Identifies a wait for the fsync that lets the shard report the given tombstone GC round as complete.
+    /// Identifies a wait for the fsync that lets the shard report the given purge epoch as complete.
     PurgeEpoch(PurgeEpoch),
     /// A read needed to redirect a hint whose target node no longer owns the partition. It fetches the local item or
     /// hint that will receive the data.

@@ -10,30 +10,30 @@ use quorate_protocol::version::{DueTimes, Siblings};
 
 use super::{ShardContext, ShardEvent, StoredItem};
 
-/// Maximum time that anti-entropy waits for a partition's old tombstones to be removed after the tombstone GC cutoff
+/// Maximum time that anti-entropy waits for a partition's old tombstones to be removed after the purge horizon
 /// advances. Without the wait, it would compare every tombstone that only one replica has removed so far. Without the
 /// limit, a backlog could hold up repair.
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Tracks which partitions may have expired values or old tombstones to remove, so that their on-disk expiry and
-/// tombstone GC indexes are read only when needed.
+/// Tracks which partitions may have expired values or old tombstones to remove, so that their on-disk expiry and purge
+/// indexes are read only when needed.
 #[derive(Debug, Default)]
 pub(crate) struct DueRows {
-    /// A lower bound on the timestamps in each partition's expiry index and tombstone GC index. An index without a
-    /// bound has no rows left to list.
+    /// A lower bound on the timestamps in each partition's expiry index and purge index. An index without a bound has
+    /// no rows left to list.
     bounds: BTreeMap<(DueIndex, PartitionId), u64>,
-    /// The rows added to the expiry and tombstone GC indexes since the last commit. Scans of those indexes cannot see
-    /// them yet.
+    /// The rows added to the expiry and purge indexes since the last commit. Scans of those indexes cannot see them
+    /// yet.
     uncommitted: Vec<(PartitionId, DueIndex, u64)>,
-    /// The partitions that may still have tombstones older than the current GC cutoff. Anti-entropy waits for them
+    /// The partitions that may still have tombstones older than the current purge horizon. Anti-entropy waits for them
     /// until `purge_deadline`.
     purging: BTreeSet<PartitionId>,
     purge_deadline: Instant,
 }
 
 impl DueRows {
-    /// Starts tracking a partition whose contents are unknown, so that both its expiry index and its tombstone GC index
-    /// are scanned.
+    /// Starts tracking a partition whose contents are unknown, so that both its expiry index and its purge index are
+    /// scanned.
     pub(super) fn add_partition(&mut self, partition: PartitionId) {
         self.bounds.extend(DueIndex::ALL.map(|index| ((index, partition), 0)));
     }
@@ -43,20 +43,19 @@ impl DueRows {
         self.uncommitted.retain(|(written, ..)| *written != partition);
     }
 
-    /// Records that a partition's expiry or tombstone GC index has a row at the timestamp `position`, so that a later
-    /// scan covers it.
+    /// Records that a partition's expiry or purge index has a row at the timestamp `position`, so that a later scan
+    /// covers it.
     pub(crate) fn lower_bound(&mut self, partition: PartitionId, index: DueIndex, position: u64) {
         let bound = self.bounds.entry((index, partition)).or_insert(position);
         *bound = position.min(*bound);
     }
 
-    /// Removes and returns the timestamp at which to start scanning a partition's expiry or tombstone GC index.
+    /// Removes and returns the timestamp at which to start scanning a partition's expiry or purge index.
     pub(crate) fn take_bound(&mut self, partition: PartitionId, index: DueIndex) -> Option<u64> {
         self.bounds.remove(&(index, partition))
     }
 
-    /// Returns the partitions that may have a row older than the timestamp `limit` in the given expiry or tombstone GC
-    /// index.
+    /// Returns the partitions that may have a row older than the timestamp `limit` in the given expiry or purge index.
     pub(crate) fn partitions_below(&self, index: DueIndex, limit: u64) -> impl Iterator<Item = PartitionId> {
         let is_due = move |(key, bound): &(&(DueIndex, PartitionId), &u64)| key.0 == index && **bound < limit;
         self.bounds.iter().filter(is_due).map(|((_, partition), _)| *partition)
@@ -80,7 +79,7 @@ impl DueRows {
 }
 
 impl ShardContext<'_> {
-    /// Returns the timestamp below which the data listed in the given expiry or tombstone GC index may be removed.
+    /// Returns the timestamp below which the data listed in the given expiry or purge index may be removed.
     pub(crate) fn due_limit(&self, index: DueIndex) -> u64 {
         match index {
             DueIndex::Expiry => self.expiry_cutoff().map_or(0, |cutoff| cutoff.as_millis() + 1),
@@ -106,8 +105,8 @@ impl ShardContext<'_> {
         DueIndex::ALL.into_iter().any(|index| index.position(due).is_some_and(|at| at < self.due_limit(index)))
     }
 
-    /// Rewrites this node's copy of an item if it has expired values or metadata older than the tombstone GC cutoff, in
-    /// order to remove them.
+    /// Rewrites this node's copy of an item if it has expired values or metadata older than the purge horizon, in order
+    /// to remove them.
     pub(crate) fn store_if_due(&mut self, partition: PartitionId, key: &ItemKey, stored: &StoredItem) {
         if self.is_due(stored.item.due_times()) {
             self.store(partition, key, Some(stored), stored.clone());
@@ -115,7 +114,7 @@ impl ShardContext<'_> {
     }
 
     /// Removes expired values from an item that is about to be stored, along with tombstones and other metadata older
-    /// than the tombstone GC cutoff. Returns whether anything was due for removal.
+    /// than the purge horizon. Returns whether anything was due for removal.
     pub(super) fn shrink(&mut self, stored: &mut StoredItem) -> bool {
         if !self.is_due(stored.item.due_times()) {
             return false;
@@ -133,7 +132,7 @@ impl ShardContext<'_> {
         true
     }
 
-    /// Updates an item's rows in the expiry and tombstone GC indexes, in the same atomic write batch as the item.
+    /// Updates an item's rows in the expiry and purge indexes, in the same atomic write batch as the item.
     pub(super) fn update_indexes(&mut self, partition: PartitionId, key: &ItemKey, before: DueTimes, after: DueTimes) {
         for index in DueIndex::ALL {
             let (before, after) = (index.position(before), index.position(after));

@@ -22,8 +22,8 @@ pub(crate) struct HintRead<A> {
     /// Whether any of the hints was unreadable.
     pub(crate) unreadable: bool,
     pub(crate) item: Siblings,
-    /// The tombstone GC round with which to label the merged hints. It starts as the current round and is lowered
-    /// whenever a hint from an older round is found.
+    /// The purge epoch with which to label the merged hints. It starts as the current epoch and is lowered whenever a
+    /// hint from an older epoch is found.
     pub(crate) epoch: PurgeEpoch,
     pub(crate) keys: Vec<ItemKey>,
 }

@@ -65,7 +65,7 @@ pub(crate) struct Hints {
     pub(super) targets: BTreeMap<PeerIndex, HintTarget>,
     /// The hints whose target does not own their partition.
     pub(super) orphans: OrphanHints,
-    /// The number of stored hints from each tombstone GC round, including hints whose target node no longer owns the
+    /// The number of stored hints from each purge epoch, including hints whose target node no longer owns the
     /// partition.
     by_epoch: BTreeMap<PurgeEpoch, u64>,
 }
@@ -219,7 +219,7 @@ impl Hints {
         Some(*peer)
     }
 
-    /// Returns the tombstone GC rounds with which the stored hints are labeled.
+    /// Returns the purge epochs with which the stored hints are labeled.
     pub(crate) fn epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
         self.by_epoch.keys().copied()
     }

@@ -202,10 +202,10 @@ impl ShardContext<'_> {
     }
 
     /// Replaces the local item `before` with `stored` in the next commit, and updates the log of recent writes, the
-    /// digest, expiry and tombstone GC indexes, and the Merkle tree.
+    /// digest, expiry and purge indexes, and the Merkle tree.
     ///
-    /// Expired values are removed first, as are tombstones and other metadata older than the tombstone GC cutoff. An
-    /// item that is then empty is not kept on disk.
+    /// Expired values are removed first, as are tombstones and other metadata older than the purge horizon. An item
+    /// that is then empty is not kept on disk.
     pub(crate) fn store(
         &mut self,
         partition: PartitionId,

@@ -34,8 +34,8 @@ pub(crate) struct LocalState {
     /// The partitions that are stored here, with their change logs.
     pub(super) partitions: BTreeMap<PartitionId, ChangeLog>,
     /// The generators of dots for new versions. Each partition has one generator for its items, keyed by `None`, and
-    /// one per tombstone GC round for its hints. An item's hints from different rounds are stored separately, so they
-    /// must not share an actor ID.
+    /// one per purge epoch for its hints. An item's hints from different epochs are stored separately, so they must not
+    /// share an actor ID.
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     /// The proposer ID in this node's ballots for each partition. It is replaced along with the actors.
     pub(super) proposers: BTreeMap<PartitionId, ActorId>,
@@ -46,7 +46,7 @@ pub(crate) struct LocalState {
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
     /// The peers, per partition, with which an anti-entropy exchange has completed while both nodes were in the current
-    /// tombstone GC round.
+    /// purge epoch.
     pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
     pub(super) due_rows: DueRows,
     pub(super) hints: Hints,
@@ -358,7 +358,7 @@ impl LocalState {
     }
 
     /// Returns whether the given partition has completed anti-entropy with the given peer while both nodes were in the
-    /// current tombstone GC round.
+    /// current purge epoch.
     pub(crate) fn is_repaired(&self, pair: ExchangePair) -> bool {
         self.repaired_in_epoch.contains(&pair)
     }

@@ -10,12 +10,12 @@ use crate::local::ShardContext;
 use crate::rebalance::Rebalancer;
 use crate::requests::RequestCoordinator;
 
-/// The state machine that decides when a shard has finished its part of a cluster-wide tombstone GC round. The shard
-/// must have repaired its partitions, drained the hints and requests of earlier rounds, and fsynced the result.
+/// The state machine that decides when a shard has finished its part of a purge epoch. The shard must have repaired its
+/// partitions, drained the hints and requests of earlier epochs, and fsynced the result.
 #[derive(Debug)]
 pub(crate) struct EpochConfirmation {
-    /// The condition that keeps the shard from completing the current tombstone GC round, or `None` once it has
-    /// completed the round.
+    /// The condition that keeps the shard from completing the current purge epoch, or `None` once it has completed the
+    /// epoch.
     pub(crate) blocker: Option<PurgeBlocker>,
     check_at: Option<Instant>,
 }
@@ -25,7 +25,7 @@ impl EpochConfirmation {
         Self { blocker: Some(PurgeBlocker::NotAdmitted), check_at: None }
     }
 
-    /// Restarts the completion checks for the tombstone GC round that the shard has just entered.
+    /// Restarts the completion checks for the purge epoch that the shard has just entered.
     pub(crate) fn handle_new_epoch(&mut self, now: Instant) {
         *self = Self { blocker: Some(PurgeBlocker::Pending), check_at: Some(now) };
     }
@@ -51,8 +51,8 @@ impl EpochConfirmation {
         }
     }
 
-    /// Marks the tombstone GC round `epoch` as complete on this shard, unless another round has begun. Called once the
-    /// anti-entropy repairs and hint deletions that the round requires are fsynced.
+    /// Marks `epoch` as complete on this shard, unless another epoch has begun. Called once the anti-entropy repairs
+    /// and hint deletions that the epoch requires are fsynced.
     pub(crate) fn handle_durable(&mut self, cx: &ShardContext<'_>, epoch: PurgeEpoch) {
         if epoch == cx.env().purge.epoch {
             self.blocker = None;

@@ -18,8 +18,8 @@ use quorate_protocol::types::{Instant, PartitionId};
 use crate::env::{Ticket, TicketTable};
 use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, ShardEvent, latch_full_error};
 
-/// Maximum number of expiry or tombstone GC index rows processed per tick. It is no less than the number of requests
-/// that one event-loop iteration can handle, so that cleanup keeps up with a saturated shard.
+/// Maximum number of expiry or purge index rows processed per tick. It is no less than the number of requests that one
+/// event-loop iteration can handle, so that cleanup keeps up with a saturated shard.
 const ROWS_PER_TICK: usize = 512;
 /// Maximum number of concurrent disk reads for removing expired values and old tombstones. These reads share a queue
 /// with client requests.
@@ -44,7 +44,7 @@ struct Row {
 struct IndexScan {
     partition: PartitionId,
     index: DueIndex,
-    /// The timestamp from which the expiry or tombstone GC index is being scanned.
+    /// The timestamp from which the expiry or purge index is being scanned.
     from: u64,
     /// The index key after which the cleanup scan continues, or `None` if no further rows are due for cleanup.
     after: Option<Bytes>,
@@ -55,7 +55,7 @@ struct IndexScan {
 /// The background state machine that removes a shard's expired values and purgeable tombstones.
 #[derive(Debug, Default)]
 pub(crate) struct Purger {
-    /// The expiry and tombstone GC indexes that the current cleanup pass has yet to scan.
+    /// The expiry and purge indexes that the current cleanup pass has yet to scan.
     queue: VecDeque<(PartitionId, DueIndex)>,
     scan: Option<IndexScan>,
     reads: TicketTable<Row>,
@@ -63,8 +63,7 @@ pub(crate) struct Purger {
 }
 
 impl Purger {
-    /// Handles an advance of the tombstone GC cutoff by scheduling a cleanup pass to start as soon as the current one
-    /// ends.
+    /// Handles an advance of the purge horizon by scheduling a cleanup pass to start as soon as the current one ends.
     pub(crate) fn handle_new_horizon(&mut self) {
         self.next_pass_at = Instant::default();
     }
@@ -99,8 +98,8 @@ impl Purger {
         self.continue_scan(cx);
     }
 
-    /// Processes some of the rows read from an expiry or tombstone GC index. When none is left, reads more rows or ends
-    /// the scan.
+    /// Processes some of the rows read from an expiry or purge index. When none is left, reads more rows or ends the
+    /// scan.
     fn continue_scan(&mut self, cx: &mut ShardContext<'_>) {
         let Some(scan) = &mut self.scan else { return };
         let (partition, index) = (scan.partition, scan.index);
@@ -133,8 +132,7 @@ impl Purger {
         self.scan.as_ref().is_some_and(|scan| scan.page == Some(id))
     }
 
-    /// Handles a page of rows read from an expiry or tombstone GC index, and queues those whose data is due for
-    /// removal.
+    /// Handles a page of rows read from an expiry or purge index, and queues those whose data is due for removal.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, page: Result<ItemPage, ReadError>) {
         let Some(scan) = &mut self.scan else { return };
         scan.page = None;

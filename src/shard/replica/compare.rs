@@ -39,7 +39,7 @@ struct PendingListing {
 enum ListingKind {
     /// The peer wants the keys and hashes of the items that may differ from its own.
     Diff(DiffRequest),
-    /// The peer wants complete items for a partition transfer. The field is the tombstone GC round in which they were
+    /// The peer wants complete items for a partition transfer. The field is the purge epoch in which they were
     /// requested, with which the reply is labeled.
     Records(PurgeEpoch),
 }

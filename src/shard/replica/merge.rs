@@ -118,7 +118,7 @@ impl ReplicaWriter {
     }
 
     /// Resumes merging a peer's item once the local copy has been read from disk, unless the request's deadline has
-    /// passed or its tombstone GC round or replica configuration is outdated.
+    /// passed or its purge epoch or replica configuration is outdated.
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,

@@ -147,8 +147,8 @@ impl ReplicaReader {
         Self::send_read_reply(cx, (source, correlation), (&hint_read.keys, hint_read.epoch), result);
     }
 
-    /// Answers a peer's read with the merged hints stored under `keys`. The reply carries the tombstone GC round of the
-    /// oldest hint, so that the peer does not treat the data as newer than it is.
+    /// Answers a peer's read with the merged hints stored under `keys`. The reply carries the purge epoch of the oldest
+    /// hint, so that the peer does not treat the data as newer than it is.
     fn send_read_reply(
         cx: &mut ShardContext<'_>,
         (source, correlation): (Source, u64),

@@ -229,7 +229,7 @@ impl InFlightRequests {
             .collect()
     }
 
-    /// Returns the purge epoch (tombstone GC round) of every coordinated and forwarded request.
+    /// Returns the purge epoch of every coordinated and forwarded request.
     pub(crate) fn purge_epochs(&self) -> impl Iterator<Item = PurgeEpoch> {
         let forwards = self.forwards.iter().map(|(_, forward)| forward.purge_epoch);
         self.operations.iter().map(|(_, operation)| operation.purge_epoch).chain(forwards)

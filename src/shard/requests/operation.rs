@@ -49,9 +49,9 @@ pub(crate) struct Operation {
     pub(crate) strictness: Strictness,
     /// Whether another node forwarded this request. A request is never forwarded a second time.
     pub(super) forwarded: bool,
-    /// The tombstone GC round in which the request started, lowered whenever the request reads data from an older
-    /// round. The hints that the request creates are labeled with this round. The node reports no later round while the
-    /// request is in flight.
+    /// The purge epoch in which the request started, lowered whenever the request reads data from an older epoch. The
+    /// hints that the request creates are labeled with this epoch. The node reports no later epoch while the request is
+    /// in flight.
     pub(super) purge_epoch: PurgeEpoch,
     pub(crate) arrived_at: Instant,
     /// The time at which the current read or replication phase began.
@@ -120,7 +120,7 @@ impl Operation {
         }
     }
 
-    /// Returns the tombstone GC round with which to label the hints that this request creates.
+    /// Returns the purge epoch with which to label the hints that this request creates.
     pub(super) fn hint_epoch(&self, env: &ShardEnv) -> PurgeEpoch {
         if env.has_bug(InjectedBug::ResetHintEpoch) { env.purge.epoch } else { self.purge_epoch }
     }
@@ -236,7 +236,7 @@ pub(crate) struct PutState {
     /// `is_pre_read_stale` uses the vectors to decide whether to repeat the read. The list is empty if no check is
     /// needed.
     pub(super) pre_read_vectors: Vec<VersionVector>,
-    /// The node's tombstone GC round when the put began its latest quorum read of the versions to replace.
+    /// The node's purge epoch when the put began its latest quorum read of the versions to replace.
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether `remote_item` includes the replies of a quorum of owners to the latest pre-read.
     pub(super) has_read_owners: bool,
@@ -244,8 +244,7 @@ pub(crate) struct PutState {
     pub(super) rechecked_after_delay: bool,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
-    /// Whether an earlier attempt of this write may have been sent. The put then leaves a retry deduplication receipt
-    /// in the item.
+    /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
     pub(super) is_repeat: bool,
     /// The dot, context token and live version count for the reply. Set once the write has a dot, whether newly minted
     /// or taken from an earlier attempt.
@@ -315,13 +314,13 @@ pub(crate) struct ReadState {
     pub(crate) contacted: SlotSet,
     /// The number of fallbacks that have been queried and have not replied.
     pub(super) fallbacks_pending: u8,
-    /// The time at which a sloppy-quorum put stops waiting for replies to the quorum read that precedes its write.
+    /// The time at which a sloppy-quorum put stops waiting for replies to its pre-read.
     pub(super) pre_read_deadline: Option<Instant>,
-    /// Whether the quorum read that precedes a put has timed out once and has contacted all remaining replicas.
+    /// Whether the pre-read has timed out once and has contacted all remaining replicas.
     pub(super) contacted_all: bool,
     /// Whether a hedge timer has fired, which means that the read is taking longer than usual.
     pub(super) is_slow: bool,
-    /// The item's version vector on each peer, as reported in the quorum read that precedes a put.
+    /// The item's version vector on each peer, as reported in the pre-read.
     ///
     /// The vectors are kept apart from `quorum`, because a later request for values can return newer versions from the
     /// same peer.
@@ -359,8 +358,8 @@ pub(crate) enum CoordinatorRole {
     Fallback,
 }
 
-/// Returns the tombstone GC round to assign to an incoming request. This is the local node's round, unless the request
-/// was forwarded with an older round in its header.
+/// Returns the purge epoch to assign to an incoming request. This is the local node's epoch, unless the request was
+/// forwarded with an older epoch in its header.
 fn request_epoch(env: &ShardEnv, header: &Header) -> PurgeEpoch {
     if header.forwarded() { header.purge_epoch.min(env.purge.epoch) } else { env.purge.epoch }
 }
@@ -414,7 +413,7 @@ pub(crate) struct ForwardedRequest {
     pub(crate) deadline: Instant,
     /// If `Sloppy`, this node may coordinate the request itself when no owner answers.
     pub(crate) strictness: Strictness,
-    /// The tombstone GC round in which the request reached this node.
+    /// The purge epoch in which the request reached this node.
     pub(super) purge_epoch: PurgeEpoch,
     /// Whether the request has been sent before, by this node or by the client. Any further attempt of a put is flagged
     /// as a possible retry.

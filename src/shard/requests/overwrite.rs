@@ -83,16 +83,16 @@ use super::validate::validate_item_limits;
 use crate::env::{InjectedBug, remaining_ms};
 use crate::local::ShardContext;
 
-/// The timeout of the quorum read that precedes a put, as a multiple of the timeout for a replica write. The read may
-/// have to wait for the disk.
+/// The timeout of the pre-read, as a multiple of the timeout for a replica write. The read may have to wait for the
+/// disk.
 const PRE_READ_TIMEOUT_FACTOR: u32 = 2;
-/// Caps the timeout of the quorum read that precedes a put at a quarter of the remaining time. The read can wait twice,
-/// and half of the time is reserved for replication.
+/// Caps the timeout of the pre-read at a quarter of the remaining time. The read can wait twice, and half of the time
+/// is reserved for replication.
 const PRE_READ_BUDGET_DIVISOR: u32 = 4;
-/// Minimum timeout of the quorum read that precedes a put.
+/// Minimum timeout of the pre-read.
 const PRE_READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-/// Sets the time at which a sloppy-quorum put stops waiting for replies to the quorum read that precedes its write.
+/// Sets the time at which a sloppy-quorum put stops waiting for replies to its pre-read.
 ///
 /// When the timer fires, `ReadCoordinator::on_pre_read_timeout` contacts all remaining replicas and waits once more.
 /// After that, the put continues with the replies it has. Does nothing for a strict put or a delete of the current
@@ -141,8 +141,8 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
         && matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 
-/// Returns whether the quorum read before a put is too old to prove that the put is not a retry. This is the case if
-/// the put would replace a version that a replica did not know when it replied.
+/// Returns whether the pre-read is too old to prove that the put is not a retry. This is the case if the put would
+/// replace a version that a replica did not know when it replied.
 ///
 /// After that reply, another attempt of the put may have been acknowledged and then overwritten by the unknown version.
 /// Applying the put again would lose that version.

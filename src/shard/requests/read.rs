@@ -277,8 +277,8 @@ impl ReadCoordinator {
         }
     }
 
-    /// Handles a replica's reply to the quorum read that precedes a put. The reply contains the replica's copy of the
-    /// item and, for retry detection, any earlier uses of the put's write ID.
+    /// Handles a replica's reply to the pre-read. The reply contains the replica's copy of the item and, for retry
+    /// detection, any earlier uses of the put's write ID.
     pub(super) fn handle_pre_read_reply(
         &mut self,
         replicator: &mut Replicator,
@@ -436,7 +436,7 @@ impl ReadCoordinator {
     /// The timer has three other uses:
     ///
     /// - It ends a put's attempt to fetch missing versions that the put's causal context covers.
-    /// - It enforces the deadline of the quorum read that precedes a put.
+    /// - It enforces the deadline of the pre-read.
     /// - It retries a slow request for values of which only the metadata has arrived.
     pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };

@@ -37,7 +37,7 @@ pub(super) fn validate_context(
 
 /// Rejects a put to an item whose version vector is about to become too large to decode.
 ///
-/// Tombstone GC also prunes old version vector entries, so this happens only if it has been stalled for a long time.
+/// Purging also prunes old version vector entries, so this happens only if it has been stalled for a long time.
 pub(super) fn validate_vector_size(item: &Siblings) -> Result<(), Failure> {
     let entries = item.vector().len();
     if entries < VECTOR_ENTRIES_WRITABLE {

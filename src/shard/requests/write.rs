@@ -201,23 +201,23 @@ pub(super) fn add_receipt(
     }
 }
 
-/// Raises a write's timestamp to the minimum that the current tombstone GC round allows, which is always a whole
-/// millisecond. An older timestamp could fall below the GC cutoff too soon and violate I8 (deletes are permanent).
+/// Raises a write's timestamp to the cut, which is always a whole millisecond. An older timestamp could fall below the
+/// purge horizon too soon and violate I8 (deletes are permanent).
 fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
     if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
 }
 
-/// Returns whether the coordinator's copy of an item includes every write that is older than the tombstone GC cutoff
-/// and has not been replaced.
+/// Returns whether the coordinator's copy of an item includes every write that is older than the purge horizon and has
+/// not been replaced.
 pub(super) fn has_all_history(cx: &ShardContext<'_>, operation: &Operation) -> bool {
     let partition = operation.partition;
     operation.role == CoordinatorRole::Owner && !cx.is_unverified(partition) && !cx.env().is_catching_up(partition)
 }
 
-/// Returns whether `item` holds, has replaced or has garbage-collected every version in a put's causal `context`.
+/// Returns whether `item` holds, has replaced or has purged every version in a put's causal `context`.
 ///
-/// The client's own previous write, `context.own`, is never assumed to be garbage-collected. This node may have lost
-/// it, and the put can replace it only after fetching its siblings.
+/// The client's own previous write, `context.own`, is never assumed to be purged. This node may have lost it, and the
+/// put can replace it only after fetching its siblings.
 pub(super) fn covers_context(
     cx: &ShardContext<'_>,
     operation: &Operation,

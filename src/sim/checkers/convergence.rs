@@ -99,8 +99,8 @@ pub(crate) fn pending_rebalance(sim: &SimCluster) -> Option<String> {
     None
 }
 
-/// Describes a stored item that tombstone GC should already have cleaned up, and the members that are delaying GC.
-/// Returns `None` if there is no such item.
+/// Describes a stored item that should already have been purged, and the members that delay it. Returns `None` if there
+/// is no such item.
 fn unpurged_item(sim: &SimCluster) -> Option<String> {
     sim.oracle.items.iter().find_map(|item| {
         item.owners.iter().find_map(|owner| {

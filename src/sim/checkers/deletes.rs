@@ -68,9 +68,7 @@ pub(crate) fn check_commit(
         item.apply_horizon(&unpruned, sim.purge.horizon, sim.now);
         if let Some(dot) = before.dots().find(|dot| !after.knows(*dot) && !item.is_forgotten(*dot)) {
             let (node, address) = (node_idx + 1, &item.address);
-            let message = format!(
-                "n{node} dropped {dot} of {address:?}, which the purge horizon (tombstone GC cutoff) has not passed"
-            );
+            let message = format!("n{node} dropped {dot} of {address:?}, which the purge horizon has not passed");
             return Err(Violation::new(Checker::Deletes, message));
         }
     }
@@ -82,8 +80,8 @@ pub(crate) fn check_commit(
     sim.oracle.check_duplicates_replaced(at, &before, &after)
 }
 
-/// Records a node's new tombstone GC state, and checks the disks for deleted versions that could reappear. An item is
-/// checked when the GC cutoff passes one of its writes. All items are checked when the node is allowed to start
+/// Records a node's new purge state, and checks the disks for deleted versions that could reappear. An item is checked
+/// when the purge horizon passes one of its writes. All items are checked when the node is allowed to start
 /// replicating.
 pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: PurgeState) {
     let node = &mut sim.nodes[usize::from(node_idx)];
@@ -105,7 +103,7 @@ pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: Pur
     }
 }
 
-/// Records which versions of an item its replicas may forget under the current tombstone GC cutoff.
+/// Records which versions of an item its replicas may forget under the current purge horizon.
 fn apply_horizon(sim: &mut SimCluster, at: usize) {
     let (copies, horizon) = (copies_of(sim, &sim.oracle.items[at]), sim.purge.horizon);
     let item = &mut sim.oracle.items[at];
@@ -115,8 +113,8 @@ fn apply_horizon(sim: &mut SimCluster, at: usize) {
     }
 }
 
-/// Returns the readable copies of an item, including hints, each with its node. Skips nodes that are too far behind in
-/// tombstone GC to replicate.
+/// Returns the readable copies of an item, including hints, each with its node. Skips nodes that are too many purge
+/// epochs behind to replicate.
 fn copies_of(sim: &SimCluster, item: &ItemHistory) -> Vec<(u16, Siblings)> {
     let nodes = (0..).zip(&sim.nodes).filter(|(_, node)| !is_fenced(sim, node));
     let copies = nodes.flat_map(|(node_idx, node)| {
@@ -127,8 +125,8 @@ fn copies_of(sim: &SimCluster, item: &ItemHistory) -> Vec<(u16, Siblings)> {
     copies.collect()
 }
 
-/// Returns whether a node is too many tombstone GC rounds behind to pass data on. Its disk is checked again if it is
-/// later allowed to replicate.
+/// Returns whether a node is too many purge epochs behind to pass data on. Its disk is checked again if it is later
+/// allowed to replicate.
 pub(super) fn is_fenced(sim: &SimCluster, node: &SimNode) -> bool {
     !sim.purge.epoch.accepts(node.purge_epoch)
 }
@@ -138,8 +136,8 @@ fn check_all_copies(sim: &SimCluster, at: usize) -> Result<(), Violation> {
     copies_of(sim, item).iter().try_for_each(|(holder, copy)| check_extinct(item, *holder, copy))
 }
 
-/// Checks that a version stored only in hints is never labeled with a later tombstone GC round than the one in which it
-/// was written. `hint_epoch` is the label of `copy`, or `None` if `copy` is a regular replica.
+/// Checks that a version stored only in hints is never labeled with a later purge epoch than the one in which it was
+/// written. `hint_epoch` is the label of `copy`, or `None` if `copy` is a regular replica.
 fn check_hint_age(
     sim: &mut SimCluster,
     at: usize,
@@ -169,8 +167,7 @@ fn check_extinct(item: &ItemHistory, node_idx: u16, copy: &Siblings) -> Result<(
         return Ok(());
     };
     let message = format!(
-        "n{} holds {} (write {}) of {:?}, although the write that replaced it is below the purge horizon \
-         (tombstone GC cutoff)",
+        "n{} holds {} (write {}) of {:?}, although the write that replaced it is below the purge horizon",
         node_idx + 1,
         version.dot,
         version.write_id,

@@ -58,12 +58,11 @@ pub(crate) struct ObservedVersion {
     /// The versions that replace this one, as indices into the item's history. A version is omitted as redundant if its
     /// context's version vector covers another version in this list.
     pub(crate) replaced_by: Vec<usize>,
-    /// Whether tombstone GC has advanced far enough that a replica may keep no trace of this version.
+    /// Whether the purge horizon has advanced far enough that a replica may keep no trace of this version.
     forgotten: bool,
     /// The timestamp from which this version counts as deleted or expired, or `Hlc::MAX` if it never does.
     end: Hlc,
-    /// The time from which no node may hold this version, because tombstone GC may erase the evidence that it was
-    /// replaced.
+    /// The time from which no node may hold this version, because purging may erase the evidence that it was replaced.
     extinct_at: Option<u64>,
 }
 
@@ -91,10 +90,9 @@ pub(crate) struct ItemHistory {
     pub(crate) vanished_on: Vec<u16>,
     /// Whether all durable copies of the item were on nodes that were destroyed and removed with `--accept-loss`.
     pub(crate) destroyed: bool,
-    /// The lowest timestamp in any copy of the item that the tombstone GC cutoff has not passed yet.
+    /// The lowest timestamp in any copy of the item that the purge horizon has not passed yet.
     pub(crate) oldest_stamp: Hlc,
-    /// For each version that has so far been stored only in hints, the purge epoch (tombstone GC round) in which it was
-    /// written.
+    /// For each version that has so far been stored only in hints, the purge epoch in which it was written.
     pub(crate) hinted_only: BTreeMap<Dot, PurgeEpoch>,
     /// The number of sessions that write the item, if all of them use read-modify-write. It bounds the sibling count.
     pub(crate) rmw_sessions: Option<usize>,
@@ -168,14 +166,14 @@ impl ItemHistory {
         self.version(dot).is_some_and(|observed| observed.forgotten)
     }
 
-    /// Returns whether tombstone GC required a replaced version to be gone from all nodes before `time`.
+    /// Returns whether purging required a replaced version to be gone from all nodes before `time`.
     pub(crate) fn was_extinct_at(&self, dot: Dot, time: u64) -> bool {
         self.version(dot).and_then(|observed| observed.extinct_at).is_some_and(|since| since < time)
     }
 
-    /// Updates an item's history for the tombstone GC cutoff `horizon`, given one replica's `copy` of the item. Marks
-    /// which versions a replica may now forget, and which must be gone from all nodes. Returns whether any version has
-    /// just been marked as required to be gone.
+    /// Updates an item's history for `horizon`, given one replica's `copy` of the item. Marks which versions a replica
+    /// may now forget, and which must be gone from all nodes. Returns whether any version has just been marked as
+    /// required to be gone.
     pub(crate) fn apply_horizon(&mut self, copy: &Siblings, horizon: Hlc, now: u64) -> bool {
         let mut has_changed = false;
         // A last-writer-wins version keeps replacing earlier ones by its timestamp, without a vector entry.
@@ -338,7 +336,7 @@ pub(crate) fn is_delete(version: &Version) -> bool {
     version.tombstone && version.expires_at == Expiry::NEVER
 }
 
-/// Returns the lowest timestamp in a replica's `copy` of an item that is not below the tombstone GC cutoff `horizon`.
+/// Returns the lowest timestamp in a replica's `copy` of an item that is not below `horizon`.
 pub(crate) fn oldest_stamp(copy: &Siblings, horizon: Hlc) -> Hlc {
     let entries = copy.vector().entries().iter().map(|entry| entry.stamp);
     let versions = copy.versions().iter().flat_map(|version| [version.hlc, end_of(version)]);

@@ -176,7 +176,7 @@ impl AdminWorkload {
     /// Destroys up to N nodes simultaneously, and removes them as an administrator would with `--dead --accept-loss`.
     ///
     /// Earlier writes may be lost. The cluster must still converge and preserve causality. It must not resurrect an
-    /// item whose tombstone was garbage-collected.
+    /// item whose tombstone was purged.
     pub(crate) fn accept_loss(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let (n, remaining) = (usize::from(sim.options.n), self.remaining_nodes(sim));
         let others = remaining.iter().map(|it| sim.index_of(it.node)).filter(|other| *other != node_idx);

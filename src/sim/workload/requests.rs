@@ -26,8 +26,8 @@ pub(super) const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// The maximum delay before a simulated client resends an already completed write to test deduplication, in
 /// milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
-/// The age, in tombstone GC rounds, at which the simulator stops delivering a client request. This models the rule that
-/// clients stop retrying within the tombstone grace period, `purge_after`. The limit is two rounds short of that
+/// The age, in purge epochs, at which the simulator stops delivering a client request. This models the rule that
+/// clients stop retrying within the tombstone grace period, `purge_after`. The limit is two epochs short of that
 /// period, so that the last attempt has time to execute.
 const RETRY_EPOCHS_MAX: u32 = QUIET_EPOCHS - 2;
 /// The special attempt number of a write that a simulated client resends after the write has completed or been

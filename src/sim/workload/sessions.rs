@@ -135,7 +135,7 @@ pub(crate) struct Workload {
     pub(crate) sessions: Vec<WorkloadSession>,
     pub(crate) operations: BTreeMap<u64, Operation>,
     pub(crate) started: u64,
-    /// The purge epoch (tombstone GC round) in which each operation began.
+    /// The purge epoch in which each operation began.
     pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
     /// The number of operations started by the simulated object store workload. These operations also count toward
     /// `started`.
