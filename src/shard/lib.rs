@@ -102,7 +102,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Creates a shard and loads the replica configurations and change logs of its partitions.
+    /// Creates a shard and loads the replica configurations and recent-writes logs of its partitions.
     ///
     /// The shard rejects requests until it is given a purge state by [`Shard::set_purge_state`].
     ///

@@ -21,9 +21,9 @@ pub(crate) struct BootRecord {
     pub(crate) clean: bool,
     /// Whether an fsync failed in the last process.
     pub(crate) fsync_failed: bool,
-    /// Whether a partition's log of recent writes is corrupt. The next process rebuilds the partition without that log,
+    /// Whether a partition's recent-writes log is corrupt. The next process rebuilds the partition without that log,
     /// and does not count toward read quorums until anti-entropy has repaired it.
-    pub(crate) change_log_lost: bool,
+    pub(crate) recent_writes_lost: bool,
     /// The file system identity of the data directory. A copy of the directory has a different one.
     pub(crate) dir_identity: u32,
     pub(crate) boot_state: Option<BootState>,

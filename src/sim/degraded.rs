@@ -97,7 +97,7 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
                     node.disk.index_matches_records(partition) && tree_matches_disk(sim, at, partition)
                 })
         };
-    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.change_log_lost || node.restore_loop.is_some();
+    let will_lose_more = node.disk.fail_sync || node.disk.boot_record.recent_writes_lost || node.restore_loop.is_some();
     // A node that was declared dead may still be running, but its copies are about to be lost.
     let will_lose_more = will_lose_more || sim.declared_dead.map(usize::from) == Some(at);
     !node.is_unverified() && node.purge_epoch == sim.purge.epoch && !will_lose_more && (!node.corrupt || is_intact())

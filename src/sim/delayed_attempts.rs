@@ -1,7 +1,7 @@
-//! Options under which an attempt of a write often arrives after the change log has dropped that write.
+//! Options under which an attempt of a write often arrives after the recent-writes log has dropped that write.
 //!
 //! This needs several conditions that independent draws rarely combine: strict context-free writes to few keys, a short
-//! change log, and faults that delay or strand an attempt while another one succeeds.
+//! recent-writes log, and faults that delay or strand an attempt while another one succeeds.
 
 use crate::options::{Fault, SimOptions};
 use crate::rng::SimRng;

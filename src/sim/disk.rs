@@ -11,8 +11,8 @@
 //! Lookups of item headers hit the cache at random. The cache may still hold the intact header of a corrupt record
 //! whose value can no longer be read.
 //!
-//! Odd-numbered partitions delete trimmed change log entries in groups, as the real store does, so a restarted process
-//! finds some of those entries again.
+//! Odd-numbered partitions delete trimmed recent-writes log entries in groups, as the real store does, so a restarted
+//! process finds some of those entries again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::ops::Bound;
@@ -22,7 +22,7 @@ use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
     Batch, DigestRange, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup,
     MapCursor, Mutation, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage,
-    ScrubRange, Storage, change_sequence, hint_prefix, is_in_hints_family, replica_config_key, verified_header,
+    ScrubRange, Storage, hint_prefix, is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
@@ -33,7 +33,7 @@ use crate::bugs::SimBug;
 use crate::input::ShardInput;
 use crate::rng::SimRng;
 
-/// The number of trimmed change log entries that are deleted together.
+/// The number of trimmed recent-writes log entries that are deleted together.
 const LOG_TRIM_BATCH: u64 = 16;
 
 /// The page limits of index listings and scrubs in odd-numbered partitions. No run has enough items to fill real pages.
@@ -175,11 +175,11 @@ impl SimDisk {
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
         let mut mutations = Vec::with_capacity(batch.mutations.len());
         for Mutation { partition, key, value } in batch.mutations {
-            match change_sequence(&key).filter(|_| value.is_none() && partition.as_u16() % 2 == 1) {
+            match log_entry_sequence(&key).filter(|_| value.is_none() && partition.as_u16() % 2 == 1) {
                 None => mutations.push(Mutation { partition, key, value: value.as_ref().map(copy) }),
                 Some(trimmed) if trimmed % LOG_TRIM_BATCH == 0 => {
                     let log =
-                        self.committed.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::Change));
+                        self.committed.get(&partition).into_iter().flat_map(|map| rows_of_kind(map, KeyKind::LogEntry));
                     let old = log.map(|(old, _)| old).take_while(|old| **old <= key);
                     mutations.extend(old.map(|old| Mutation { partition, key: old.clone(), value: None }));
                 }
@@ -486,10 +486,10 @@ impl SimDisk {
         true
     }
 
-    /// Corrupts a hint, a stored Merkle tree or a partition's log of recent writes. Log corruption is simulated by
+    /// Corrupts a hint, a stored Merkle tree or a partition's recent-writes log. Log corruption is simulated by
     /// deleting both the log and the tree, because the real store would rebuild the partition from its items alone.
     pub(crate) fn corrupt_state(&mut self, rng: &mut SimRng) -> bool {
-        let kinds = [KeyKind::Change, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
+        let kinds = [KeyKind::LogEntry, KeyKind::Tree, KeyKind::Hint].map(|kind| kind as u8);
         let has_kind = |key: &&Bytes| key.first().is_some_and(|kind| kinds.contains(kind));
         let rows =
             self.committed.iter().flat_map(|(at, map)| map.keys().filter(has_kind).map(|key| (*at, key.clone())));
@@ -498,9 +498,9 @@ impl SimDisk {
             return false;
         }
         let (partition, key) = rows[rng.index(rows.len())].clone();
-        if key[0] == KeyKind::Change as u8 {
+        if key[0] == KeyKind::LogEntry as u8 {
             self.retain(partition, |key| key[0] == KeyKind::Hint as u8 || !kinds.contains(&key[0]));
-            self.boot_record.change_log_lost = true;
+            self.boot_record.recent_writes_lost = true;
             return true;
         }
         let Some(record) = self.stored(partition, &key) else { return false };
@@ -516,7 +516,7 @@ impl SimDisk {
     pub(crate) fn corrupt_checkpoints(&mut self, rng: &mut SimRng) {
         for partition in self.created_partitions.clone() {
             let Some(map) = self.committed.get(&partition).filter(|_| rng.chance(100_000)) else { continue };
-            let kind = rng.pick(&[KeyKind::Tree, KeyKind::Tree, KeyKind::Change]);
+            let kind = rng.pick(&[KeyKind::Tree, KeyKind::Tree, KeyKind::LogEntry]);
             let Some((key, record)) = rows_of_kind(map, kind).next_back() else { continue };
             let (key, mut corrupt) = (key.clone(), record.to_vec());
             if kind == KeyKind::Tree && rng.chance(500_000) {
@@ -579,7 +579,7 @@ impl SimDisk {
     }
 
     fn overwrite(&mut self, partition: PartitionId, key: &Bytes, record: &Bytes) {
-        if ![KeyKind::Change, KeyKind::Tree, KeyKind::Hint].iter().any(|kind| key[0] == *kind as u8) {
+        if ![KeyKind::LogEntry, KeyKind::Tree, KeyKind::Hint].iter().any(|kind| key[0] == *kind as u8) {
             self.altered_partitions.insert(partition);
         }
         if let Some(before) = self.stored(partition, key).cloned() {
@@ -655,7 +655,7 @@ impl ShardDisk<'_> {
     fn stored_tree(&self, record: &Bytes, map: &BTreeMap<Bytes, Bytes>) -> Bytes {
         let stamped = MerkleTree::from_record(record).filter(|_| self.bug == Some(SimBug::UseStaleTree));
         let Some((tree, stamp)) = stamped else { return record.clone() };
-        let newest = rows_of_kind(map, KeyKind::Change).next_back().and_then(|(key, _)| change_sequence(key));
+        let newest = rows_of_kind(map, KeyKind::LogEntry).next_back().and_then(|(key, _)| log_entry_sequence(key));
         let sequence = newest.unwrap_or(stamp.sequence);
         tree.to_record(TreeMetadata { sequence, ..stamp }).expect("a stored tree is complete")
     }
@@ -730,12 +730,13 @@ impl Storage for ShardDisk<'_> {
     fn load(&mut self, partition: PartitionId) -> Result<PartitionImage, ReadError> {
         let Some(map) = self.disk.committed.get(&partition) else { return Ok(PartitionImage::default()) };
         let entry = |(key, value): (&Bytes, &Bytes)| {
-            let sequence = change_sequence(key);
-            let sequence = sequence.ok_or_else(|| ReadError("change log key has no sequence number".to_owned()))?;
+            let sequence = log_entry_sequence(key);
+            let sequence =
+                sequence.ok_or_else(|| ReadError("recent-writes log key has no sequence number".to_owned()))?;
             Ok((sequence, value.clone()))
         };
         Ok(PartitionImage {
-            log: rows_of_kind(map, KeyKind::Change).map(entry).collect::<Result<_, ReadError>>()?,
+            log: rows_of_kind(map, KeyKind::LogEntry).map(entry).collect::<Result<_, ReadError>>()?,
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.stored_tree(record, map)),
             scrub_progress: map.get([KeyKind::ScrubProgress as u8].as_slice()).cloned(),
             transfer_progress: map.get([KeyKind::TransferProgress as u8].as_slice()).cloned(),
@@ -752,11 +753,11 @@ mod tests {
     #[test]
     fn power_loss_does_not_restore_discarded_state() {
         let (mut disk, partition) = (SimDisk::new(), PartitionId::new(0));
-        let keys = [KeyKind::Change, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
+        let keys = [KeyKind::LogEntry, KeyKind::Tree].map(|kind| Bytes::from(vec![kind as u8]));
         let write = |key: &Bytes| Mutation { partition, key: key.clone(), value: Some(Bytes::from_static(b"state")) };
         disk.commit(Batch { mutations: keys.iter().map(write).collect(), ..Batch::default() });
         let mut rng = SimRng::new(0, "corruption");
-        while !disk.boot_record.change_log_lost {
+        while !disk.boot_record.recent_writes_lost {
             disk.corrupt_state(&mut rng);
         }
         disk.lose_power(disk.pending());

@@ -51,7 +51,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) -> DiskOrigin {
     let (kernel_boot, boot_record) = (node.kernel_boot, &mut node.disk.boot_record);
     let before = boot_record.boot_state;
     let wal_corrupt = std::mem::take(&mut boot_record.wal_corrupt) && bug != Some(SimBug::IgnoreWalCorruption);
-    if std::mem::take(&mut boot_record.change_log_lost) || wal_corrupt {
+    if std::mem::take(&mut boot_record.recent_writes_lost) || wal_corrupt {
         let lost = Bytes::from_static(Verification::Lost.as_str().as_bytes());
         boot_record.records.put(EpochRecordKind::Verification, lost);
     }

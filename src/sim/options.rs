@@ -63,7 +63,7 @@ pub struct SimOptions {
     pub durability: Durability,
     /// The maximum size of the hints that a shard stores for one target node, in bytes.
     pub hint_bytes_max: u64,
-    /// The maximum size of a partition's change log, in bytes.
+    /// The maximum size of a partition's recent-writes log, in bytes.
     pub log_bytes_max: usize,
     /// The interval at which nodes try to report that they have completed a purge epoch, in milliseconds. No epoch can
     /// be shorter.
@@ -137,7 +137,7 @@ pub struct LoadOptions {
     /// The probability that a write has a caller-chosen ID and is retried long after its reply, in parts per million.
     pub late_retries: u32,
     /// Whether a write's first attempt leaves no deduplication entry in the item. Replicas can then recognize a much
-    /// later retry only from their logs of recent writes.
+    /// later retry only from their recent-writes logs.
     pub retries_need_log: bool,
     /// The probability that a simulated client incorrectly reuses a write ID for a different value, in parts per
     /// million.
@@ -301,7 +301,7 @@ pub enum Fault {
     CloneNode,
     /// A bit flips in the causality metadata of a stored item, such as its version vector.
     CorruptHeader,
-    /// A change log, a stored Merkle tree or a hint is corrupted.
+    /// A recent-writes log, a stored Merkle tree or a hint is corrupted.
     CorruptState,
     /// An administrator commits a new layout, which moves partitions.
     ChangeLayout,
@@ -555,8 +555,8 @@ impl SimOptions {
     /// Returns whether the simulation guarantees that a read quorum has a record of every acknowledged write, and that
     /// every strict-quorum read either hears from R replicas or times out.
     ///
-    /// This requires that no fault is injected and no replica trims its log of recent writes. Frames may still be
-    /// delayed or lost.
+    /// This requires that no fault is injected and no replica trims its recent-writes log. Frames may still be delayed
+    /// or lost.
     #[must_use]
     pub(crate) fn quorums_remember_writes(&self) -> bool {
         let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.clock_skew_ms_max >= RETRY_WINDOW_MS;

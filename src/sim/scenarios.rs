@@ -116,7 +116,8 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             // The corrupt copy must hold a write that reached no other owner.
             (options.nodes, options.initial_nodes, options.shards, options.network.loss) = (3, 3, vec![1; 3], 300_000);
         }
-        // Forwarded attempts that arrive after a later attempt has been acknowledged and has left the change logs.
+        // Forwarded attempts that arrive after a later attempt has been acknowledged and has left the recent-writes
+        // logs.
         InjectedBug::OmitReceipts | InjectedBug::AcceptFirstAttemptReply => {
             with_stragglers(options, &[], 200_000);
             (options.nodes, options.initial_nodes, options.shards) = (6, 6, vec![1; 6]);

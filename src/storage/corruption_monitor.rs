@@ -74,7 +74,8 @@ impl CorruptionMonitor {
         let Some(handle) = database.cf_handle(name) else { return };
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        // Otherwise the iterator would skip trimmed change log entries (see `cf_writer`), which a compaction does read.
+        // Otherwise the iterator would skip trimmed recent-writes log entries (see `cf_writer`), which a compaction
+        // does read.
         #[expect(deprecated, reason = "deprecated as an optimization, but it is the only way to read every block")]
         options.set_ignore_range_deletions(true);
         let mut iter = database.iter_total_order(&handle, options);

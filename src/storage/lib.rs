@@ -1,6 +1,6 @@
 //! A node's storage engine: one RocksDB database with a column family per partition.
 //!
-//! A shard needs few operations: look up an item without blocking, list item keys, load a partition's change
+//! A shard needs few operations: look up an item without blocking, list item keys, load a partition's recent-writes
 //! log, and commit a turn as one batch. This crate provides them, and implements `quorate_protocol::replica::Storage`.
 //!
 //! # Data directory
@@ -62,7 +62,7 @@
 //! | `tuning`, `column_family` | RocksDB options, and the names and format versions of column families |
 //! | `meta`, `hints` | The `meta` and `hints` column families |
 //! | `shard`, `callbacks` | A shard's access to storage, and its completion callbacks |
-//! | `cf_writer` | Writes to one column family, and trimming of change logs |
+//! | `cf_writer` | Writes to one column family, and trimming of recent-writes logs |
 //! | `item_cache` | The per-shard cache of recently used items |
 //! | `read_pool` | Threads for reads that may block on the disk |
 //! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |

@@ -201,7 +201,8 @@ fn has_incomplete_blob_file(database: &Database, name: CfName) -> bool {
     found.is_some()
 }
 
-/// Checks that the rows that a shard loads at startup are free of corruption: a partition's change log, or all hints.
+/// Checks that the rows that a shard loads at startup are free of corruption: a partition's recent-writes log, or all
+/// hints.
 ///
 /// Checking in advance allows a corrupt column family to be rebuilt, whereas a shard that found the corruption could
 /// only stop the node. The shard's later read of the same rows is served from memory.
@@ -209,7 +210,7 @@ fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     let (from, until) = match name {
         CfName::Meta => return true,
         CfName::Hints => (KeyKind::Hint as u8, KeyKind::KeyHint as u8 + 1),
-        CfName::Partition(_) => (KeyKind::Change as u8, KeyKind::Change as u8 + 1),
+        CfName::Partition(_) => (KeyKind::LogEntry as u8, KeyKind::LogEntry as u8 + 1),
     };
     let Some(handle) = database.cf_handle(name) else { return true };
     let mut options = ReadOptions::default();

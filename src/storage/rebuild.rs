@@ -38,9 +38,9 @@
 //! A corrupt blob fails the iterator in the same way, but hides only its own key. The staged files contain the readable
 //! blobs inline, and later compactions move them to blob files again.
 //!
-//! Only the items of a partition with gaps are kept. Its change log and Merkle tree describe lost writes, so it starts
-//! as a new replica that anti-entropy completes. All indexes are derived from the items again. An old digest index
-//! would hide the loss from anti-entropy, and a tombstone without a purge index row would never be purged.
+//! Only the items of a partition with gaps are kept. Its recent-writes log and Merkle tree describe lost writes, so it
+//! starts as a new replica that anti-entropy completes. All indexes are derived from the items again. An old digest
+//! index would hide the loss from anti-entropy, and a tombstone without a purge index row would never be purged.
 //!
 //! # Limitations
 //!

@@ -27,7 +27,7 @@ use std::sync::mpsc::Sender;
 use bytes::Bytes;
 use quorate_protocol::replica::{
     Batch, DigestRange, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError,
-    ReadId, RecordDigest, ScanRange, ScrubRange, Storage, change_sequence, is_in_hints_family,
+    ReadId, RecordDigest, ScanRange, ScrubRange, Storage, is_in_hints_family, log_entry_sequence,
 };
 use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
@@ -362,10 +362,10 @@ impl Storage for ShardStorage<'_> {
         let tree = database.db().get_pinned_cf(&writer.handle, [KeyKind::Tree as u8]);
         // An unreadable Merkle tree is not an error, because it can be rebuilt from the items.
         let tree = tree.transpose().map(|read| read.map(|record| Bytes::copy_from_slice(&record)).unwrap_or_default());
-        let rows = rows_of_kind(database, name, &writer.handle, KeyKind::Change)?;
+        let rows = rows_of_kind(database, name, &writer.handle, KeyKind::LogEntry)?;
         let sequence = |key: &[u8]| {
-            change_sequence(key)
-                .ok_or_else(|| ReadError(format!("invalid change log key length {}; expected 9", key.len())))
+            log_entry_sequence(key)
+                .ok_or_else(|| ReadError(format!("invalid recent-writes log key length {}; expected 9", key.len())))
         };
         let log: Result<_, ReadError> = rows.into_iter().map(|(key, entry)| Ok((sequence(&key)?, entry))).collect();
         let transfer_cursor = database.db().get_pinned_cf(&writer.handle, [KeyKind::TransferProgress as u8]);

@@ -149,7 +149,7 @@ impl Tuning {
         table.set_cache_index_and_filter_blocks(true);
         // A file's whole filter has hundreds of kilobytes, which every miss would read again. Split filters and indexes
         // into small blocks, and pin only the list of those blocks, which is under 1% of their size. Blocks that cover
-        // rows without lookups, such as the change log, then need not stay in the cache either.
+        // rows without lookups, such as the recent-writes log, then need not stay in the cache either.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         table.set_metadata_block_size(BLOCK_BYTES / 2);

@@ -1,4 +1,5 @@
-//! Tests of disk corruption. They overwrite parts of the items, change logs or hints in a stopped node's database.
+//! Tests of disk corruption. They overwrite parts of the items, recent-writes logs or hints in a stopped node's
+//! database.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -139,17 +140,17 @@ fn put_with_write_id(http: &HttpClient, target: &str, key: usize) {
     written.expect(200);
 }
 
-/// Regression test: a node with a corrupt change log failed its first start with a disk error. Only a second start,
-/// such as systemd's restart, succeeded, because the first had recorded the corruption.
+/// Regression test: a node with a corrupt recent-writes log failed its first start with a disk error. Only a second
+/// start, such as systemd's restart, succeeded, because the first had recorded the corruption.
 #[test]
-fn node_with_a_corrupt_change_log_starts_on_the_first_attempt() {
+fn node_with_a_corrupt_recent_writes_log_starts_on_the_first_attempt() {
     let mut cluster = TestCluster::start(ClusterOptions::DEFAULT_RING);
     let items = 0..200;
     for key in items.clone() {
         put_with_write_id(&cluster.http(key % 3), &format!("{}?w=3", item_path("sst", &key.to_string())), key);
     }
     stop(&mut cluster, 1);
-    // A write ID occurs in its item record and again in the change log, which sorts after all items.
+    // A write ID occurs in its item record and again in the recent-writes log, which sorts after all items.
     let mut corrupted = 0;
     for path in tables(&cluster, "n2") {
         // Limit the count: each file is rebuilt before the node serves, which can take seconds on a busy disk.
@@ -167,13 +168,16 @@ fn node_with_a_corrupt_change_log_starts_on_the_first_attempt() {
             corrupted += 1;
         }
     }
-    assert!(corrupted > 10, "too few change logs found: {corrupted}");
+    assert!(corrupted > 10, "too few recent-writes logs found: {corrupted}");
 
     cluster.start_node(1);
     cluster.wait_all_ready();
     cluster.assert_running(&[0, 1, 2]);
     let log = cluster.nodes[1].log();
-    println!("{corrupted} change logs corrupted, {} rebuilt", log.matches("rebuilt a corrupt column family").count());
+    println!(
+        "{corrupted} recent-writes logs corrupted, {} rebuilt",
+        log.matches("rebuilt a corrupt column family").count()
+    );
     assert!(log.contains("rebuilt a corrupt column family"), "{log}");
     for http in cluster.http_clients() {
         for key in items.clone() {

@@ -76,9 +76,9 @@ fn read(cluster: &TestCluster, node: usize, r: usize) -> HttpResponse {
     })
 }
 
-/// Makes owners of [`ITEM`] forget its write IDs. Their clocks jump by 20 minutes, which is more than the change
+/// Makes owners of [`ITEM`] forget its write IDs. Their clocks jump by 20 minutes, which is more than the recent-writes
 /// log keeps, and then each write to the partition trims a few entries.
-fn expire_change_logs(cluster: &mut TestCluster, owners: &[usize]) {
+fn expire_recent_writes(cluster: &mut TestCluster, owners: &[usize]) {
     for node in owners {
         cluster.nodes[*node].signal(Signal::USR1);
     }
@@ -88,8 +88,8 @@ fn expire_change_logs(cluster: &mut TestCluster, owners: &[usize]) {
 }
 
 /// The first put is forwarded to an owner that does not reply, and then to another one. The first owner receives its
-/// copy of the request after the second put, when the change logs no longer contain the write. A pause of that owner
-/// has the same effect, but only if it reads its connections in a certain order.
+/// copy of the request after the second put, when the recent-writes logs no longer contain the write. A pause of that
+/// owner has the same effect, but only if it reads its connections in a certain order.
 #[test]
 fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     let mut cluster = ProxiedCluster::start_with(|cluster| (0..5).for_each(|node| set_clock(cluster, node, 0)));
@@ -106,7 +106,7 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
     cluster.proxy.cut_one_way(&ProxiedCluster::peers(&[forwarder]), &ProxiedCluster::peers(&[first]));
     http.put(&format!("{STRICT_ITEM}&w=3&timeout_ms=10000"), None, b"v1").expect(200);
     cluster.http(second).put(&format!("{STRICT_ITEM}&w=3"), None, b"v2").expect(200);
-    expire_change_logs(&mut cluster, &owners);
+    expire_recent_writes(&mut cluster, &owners);
     cluster.proxy.heal();
 
     // The stream is ordered, so the late request arrives before this one.
@@ -116,7 +116,7 @@ fn forwarded_put_that_arrives_late_does_not_undo_a_newer_put() {
 }
 
 #[test]
-fn attempts_older_than_the_change_log_undo_no_delete_or_put() {
+fn attempts_older_than_the_recent_writes_log_undo_no_delete_or_put() {
     let mut cluster = start(3, "1h");
     let write_id = [("quorate-write-id", "000000000000000000000000000000a1")];
     // The first attempt is stranded on n1.
@@ -130,7 +130,7 @@ fn attempts_older_than_the_change_log_undo_no_delete_or_put() {
     cluster.http(1).request("PUT", STRICT_ITEM, &write_id, b"old").expect(200);
     cluster.http(1).request("DELETE", STRICT_ITEM, &[], &[]).expect(200);
 
-    expire_change_logs(&mut cluster, &[1, 2]);
+    expire_recent_writes(&mut cluster, &[1, 2]);
     set_clock(&mut cluster, 0, 20 * 60);
     cluster.start_node(0);
     cluster.wait_all_ready();

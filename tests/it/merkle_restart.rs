@@ -1,4 +1,4 @@
-//! Merkle trees are recovered from their checkpoints and the change logs after a crash.
+//! Merkle trees are recovered from their checkpoints and the recent-writes logs after a crash.
 
 use crate::support::cluster::{ClusterOptions, TestCluster};
 use crate::support::http::item_path;

@@ -1,7 +1,7 @@
-//! The checkpoint of a Merkle tree: its leaves and usage as of one entry of the change log.
+//! The checkpoint of a Merkle tree: its leaves and usage as of one entry of the recent-writes log.
 //!
 //! ```text
-//!   format u8 = 2 | partition u16 | partition bits u8 | change log sequence u64
+//!   format u8 = 2 | partition u16 | partition bits u8 | recent-writes log sequence u64
 //!   | leaf count u16 | (leaf u16 | nonzero sum u64)*, ascending | usage | checksum u64 (XXH3-64)
 //! ```
 //!
@@ -18,14 +18,14 @@ const FORMAT: u8 = 2;
 const CHECKSUM_BYTES: usize = 8;
 
 /// The metadata saved with a Merkle tree that identifies the data it describes: the partition and the position in that
-/// partition's log of recent writes.
+/// partition's recent-writes log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TreeMetadata {
     /// The partition number.
     pub partition: u16,
     /// The number of key hash bits that select a partition, which determines how keys map to leaves.
     pub partition_bits: u8,
-    /// The sequence number of the newest entry in the partition's change log.
+    /// The sequence number of the newest entry in the partition's recent-writes log.
     pub sequence: u64,
 }
 
@@ -81,7 +81,7 @@ impl MerkleTree {
         Some((Self::ready(sums, PartitionUsage::from_record(body)?), metadata))
     }
 
-    /// Applies the encoded [`TreeDelta`]s of a change log entry. Returns `None` if they are malformed.
+    /// Applies the encoded [`TreeDelta`]s of a recent-writes log entry. Returns `None` if they are malformed.
     #[must_use]
     pub fn replay(mut self, mut deltas: &[u8]) -> Option<Self> {
         while !deltas.is_empty() {

@@ -1,4 +1,4 @@
-//! The effect of one write on a Merkle tree, and its encoding in the change log.
+//! The effect of one write on a Merkle tree, and its encoding in the recent-writes log.
 //!
 //! ```text
 //!   leaf u16 | hash u64 | (items i8 | live items i8 | bytes i32 | table length u8 | table)?

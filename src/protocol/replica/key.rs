@@ -3,7 +3,7 @@
 //! ```text
 //!   item               01 | hash u64 | table 00 | esc(key) 00 00 | esc(sort key) 00 00
 //!   scrub progress     02
-//!   change log         03 | sequence u64
+//!   recent-writes log  03 | sequence u64
 //!   tree checkpoint    04
 //!   value chunk        05 | ..   (reserved)
 //!   quarantined item   06 | item key without its first byte
@@ -38,8 +38,8 @@ pub enum KeyKind {
     Item = 1,
     /// The time of the partition's last scrub and the position of the current one.
     ScrubProgress = 2,
-    /// An entry of the log of recent writes that a replica keeps to recognize retries.
-    Change = 3,
+    /// An entry of the recent-writes log.
+    LogEntry = 3,
     /// The checkpoint of the Merkle tree.
     Tree = 4,
     /// A chunk of a large value (reserved).

@@ -1,17 +1,17 @@
-//! The on-disk state of a replica: storage keys, the change log and the interface to the storage engine (Dynamo 4.5).
+//! The on-disk state of a replica: storage keys, the recent-writes log and the interface to the storage engine (Dynamo
+//! 4.5).
 
 mod actors;
-mod change_log;
 mod copy;
 mod digest_index;
 pub mod inspection;
 mod key;
 mod listing;
 mod page;
+mod recent_writes;
 mod storage;
 
 pub use actors::DotIssuer;
-pub use change_log::{ChangeLog, LOG_BYTES_MAX, RETRY_WINDOW_MS, change_key, change_sequence};
 pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
 pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor, ScrubPage, ScrubRange};
 pub use key::{
@@ -22,6 +22,7 @@ pub use listing::{
     KeysCursor, Listing, ListingStep, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum, scan_quorum,
 };
 pub use page::{PageBuilder, RangePage, RangeRow};
+pub use recent_writes::{LOG_BYTES_MAX, RETRY_WINDOW_MS, RecentWrites, log_entry_key, log_entry_sequence};
 pub use storage::{
     Batch, HEADER_THRESHOLD_BYTES, HintPage, HintRange, ItemPage, ItemRange, KeyRange, Lookup, Mutation,
     PartitionImage, RANGE_ROWS_MAX, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, Storage,

@@ -166,11 +166,11 @@ pub struct KeyRange {
 /// The maximum number of rows in a range page, including deleted items. Reading them takes a few milliseconds.
 pub const RANGE_ROWS_MAX: usize = 4096;
 
-/// A partition's committed metadata, loaded at startup: change log, Merkle tree and transfer progress.
+/// A partition's committed metadata, loaded at startup: recent-writes log, Merkle tree and transfer progress.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionImage {
-    /// The change log entries in ascending order. Recently trimmed entries may reappear, because the storage may defer
-    /// deleting the oldest entries until it has many.
+    /// The recent-writes log entries in ascending order. Recently trimmed entries may reappear, because the storage may
+    /// defer deleting the oldest entries until it has many.
     pub log: Vec<(u64, Bytes)>,
     /// The checkpoint of the Merkle tree, if there is one. It is empty if it cannot be read.
     pub tree: Option<Bytes>,

@@ -1,4 +1,4 @@
-//! Tests of the dot issuer, the change log and the verification of copies.
+//! Tests of the dot issuer, the recent-writes log and the verification of copies.
 
 use bytes::Bytes;
 
@@ -38,7 +38,7 @@ fn version(dot: Dot, write_id: u128) -> Version {
     }
 }
 
-/// A fake disk that stores one partition's change log.
+/// A fake disk that stores one partition's recent-writes log.
 #[derive(Default)]
 struct Disk {
     image: PartitionImage,
@@ -95,14 +95,14 @@ fn dot_is_never_minted_below_what_the_item_claims() {
 
 #[test]
 fn retry_finds_its_write_in_the_log_until_the_window_ends() {
-    let mut log = ChangeLog::load(&[], LOG_BYTES_MAX).unwrap();
-    let turn = |log: &mut ChangeLog, n: u64, wall_time: u64| {
+    let mut log = RecentWrites::load(&[], LOG_BYTES_MAX).unwrap();
+    let turn = |log: &mut RecentWrites, n: u64, wall_time: u64| {
         log.record(&key("k"), &version(dot(1, n), u128::from(n)));
         let mut batch = Batch::default();
         log.flush_into(PartitionId::new(0), WallTime::from_millis(wall_time), &mut batch);
     };
     let find =
-        |log: &ChangeLog, id: u128, name: &str| log.uses_of(WriteId::new(id), &key(name)).map(|(dot, _)| dot).next();
+        |log: &RecentWrites, id: u128, name: &str| log.uses_of(WriteId::new(id), &key(name)).map(|(dot, _)| dot).next();
     turn(&mut log, 1, 1000);
     assert_eq!(find(&log, 1, "k"), Some(dot(1, 1)));
     assert_eq!(find(&log, 1, "other"), None, "a write ID is scoped to one item");
@@ -117,18 +117,18 @@ fn retry_finds_its_write_in_the_log_until_the_window_ends() {
 #[test]
 fn log_keeps_all_dots_of_a_write_until_each_is_trimmed() {
     let mut disk = Disk::default();
-    let mut log = ChangeLog::load(&disk.image.log, LOG_BYTES_MAX).unwrap();
-    let store = |disk: &mut Disk, log: &mut ChangeLog, write_id: u128, at: Dot, wall_time: u64| {
+    let mut log = RecentWrites::load(&disk.image.log, LOG_BYTES_MAX).unwrap();
+    let store = |disk: &mut Disk, log: &mut RecentWrites, write_id: u128, at: Dot, wall_time: u64| {
         log.record(&key("k"), &version(at, write_id));
         let mut batch = Batch::default();
         log.flush_into(PartitionId::new(0), WallTime::from_millis(wall_time), &mut batch);
         disk.commit(&batch);
     };
-    let dots = |log: &ChangeLog| log.uses_of(WriteId::new(7), &key("k")).map(|(dot, _)| dot).collect::<Vec<_>>();
+    let dots = |log: &RecentWrites| log.uses_of(WriteId::new(7), &key("k")).map(|(dot, _)| dot).collect::<Vec<_>>();
     store(&mut disk, &mut log, 7, dot(2, 1), 1000);
     store(&mut disk, &mut log, 7, dot(1, 1), 2000);
     assert_eq!(dots(&log), [dot(2, 1), dot(1, 1)]);
-    assert_eq!(dots(&ChangeLog::load(&disk.image.log, LOG_BYTES_MAX).unwrap()), [dot(2, 1), dot(1, 1)]);
+    assert_eq!(dots(&RecentWrites::load(&disk.image.log, LOG_BYTES_MAX).unwrap()), [dot(2, 1), dot(1, 1)]);
     assert_eq!(log.uses_of(WriteId::new(7), &key("other")).count(), 0);
     store(&mut disk, &mut log, 8, dot(1, 2), 1001 + RETRY_WINDOW_MS);
     assert_eq!(dots(&log), [dot(1, 1)]);
@@ -139,7 +139,7 @@ fn log_keeps_all_dots_of_a_write_until_each_is_trimmed() {
 #[test]
 fn log_stays_within_its_size_limit_under_load() {
     let mut disk = Disk::default();
-    let mut log = ChangeLog::load(&disk.image.log, LOG_BYTES_MAX).unwrap();
+    let mut log = RecentWrites::load(&disk.image.log, LOG_BYTES_MAX).unwrap();
     for n in 1..30_000_u64 {
         log.record(&key("k"), &version(dot(1, n), u128::from(n)));
         if n % 4 == 0 {

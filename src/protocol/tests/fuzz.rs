@@ -22,7 +22,7 @@ use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeReport, PurgeState
 use quorate_protocol::register::{
     Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
 };
-use quorate_protocol::replica::{ChangeLog, DueIndex, ItemKey};
+use quorate_protocol::replica::{DueIndex, ItemKey, RecentWrites};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WallTime,
@@ -402,8 +402,8 @@ fn records_tokens_and_keys() {
         }
         drop(CausalContext::from_token(bytes, &address(), &keys()));
         drop(DueIndex::parse_row(bytes));
-        drop(ChangeLog::deltas_after(&[(1, bytes.clone())], 0));
-        drop(ChangeLog::load(&[(1, bytes.clone())], BYTES_MAX));
+        drop(RecentWrites::deltas_after(&[(1, bytes.clone())], 0));
+        drop(RecentWrites::load(&[(1, bytes.clone())], BYTES_MAX));
         if let Some(key) = ItemKey::from_bytes(bytes.clone()) {
             assert!(key.parts().is_some());
         }

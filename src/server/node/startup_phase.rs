@@ -16,7 +16,7 @@ pub enum NodePhase {
     OpeningPorts,
     /// The node is creating the missing column families of its partitions.
     CreatingPartitions,
-    /// The shards are loading their clocks, change logs and hints.
+    /// The shards are loading their clocks, recent-writes logs and hints.
     StartingShards,
     /// The node serves no data until an administrator adds it to a cluster.
     Waiting,

@@ -4,7 +4,7 @@
 //! The last step of a scrub (see `scrub`) builds a second tree. If the two differ, data changed without a write. The
 //! second tree then replaces the first, and the next exchange finds the differing leaf.
 //!
-//! At startup, a tree is recovered from its checkpoint and the deltas in the change log, or else built in the
+//! At startup, a tree is recovered from its checkpoint and the deltas in the recent-writes log, or else built in the
 //! background. Three rules maintain I15 (recovered trees match the disk):
 //!
 //! 1. The batch that changes a record also logs its delta.
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{Batch, ChangeLog, ItemPage, KeyKind, Mutation, PartitionImage};
+use quorate_protocol::replica::{Batch, ItemPage, KeyKind, Mutation, PartitionImage, RecentWrites};
 use quorate_protocol::types::{Instant, PartitionId};
 
 use crate::env::{Now, Throttle};
@@ -53,7 +53,7 @@ pub(crate) struct MerkleTrees {
     not_before: Option<Instant>,
     /// The partitions whose last page could not be read, with the time of the next attempt. Others continue meanwhile.
     retry_at: BTreeMap<PartitionId, Instant>,
-    /// The change log sequence number of each valid checkpoint.
+    /// The recent-writes log sequence number of each valid checkpoint.
     checkpoints: BTreeMap<PartitionId, u64>,
     /// The partitions whose checkpoint the current turn must replace, or delete if the tree is not ready.
     outdated: BTreeSet<PartitionId>,
@@ -129,13 +129,13 @@ impl MerkleTrees {
         self.schedule_build(partition);
     }
 
-    /// Recovers a Merkle tree from its checkpoint and the change log. Returns `false` if the tree must be built.
+    /// Recovers a Merkle tree from its checkpoint and the recent-writes log. Returns `false` if the tree must be built.
     pub(super) fn recover(&mut self, partition: PartitionId, image: &PartitionImage, bits: u32) -> bool {
         let Some(record) = &image.tree else { return false };
         let recovered = MerkleTree::from_record(record)
             .filter(|(_, it)| it.partition == partition.as_u16() && u32::from(it.partition_bits) == bits)
             .and_then(|(tree, metadata)| {
-                let deltas = ChangeLog::deltas_after(&image.log, metadata.sequence)?;
+                let deltas = RecentWrites::deltas_after(&image.log, metadata.sequence)?;
                 Some((deltas.into_iter().try_fold(tree, MerkleTree::replay)?, metadata))
             });
         let Some((tree, metadata)) = recovered else {
@@ -150,7 +150,7 @@ impl MerkleTrees {
 
     /// Schedules a checkpoint for the current turn if `log` no longer reaches back to the previous one, or has just
     /// received its first entry. A checkpoint of an empty log would appear current if the entire log were lost.
-    pub(super) fn handle_log_flush(&mut self, partition: PartitionId, log: &ChangeLog) {
+    pub(super) fn handle_log_flush(&mut self, partition: PartitionId, log: &RecentWrites) {
         if self.checkpoints.get(&partition).is_some_and(|sequence| *sequence < log.last_trimmed().max(1)) {
             self.outdated.insert(partition);
         }
@@ -161,7 +161,12 @@ impl MerkleTrees {
     }
 
     /// Replaces or deletes the outdated checkpoints in `batch`, into which `logs` must already have been flushed.
-    pub(super) fn write_checkpoints(&mut self, logs: &BTreeMap<PartitionId, ChangeLog>, bits: u32, batch: &mut Batch) {
+    pub(super) fn write_checkpoints(
+        &mut self,
+        logs: &BTreeMap<PartitionId, RecentWrites>,
+        bits: u32,
+        batch: &mut Batch,
+    ) {
         while let Some(partition) = self.outdated.pop_first() {
             let Some(log) = logs.get(&partition) else { continue };
             let metadata = TreeMetadata {

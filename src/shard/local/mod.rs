@@ -201,7 +201,7 @@ impl ShardContext<'_> {
         })
     }
 
-    /// Replaces the local item `before` with `stored` in the next commit, and updates the log of recent writes, the
+    /// Replaces the local item `before` with `stored` in the next commit, and updates the recent-writes log, the
     /// digest, expiry and purge indexes, and the Merkle tree.
     ///
     /// Expired values are removed first, as are tombstones and other metadata older than the purge horizon. An item
@@ -562,8 +562,8 @@ impl ShardContext<'_> {
         self.local.verify_if_complete(self.env, pair.partition);
     }
 
-    /// Adds versions from a peer's item `theirs` to the log of recent writes if the local item `ours` already has a
-    /// newer version. This replica acknowledges such late writes but may never store them. Logging them lets it still
+    /// Adds versions from a peer's item `theirs` to the recent-writes log if the local item `ours` already has a newer
+    /// version. This replica acknowledges such late writes but may never store them. Logging them lets it still
     /// recognize their retries: I3 (retries are idempotent).
     pub(crate) fn log_late_writes(
         &mut self,
@@ -582,8 +582,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Looks up `write_id` in the log of recent writes to detect a retry. Returns the dot and request fingerprint of
-    /// each matching write to the item.
+    /// Looks up `write_id` in the recent-writes log to detect a retry. Returns the dot and request fingerprint of each
+    /// matching write to the item.
     pub(crate) fn logged_writes(
         &self,
         (partition, key): (PartitionId, &ItemKey),

@@ -94,7 +94,7 @@ pub(crate) struct PendingItems {
     pub(super) written: hashbrown::HashMap<ItemKey, StoredItem, BuildHasherDefault<KeyHasher>>,
     /// Hints and items removed in this event-loop turn: reads of the turn do not see them.
     pub(super) removed: BTreeSet<ItemKey>,
-    /// The partitions whose log of recent writes has new entries to include in the next commit.
+    /// The partitions whose recent-writes log has new entries to include in the next commit.
     pub(super) dirty_partitions: BTreeSet<PartitionId>,
     /// The operations waiting for each item's outstanding disk read, in arrival order.
     pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,

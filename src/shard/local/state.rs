@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
-    Batch, ChangeLog, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, Storage,
+    Batch, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, RecentWrites, Storage,
     TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
 };
 use quorate_protocol::ring::RemovedBy;
@@ -28,11 +28,11 @@ use super::readiness::PartitionReadiness;
 use super::scrub::Scrubs;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
-/// The shard state that concerns stored data: uncommitted writes, change logs, Merkle trees and hints.
+/// The shard state that concerns stored data: uncommitted writes, recent-writes logs, Merkle trees and hints.
 #[derive(Debug)]
 pub(crate) struct LocalState {
-    /// The partitions that are stored here, with their change logs.
-    pub(super) partitions: BTreeMap<PartitionId, ChangeLog>,
+    /// The partitions that are stored here, with their recent-writes logs.
+    pub(super) partitions: BTreeMap<PartitionId, RecentWrites>,
     /// The generators of dots for new versions. Each partition has one generator for its items, keyed by `None`, and
     /// one per purge epoch for its hints. An item's hints from different epochs are stored separately, so they must not
     /// share an actor ID.
@@ -62,7 +62,7 @@ pub(crate) struct LocalState {
 }
 
 impl LocalState {
-    /// Loads the change logs and Merkle trees of this shard's partitions.
+    /// Loads the recent-writes logs and Merkle trees of this shard's partitions.
     ///
     /// # Errors
     /// Fails if the stored state of a partition cannot be read.
@@ -77,7 +77,8 @@ impl LocalState {
                 let image = storage.load(partition)?;
                 let is_recovered = trees.recover(partition, &image, env.view.layout.partition_bits());
                 env.counters.merkle_trees_loaded += u64::from(is_recovered);
-                let (log, cursor) = (ChangeLog::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
+                let (log, cursor) =
+                    (RecentWrites::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
                 scrubs.add_partition(partition, image.scrub_progress);
                 let is_lost = env.config.unverified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
@@ -219,7 +220,7 @@ impl LocalState {
         partition: PartitionId,
         storage: &mut dyn Storage,
     ) -> Result<(), ReadError> {
-        let log = ChangeLog::load(&storage.load(partition)?.log, env.config.log_bytes_max)?;
+        let log = RecentWrites::load(&storage.load(partition)?.log, env.config.log_bytes_max)?;
         self.partitions.insert(partition, log);
         self.readiness.start_transfer(partition);
         self.scrubs.add_partition(partition, None);
@@ -382,19 +383,21 @@ impl LocalState {
         }
     }
 
-    /// Returns the mutations queued for the shard's next commit, which do not include its change log entries yet.
+    /// Returns the mutations queued for the shard's next commit, which do not include its recent-writes log entries
+    /// yet.
     pub(crate) fn mutations(&self) -> &[Mutation] {
         &self.batch.mutations
     }
 
-    /// Returns whether the shard has mutations, change log entries or checkpoints to commit.
+    /// Returns whether the shard has mutations, recent-writes log entries or checkpoints to commit.
     pub(crate) fn has_writes(&self) -> bool {
         !self.batch.mutations.is_empty()
             || !self.items.dirty_partitions.is_empty()
             || self.trees.has_outdated_checkpoints()
     }
 
-    /// Removes and returns the write batch for the shard's next commit, including change log entries and checkpoints.
+    /// Removes and returns the write batch for the shard's next commit, including recent-writes log entries and
+    /// checkpoints.
     pub(crate) fn take_batch(&mut self, now: Now, env: &ShardEnv) -> Batch {
         for partition in std::mem::take(&mut self.items.dirty_partitions) {
             if let Some(log) = self.partitions.get_mut(&partition) {

@@ -280,7 +280,7 @@ impl ReplicaReader {
                 self.serve_read(cx, (source, header), &read.address, detail, (partition, hash));
                 Ok(())
             }
-            // Senders with an outdated configuration were already rejected. Hints have no change log to search.
+            // Senders with an outdated configuration were already rejected. Hints have no recent-writes log to search.
             Destination::Remote(partition, frame) => {
                 let requester = (Requester::Peer, source, frame.header.correlation);
                 self.serve_hinted_read(cx, requester, &read.address, partition);

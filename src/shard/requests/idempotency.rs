@@ -1,9 +1,9 @@
 //! Retry detection for puts, which implements I3 (retries are idempotent).
 //!
 //! A client sends the same write ID with every attempt of a write. Before minting a dot, the coordinator looks for
-//! earlier uses of that ID in the item's versions and receipts, in the partition's change log and in the replies to the
-//! pre-read, if there was one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the value and
-//! the context.
+//! earlier uses of that ID in the item's versions and receipts, in the partition's recent-writes log and in the replies
+//! to the pre-read, if there was one. Each use consists of a dot and a [`RequestFingerprint`], which identifies the
+//! value and the context.
 //!
 //! | Earlier use of the write ID                 | The request is                                             |
 //! |---------------------------------------------|------------------------------------------------------------|
@@ -33,8 +33,8 @@
 //!
 //! A late attempt is executed as a new write in two cases:
 //!
-//! - The first attempt was stored but never acknowledged, has been replaced, and has left the change logs. They keep at
-//!   most 15 minutes and about 10,000 writes per partition, and do not move with it.
+//! - The first attempt was stored but never acknowledged, has been replaced, and has left the recent-writes logs. They
+//!   keep at most 15 minutes and about 10,000 writes per partition, and do not move with it.
 //! - The write's receipt has been purged, or has been evicted and the ID was supplied by the caller. An evicted ID that
 //!   Quorate generated is rejected with `FailureCode::OutcomeUnknown` instead.
 
@@ -141,8 +141,8 @@ pub(super) fn try_handle_retry(
     true
 }
 
-/// Determines whether a put is new or a retry by looking for its write ID. The search covers the item, the local log of
-/// recent writes, and the earlier attempts that other replicas reported.
+/// Determines whether a put is new or a retry by looking for its write ID. The search covers the item, the local
+/// recent-writes log, and the earlier attempts that other replicas reported.
 fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> WriteIdStatus {
     let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
     let write_id = put.request.write_id;

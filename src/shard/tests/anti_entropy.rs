@@ -250,7 +250,7 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
     }
 }
 
-/// I3 (retries are idempotent) and I7 (acknowledgments are accurate): a change log entry outlives a corrupt item
+/// I3 (retries are idempotent) and I7 (acknowledgments are accurate): a recent-writes log entry outlives a corrupt item
 /// record. If that record was the only copy of a write, a retry must store the write again. Otherwise it would
 /// acknowledge copies that lack the write.
 #[test]

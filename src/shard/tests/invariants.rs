@@ -112,13 +112,13 @@ fn i3_late_retry_does_not_resurrect_replaced_value() {
         assert_eq!(
             cluster.put(at, &put).unwrap_put().dot,
             first.dot,
-            "n{} must find the write in its change log",
+            "n{} must find the write in its recent-writes log",
             at + 1
         );
     }
     cluster.crash(0);
     cluster.boot(0, false);
-    assert_eq!(cluster.put(0, &put).unwrap_put().dot, first.dot, "the change log must survive a restart");
+    assert_eq!(cluster.put(0, &put).unwrap_put().dot, first.dot, "the recent-writes log must survive a restart");
     assert_eq!(values(&cluster.get(2, &k, 3).unwrap_get()), ["new"]);
 }
 

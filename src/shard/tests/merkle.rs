@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{MerkleTree, TreeMetadata};
-use quorate_protocol::replica::{KeyKind, RETRY_WINDOW_MS, change_key};
+use quorate_protocol::replica::{KeyKind, RETRY_WINDOW_MS, log_entry_key};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Durability, PartitionId};
 
@@ -106,11 +106,11 @@ fn i15_unusable_checkpoint_or_log_causes_a_rebuild() {
         ("ahead of the log", |rows, of, _| edit_metadata(rows, of, |it| it.sequence += 4)),
         ("other partition", |rows, of, _| edit_metadata(rows, of, |it| it.partition ^= 1)),
         ("other bits", |rows, of, _| edit_metadata(rows, of, |it| it.partition_bits += 1)),
-        ("corrupt delta", |rows, of, at| flip_bit(rows.get_mut(&(of, change_key(at + 2))).unwrap())),
-        ("gap after", |rows, of, at| drop(rows.remove(&(of, change_key(at + 2))))),
-        ("gap before", |rows, of, at| drop(rows.remove(&(of, change_key(at - 1))))),
-        ("trimmed log", |rows, of, at| (0..=at + 1).for_each(|it| drop(rows.remove(&(of, change_key(it)))))),
-        ("lost log", |rows, of, _| rows.retain(|(it, key), _| *it != of || key[0] != KeyKind::Change as u8)),
+        ("corrupt delta", |rows, of, at| flip_bit(rows.get_mut(&(of, log_entry_key(at + 2))).unwrap())),
+        ("gap after", |rows, of, at| drop(rows.remove(&(of, log_entry_key(at + 2))))),
+        ("gap before", |rows, of, at| drop(rows.remove(&(of, log_entry_key(at - 1))))),
+        ("trimmed log", |rows, of, at| (0..=at + 1).for_each(|it| drop(rows.remove(&(of, log_entry_key(it)))))),
+        ("lost log", |rows, of, _| rows.retain(|(it, key), _| *it != of || key[0] != KeyKind::LogEntry as u8)),
     ];
     for (case, fault) in faults {
         let (mut cluster, k) = (three_nodes(), address("k0"));

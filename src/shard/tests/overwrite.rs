@@ -163,7 +163,7 @@ fn retry_of_replaced_write_is_acked_only_after_fsync() {
 /// owner used to treat the retry as a new write, which then won over all writes acknowledged since.
 #[test]
 fn retry_is_recognized_by_owner_where_lww_write_lost() {
-    // Without a receipt, the change log of that owner still has the write.
+    // Without a receipt, the recent-writes log of that owner still has the write.
     for bug in [None, Some(InjectedBug::OmitReceipts)] {
         let mut cluster = three_nodes();
         cluster.inject_bug(bug);

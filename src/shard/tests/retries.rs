@@ -1,4 +1,5 @@
-//! Tests of I3 (retries are idempotent) for attempts that arrive after the change logs have forgotten their write.
+//! Tests of I3 (retries are idempotent) for attempts that arrive after the recent-writes logs have forgotten their
+//! write.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ fn overwrite(address: &Address, id: u128, value: &str) -> PutRequest {
     PutRequest { mode: WriteMode::Replace, ..put_request(address, id, value, &Bytes::new()) }
 }
 
-/// Empties all change logs, as a burst of writes to other items would.
-fn clear_change_logs(cluster: &mut TestCluster) {
+/// Empties all recent-writes logs, as a burst of writes to other items would.
+fn clear_recent_writes(cluster: &mut TestCluster) {
     for at in 0..cluster.nodes.len() {
-        cluster.nodes[at].disk.items.retain(|(_, key), _| key[0] != KeyKind::Change as u8);
+        cluster.nodes[at].disk.items.retain(|(_, key), _| key[0] != KeyKind::LogEntry as u8);
         restart(cluster, at);
     }
 }
@@ -49,7 +50,7 @@ fn check_paused_attempt(paused: usize, bug: InjectedBug) {
         cluster.deliver(running.clone());
         cluster.wait_response(request).unwrap_put();
         cluster.put(running.to, &overwrite(&k, 2, "v2")).unwrap_put();
-        clear_change_logs(&mut cluster);
+        clear_recent_writes(&mut cluster);
         heal_network(&mut cluster);
         cluster.deliver(attempts[paused].clone());
         cluster.deliver_all();
@@ -77,7 +78,7 @@ fn stranded_first_attempt_does_not_return_after_a_delete() {
         cluster.put(2, &put).unwrap_failure();
         cluster.repeat(0, &put).unwrap_put();
         delete(&mut cluster, 0, &k, 2);
-        clear_change_logs(&mut cluster);
+        clear_recent_writes(&mut cluster);
         assert!(!cluster.try_purge());
         assert_eq!(is_resurrected(&mut cluster, &k), bug.is_some());
     }
@@ -114,7 +115,7 @@ fn late_retry_does_not_overwrite_a_newer_value() {
             isolate(&mut cluster, 2);
             cluster.repeat(0, &overwrite(&k, 1, "v1")).unwrap_put();
             cluster.put(0, &overwrite(&k, 2, &newer)).unwrap_put();
-            clear_change_logs(&mut cluster);
+            clear_recent_writes(&mut cluster);
             heal_network(&mut cluster);
             cluster.repeat(2, &overwrite(&k, 1, "v1")).unwrap_put();
             assert_values(&mut cluster, &k, &[if bug.is_some() { "v1" } else { &newer }]);
@@ -147,7 +148,7 @@ fn retried_patch_is_recognized_although_its_value_and_context_differ() {
     };
     let first = cluster.repeat(0, &patch("v1", &Bytes::new())).unwrap_put();
     let newer = cluster.put(0, &overwrite(&k, 2, "v2")).unwrap_put();
-    clear_change_logs(&mut cluster);
+    clear_recent_writes(&mut cluster);
     assert_eq!(cluster.repeat(1, &patch("v2 and v1", &newer.token)).unwrap_put().dot, first.dot);
     assert_values(&mut cluster, &k, &["v2"]);
 }
@@ -157,7 +158,7 @@ fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
     let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
     cluster.repeat(0, &overwrite(&k, 1, "v1")).unwrap_put();
     cluster.put(0, &overwrite(&k, 2, "v2")).unwrap_put();
-    clear_change_logs(&mut cluster);
+    clear_recent_writes(&mut cluster);
     assert_eq!(cluster.repeat(1, &overwrite(&k, 1, "other")).unwrap_failure().code, FailureCode::Conflict);
     cluster.purge();
     assert!((0..3).all(|at| cluster.stored_item(at, &k).receipts().is_empty()));
@@ -166,7 +167,7 @@ fn receipt_rejects_the_reuse_of_its_id_until_it_is_purged() {
 
 /// The reply to the first attempt is lost, and another client deletes the value before the retry.
 #[test]
-fn change_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
+fn recent_writes_log_recognizes_a_deleted_first_attempt_that_left_no_receipt() {
     for (at, bug) in [(0, None), (2, None), (2, Some(InjectedBug::OmitEarlierAttempts))] {
         let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
         cluster.inject_bug(bug);
@@ -192,7 +193,7 @@ fn attempt_with_an_evicted_generated_id_fails_with_outcome_unknown() {
         cluster.advance(Duration::from_millis(1));
         cluster.repeat(0, &generate(&cluster, "newer")).unwrap_put();
     }
-    clear_change_logs(&mut cluster);
+    clear_recent_writes(&mut cluster);
     assert_eq!(cluster.put(1, &evicted).unwrap_failure().code, FailureCode::OutcomeUnknown);
     assert_eq!(cluster.repeat(1, &evicted).unwrap_failure().code, FailureCode::OutcomeUnknown);
     assert_values(&mut cluster, &k, &["newer"]);

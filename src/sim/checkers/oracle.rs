@@ -21,7 +21,7 @@
 //! A write that two owners coordinated has duplicate dots, and replacing either replaces both. Any node may therefore
 //! drop a dot whose duplicate was replaced. The oracle requires this only of a coordinator that held both dots when its
 //! write replaced one. Whether an owner that received them at different times recognizes them as duplicates depends on
-//! its change log, which the oracle cannot see.
+//! its recent-writes log, which the oracle cannot see.
 //!
 //! # Limitations
 //!

@@ -22,7 +22,7 @@ use crate::tuning::{BLOB_BYTES_MIN, Tuning};
 
 const ZERO: PartitionId = PartitionId::new(0);
 const ITEMS: u64 = 3000;
-/// The sequence number of the last entry trimmed from the change log.
+/// The sequence number of the last entry trimmed from the recent-writes log.
 const TRIMMED: u64 = 0x0102_0304_0506_0700;
 
 /// The bytes with which tests overwrite part of a file.
@@ -76,8 +76,8 @@ fn corrupt_file(file: &Path, at: usize) {
 
 /// Creates a closed store and returns the newest table file of partition 0.
 ///
-/// That file holds generation 2 of the even items, a change log entry and a range tombstone for older entries. The
-/// bottom level holds generation 1 of all items. Partition 1 has data too.
+/// That file holds generation 2 of the even items, a recent-writes log entry and a range tombstone for older entries.
+/// The bottom level holds generation 1 of all items. Partition 1 has data too.
 fn two_generations(temp_dir: &Path) -> PathBuf {
     let store = open(temp_dir, Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
@@ -192,7 +192,7 @@ fn rebuild_skips_a_corrupt_block_without_exposing_older_records() {
     // The corrupt block hides its own items, and the items of lower levels within its key range.
     assert!(lost >= unreadable && lost <= 4 * unreadable + 4, "{lost} lost, {unreadable} unreadable");
     assert!(*gaps >= 1);
-    // The change log is discarded, because it lists writes whose items are lost.
+    // The recent-writes log is discarded, because it lists writes whose items are lost.
     let shard_handle = store.shard_handle(callbacks().0);
     assert_eq!(shard_handle.storage().load(ZERO).unwrap(), PartitionImage::default());
     drop(shard_handle);
@@ -245,10 +245,10 @@ fn rebuild_with_gaps_restores_the_expiry_and_purge_indexes() {
     assert!(page.bytes > 0 && page.mismatches.is_empty(), "{page:?}");
 }
 
-/// Regression test: a shard that hit corruption while loading its change log stopped the node, and only the following
-/// start rebuilt the partition.
+/// Regression test: a shard that hit corruption while loading its recent-writes log stopped the node, and only the
+/// following start rebuilt the partition.
 #[test]
-fn corrupt_change_log_triggers_a_rebuild_at_the_first_open() {
+fn corrupt_recent_writes_log_triggers_a_rebuild_at_the_first_open() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = open(temp_dir.path(), Durability::Os);
     write(&store, 0, 0..ITEMS, 1);
@@ -305,7 +305,7 @@ type CorruptionOffset = fn(&[u8]) -> Option<usize>;
 /// Returns the offset of the range tombstone in a table file. It contains its end key, and follows the data and index
 /// blocks.
 fn range_tombstones(file: &[u8]) -> usize {
-    let until = change_key(TRIMMED + 1);
+    let until = log_entry_key(TRIMMED + 1);
     file.windows(until.len()).rposition(|bytes| bytes == until).unwrap()
 }
 

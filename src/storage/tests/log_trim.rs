@@ -1,8 +1,9 @@
-//! Tests of batched change log trimming with a real [`ChangeLog`], checking the rows that a restart would load.
+//! Tests of batched recent-writes log trimming with a real [`RecentWrites`], checking the rows that a restart would
+//! load.
 
 use std::ops::RangeInclusive;
 
-use quorate_protocol::replica::{ChangeLog, Storage, change_sequence};
+use quorate_protocol::replica::{RecentWrites, Storage, log_entry_sequence};
 use quorate_protocol::types::WallTime;
 
 use super::*;
@@ -11,7 +12,7 @@ use crate::column_family::CfName;
 use crate::flusher;
 
 const ZERO: PartitionId = PartitionId::new(0);
-/// The size limit of the change log in these tests.
+/// The size limit of the recent-writes log in these tests.
 const LOG_BYTES: usize = 20_000;
 
 /// Writes per turn, so that a log entry has a little more than a thousand bytes.
@@ -26,7 +27,7 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
     let store = open(temp_dir, Durability::Os);
     let shard_handle = store.shard_handle(callbacks().0);
     let mut storage = shard_handle.storage();
-    let mut log = ChangeLog::load(&storage.load(ZERO).unwrap().log, LOG_BYTES).unwrap();
+    let mut log = RecentWrites::load(&storage.load(ZERO).unwrap().log, LOG_BYTES).unwrap();
     let mut max_bytes = 0;
     for write in writes {
         let record = record_of(&key(write), write, 10);
@@ -45,7 +46,7 @@ fn run_process(temp_dir: &Path, writes: RangeInclusive<u64>) -> usize {
         assert_eq!(found, (found[0]..=write).collect::<Vec<_>>());
         let is_logged = |write: u64| log.uses_of(WriteId::new(write.into()), &key(write)).next().is_some();
         assert!(is_logged(write) && !is_logged(found[0] - 1), "an untrimmed entry was deleted");
-        assert_eq!(ChangeLog::load(&image.log, LOG_BYTES).unwrap().last(), log.last());
+        assert_eq!(RecentWrites::load(&image.log, LOG_BYTES).unwrap().last(), log.last());
         let trimmed = image.log.iter().filter(|(sequence, _)| *sequence <= log.last_trimmed());
         max_bytes = max_bytes.max(trimmed.map(|(_, entry)| entry.len()).sum());
     }
@@ -77,7 +78,7 @@ fn short_lived_processes_do_not_accumulate_trimmed_entries() {
 
 #[test]
 fn only_keys_of_the_log_have_a_sequence() {
-    assert_eq!(change_sequence(&change_key(u64::MAX)), Some(u64::MAX));
+    assert_eq!(log_entry_sequence(&log_entry_key(u64::MAX)), Some(u64::MAX));
     let others = [&b""[..], b"\x03", b"\x031234567", b"\x03123456789", b"\x0112345678"];
-    assert_eq!(others.map(change_sequence), [None; 5]);
+    assert_eq!(others.map(log_entry_sequence), [None; 5]);
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, change_key};
+use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, log_entry_key};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{
     ActorId, Address, ClusterId, DiskId, Durability, Expiry, Hlc, NodeId, PartitionId, WriteId,
@@ -120,9 +120,9 @@ fn put(partition: u16, key: &ItemKey, value: &[u8]) -> Mutation {
     Mutation { partition: PartitionId::new(partition), key: key.as_bytes().clone(), value }
 }
 
-/// Returns a mutation that writes an entry of partition 0's change log, or trims it if `entry` is `None`.
+/// Returns a mutation that writes an entry of partition 0's recent-writes log, or trims it if `entry` is `None`.
 fn log_mutation(sequence: u64, entry: Option<Vec<u8>>) -> Mutation {
-    Mutation { partition: PartitionId::new(0), key: change_key(sequence), value: entry.map(Bytes::from) }
+    Mutation { partition: PartitionId::new(0), key: log_entry_key(sequence), value: entry.map(Bytes::from) }
 }
 
 fn batch(mutations: Vec<Mutation>) -> Batch {

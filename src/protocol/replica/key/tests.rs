@@ -34,7 +34,7 @@ fn golden_vectors() {
         assert_eq!(ItemKey::from_bytes(Bytes::from_static(bytes)), Some(key));
     }
     let kinds =
-        [KeyKind::Item, KeyKind::Change, KeyKind::Tree, KeyKind::Chunk, KeyKind::ExpiryIndex, KeyKind::PurgeIndex];
+        [KeyKind::Item, KeyKind::LogEntry, KeyKind::Tree, KeyKind::Chunk, KeyKind::ExpiryIndex, KeyKind::PurgeIndex];
     assert_eq!(kinds.map(|kind| kind as u8), [1, 3, 4, 5, 11, 12]);
 }
 

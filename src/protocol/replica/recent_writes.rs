@@ -1,4 +1,4 @@
-//! The change log: the writes that a replica has stored recently, in the order in which it stored them.
+//! The recent-writes log: the writes that a replica has stored recently, in the order in which it stored them.
 //!
 //! ```text
 //!   key    03 | sequence u64
@@ -26,7 +26,7 @@ use crate::merkle::TreeDelta;
 use crate::types::{PartitionId, WallTime, WriteId};
 use crate::version::{Dot, RequestFingerprint, Version};
 
-/// A hash index of the writes in a change log, by write ID and item key.
+/// A hash index of the writes in a recent-writes log, by write ID and item key.
 #[expect(clippy::disallowed_types, reason = "the table is unseeded, and lookup results are sorted")]
 type UseIndex = hashbrown::HashTable<u32>;
 
@@ -44,8 +44,8 @@ pub const LOG_BYTES_MAX: usize = 512 * 1024;
 const TOTAL_BYTES_FACTOR: usize = 4;
 /// Capacity that the buffer of deltas keeps between turns, so that an ordinary turn does not allocate.
 const DELTAS_CAPACITY: usize = 4 * 1024;
-/// Maximum number of old change log entries deleted per event-loop iteration, so that the storage write batch stays
-/// small.
+/// Maximum number of old recent-writes log entries deleted per event-loop iteration, so that the storage write batch
+/// stays small.
 const TRIM_PER_TURN: usize = 4;
 
 /// A write that the replica has stored, remembered by its write ID so that a retry is recognized.
@@ -58,17 +58,17 @@ struct WriteIdUse {
     key_hash: u64,
 }
 
-/// The metadata of one commit in the log of recent writes that a replica keeps to recognize retries.
+/// The metadata of one commit in the recent-writes log that a replica keeps to recognize retries.
 #[derive(Debug)]
 struct LogEntry {
     sequence: u64,
     bytes: usize,
     wall_time: WallTime,
-    /// The number of writes in this change log entry.
+    /// The number of writes in this recent-writes log entry.
     changes: usize,
 }
 
-/// The parts of an encoded change log entry.
+/// The parts of an encoded recent-writes log entry.
 struct EncodedEntry<'a> {
     wall_time: WallTime,
     uses: &'a [u8],
@@ -86,9 +86,9 @@ impl<'a> EncodedEntry<'a> {
     }
 }
 
-/// One partition's log of recent writes, indexed by write ID to recognize retries.
+/// One partition's recent-writes log, indexed by write ID to recognize retries.
 #[derive(Debug)]
-pub struct ChangeLog {
+pub struct RecentWrites {
     entries: VecDeque<LogEntry>,
     bytes: usize,
     bytes_max: usize,
@@ -107,7 +107,7 @@ pub struct ChangeLog {
     deltas: Vec<u8>,
 }
 
-impl ChangeLog {
+impl RecentWrites {
     /// Rebuilds the log from its stored entries, which must be in ascending order of sequence number.
     ///
     /// # Errors
@@ -128,7 +128,7 @@ impl ChangeLog {
         };
         for (sequence, record) in stored {
             let EncodedEntry { wall_time, uses, .. } = EncodedEntry::parse(record)
-                .ok_or_else(|| ReadError(format!("entry {sequence} of the change log is corrupt")))?;
+                .ok_or_else(|| ReadError(format!("entry {sequence} of the recent-writes log is corrupt")))?;
             for mut bytes in uses.chunks_exact(USE_BYTES) {
                 let (dot, write_id) = (Dot::from_bits(bytes.get_u128()), WriteId::new(bytes.get_u128()));
                 let fingerprint = RequestFingerprint::from_bits(bytes.get_u64());
@@ -179,8 +179,8 @@ impl ChangeLog {
         delta.encode(&mut self.deltas);
     }
 
-    /// Adds the writes logged since the last flush to the storage write batch as one change log entry, and deletes old
-    /// entries.
+    /// Adds the writes logged since the last flush to the storage write batch as one recent-writes log entry, and
+    /// deletes old entries.
     pub fn flush_into(&mut self, partition: PartitionId, wall_time: WallTime, batch: &mut Batch) {
         if self.unflushed == 0 && self.deltas.is_empty() {
             return;
@@ -200,7 +200,7 @@ impl ChangeLog {
         self.deltas.clear();
         self.deltas.shrink_to(DELTAS_CAPACITY);
         self.close_entry(self.last + 1, record.len(), wall_time);
-        batch.mutations.push(Mutation { partition, key: change_key(self.last), value: Some(record.into()) });
+        batch.mutations.push(Mutation { partition, key: log_entry_key(self.last), value: Some(record.into()) });
         let trimmed = std::iter::from_fn(|| self.trim(wall_time)).take(TRIM_PER_TURN);
         batch.mutations.extend(trimmed.map(|key| Mutation { partition, key, value: None }));
     }
@@ -252,11 +252,11 @@ impl ChangeLog {
             found.expect("every use is indexed").remove();
             self.first_use = self.first_use.wrapping_add(1);
         }
-        Some(change_key(entry.sequence))
+        Some(log_entry_key(entry.sequence))
     }
 }
 
-/// Returns the hash that identifies an item in the change log, in combination with the 128-bit write ID.
+/// Returns the hash that identifies an item in the recent-writes log, in combination with the 128-bit write ID.
 fn key_hash(key: &ItemKey) -> u64 {
     xxh3_64(key.as_bytes())
 }
@@ -274,19 +274,19 @@ const fn index_of(number: u32, first: u32) -> usize {
     number.wrapping_sub(first) as usize
 }
 
-/// Returns the storage key of a change log entry.
+/// Returns the storage key of a recent-writes log entry.
 #[must_use]
-pub fn change_key(sequence: u64) -> Bytes {
+pub fn log_entry_key(sequence: u64) -> Bytes {
     let mut key = Vec::with_capacity(9);
-    key.put_u8(KeyKind::Change as u8);
+    key.put_u8(KeyKind::LogEntry as u8);
     key.put_u64(sequence);
     key.into()
 }
 
-/// Returns the sequence number in a change log key, or `None` for any other storage key.
+/// Returns the sequence number in a recent-writes log key, or `None` for any other storage key.
 #[must_use]
-pub fn change_sequence(key: &[u8]) -> Option<u64> {
-    key.strip_prefix(&[KeyKind::Change as u8])?.try_into().ok().map(u64::from_be_bytes)
+pub fn log_entry_sequence(key: &[u8]) -> Option<u64> {
+    key.strip_prefix(&[KeyKind::LogEntry as u8])?.try_into().ok().map(u64::from_be_bytes)
 }
 
 #[cfg(test)]
@@ -308,7 +308,7 @@ mod tests {
         fn write_ids_are_found_in_order_until_they_are_trimmed(
             turns in prop::collection::vec(prop::collection::vec((0..9_u128, 0..3_u8), 1..5), 1..60)
         ) {
-            let mut log = ChangeLog { first_use: u32::MAX - 20, ..ChangeLog::load(&[], 3_000).unwrap() };
+            let mut log = RecentWrites { first_use: u32::MAX - 20, ..RecentWrites::load(&[], 3_000).unwrap() };
             let (mut listed, mut counter, wall_time) = (VecDeque::new(), 0, WallTime::from_millis(0));
             for turn in turns {
                 let change = |(id, at)| {
