@@ -533,17 +533,13 @@ impl FakeCluster {
             let hlc = Hlc::ZERO.tick(WallTime::from_millis(1000 + dot.counter()));
             let (write_id, checksum, value) = (put.write_id, put.checksum, put.value.clone());
             let version = Version {
-                dot,
                 hlc,
-                write_id,
                 tombstone,
                 expires_at: put.expires_at.resolve(wall_clock_now()),
-                context_hash: 0,
-                policy_flipped: false,
-                replaceable: false,
                 preserved_time: put.preserved_time,
                 checksum,
                 value,
+                ..Version::sample(dot, write_id)
             };
             assert!(version.has_valid_checksum(&put.address), "the client sent an invalid checksum");
             item.put(&seen, version, ConflictPolicy::Siblings);
@@ -578,34 +574,15 @@ fn status_of(node: &FakeNode) -> NodeStatus {
     NodeStatus {
         node: node.id,
         name: node.name.clone(),
-        version: "0.1.0".to_owned(),
         cluster: Some(CLUSTER),
-        layout: None,
-        role: "member".to_owned(),
         partitions: PARTITIONS,
         partitions_total: PARTITIONS,
         shards: 2,
         durability: "os".to_owned(),
-        unverified: false,
-        disk_level: "normal".to_owned(),
-        disk_free: 1 << 40,
-        disk_reserve: 1 << 30,
-        stored_bytes: 3 << 20,
-        live_bytes: 2 << 20,
-        obsolete_bytes: 1 << 20,
         hints: 4,
         hint_bytes: 5_000,
-        key_hints: 0,
-        repair_age_ms: Some(6_000),
-        unrepaired_partitions: 0,
-        clock_skew_ms: 0,
         uptime_s: 1,
-        resolve_errors: Vec::new(),
-        s3_plain_http: false,
-        backups: None,
-        purge: None,
-        generation: BootGeneration::new(1),
-        peers: Vec::new(),
+        ..NodeStatus::sample()
     }
 }
 

@@ -26,6 +26,7 @@
 //! | [`membership`] | Failure detection by SWIM with Lifeguard, and clock skew detection |
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 //! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
+//! | `test_util` | Sample values for tests (feature `test-util`) |
 
 pub mod access;
 pub mod anti_entropy;
@@ -42,6 +43,9 @@ pub mod types;
 pub mod version;
 pub mod view;
 pub mod wire;
+
+#[cfg(any(test, feature = "test-util"))]
+mod test_util;
 
 /// Whether this build contains injected bugs. The feature of the same name in `quorate-shard` implies it.
 pub const FAULT_INJECTION: bool = cfg!(feature = "fault-injection");

@@ -1,11 +1,8 @@
 //! Sample reports for tests.
 
-use bytes::Bytes;
 use quorate_protocol::replica::inspection::{InspectedReplica, Inspection, ReplicaContents, ReplicaReport};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{
-    ActorId, Address, BootGeneration, ClusterId, Expiry, Hlc, NodeId, PartitionId, WallTime, WriteId,
-};
+use quorate_protocol::types::{ActorId, Address, ClusterId, Hlc, NodeId, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 
@@ -15,36 +12,12 @@ use crate::member_status::MemberStatus;
 #[must_use]
 pub fn status() -> NodeStatus {
     NodeStatus {
-        node: NodeId::new(1),
-        name: "n1".to_owned(),
-        version: "0.1.0".to_owned(),
         cluster: Some(ClusterId::new(7)),
-        layout: None,
-        role: "member".to_owned(),
-        partitions: 64,
-        partitions_total: 64,
-        shards: 1,
-        durability: "sync".to_owned(),
-        unverified: false,
-        disk_level: "normal".to_owned(),
-        disk_free: 1 << 40,
-        disk_reserve: 1 << 30,
         stored_bytes: 1_288_490_189,
         live_bytes: 1 << 30,
         obsolete_bytes: 3 << 20,
-        hints: 0,
-        hint_bytes: 0,
-        key_hints: 0,
-        repair_age_ms: Some(6_000),
-        unrepaired_partitions: 0,
-        clock_skew_ms: 0,
         uptime_s: 7_200,
-        resolve_errors: Vec::new(),
-        s3_plain_http: false,
-        backups: None,
-        purge: None,
-        generation: BootGeneration::new(1),
-        peers: Vec::new(),
+        ..NodeStatus::sample()
     }
 }
 
@@ -74,17 +47,9 @@ pub const NOW: WallTime = WallTime::from_millis(1_700_000_180_000);
 /// Writes a version without a value to `item`.
 pub fn add_version(item: &mut Siblings, counter: u64, context: &CausalContext, tombstone: bool) {
     let version = Version {
-        dot: Dot::new(ActorId::new(7), counter),
         hlc: Hlc::ZERO.tick(WallTime::from_millis(1_700_000_000_000)),
-        write_id: WriteId::new(counter.into()),
         tombstone,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
-        checksum: 0,
-        value: Bytes::new(),
+        ..Version::sample(Dot::new(ActorId::new(7), counter), WriteId::new(counter.into()))
     };
     item.put(context, version, ConflictPolicy::Siblings);
 }

@@ -217,17 +217,12 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
             .map_err(|error| bad(error.to_string()))?,
     };
     let version = Version {
-        dot,
         hlc: item.hlc().tick(NOW),
-        write_id: request.write_id,
         tombstone,
         expires_at: request.expires_at.resolve(crate::system::wall_clock()),
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
         checksum: request.checksum,
         value: request.value.clone(),
+        ..Version::sample(dot, request.write_id)
     };
     item.put(&seen, version, ConflictPolicy::Siblings);
     let copy = |number: u8| StoredCopy { node: node(u128::from(number)), primary: true, fsynced: number == 1 };
@@ -311,35 +306,16 @@ impl Backend for FakeBackend {
         };
         NodeStatus {
             node: node(1),
-            name: "n1".to_owned(),
-            version: "0.1.0".to_owned(),
             cluster: self.view.as_ref().map(|view| view.cluster),
             layout: self.view.as_ref().map(|view| view.layout.id()),
             role: if self.view.is_some() { "member" } else { "waiting" }.to_owned(),
             partitions: 8,
             partitions_total: 8,
-            shards: 1,
-            durability: "sync".to_owned(),
-            unverified: false,
-            disk_level: "normal".to_owned(),
-            disk_free: 1 << 40,
-            disk_reserve: 1 << 30,
-            stored_bytes: 3 << 20,
-            live_bytes: 2 << 20,
-            obsolete_bytes: 1 << 20,
             hints: 4,
             hint_bytes: 5_000,
-            key_hints: 0,
-            repair_age_ms: Some(6_000),
-            unrepaired_partitions: 0,
-            clock_skew_ms: 0,
-            uptime_s: 5,
-            resolve_errors: Vec::new(),
-            s3_plain_http: false,
-            backups: None,
-            purge: None,
             generation: BootGeneration::new(3),
             peers: vec![peer(2, None), peer(3, Some("connection refused"))],
+            ..NodeStatus::sample()
         }
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::{ActorId, Expiry, Hlc, Strictness, WriteId};
+use crate::types::{ActorId, Hlc, Strictness, WriteId};
 use crate::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 
 fn item(actor: u64) -> Siblings {
@@ -14,19 +14,7 @@ fn item(actor: u64) -> Siblings {
     let dot = Dot::new(ActorId::new(actor), 1);
     let write_id = WriteId::new(u128::from(actor));
     let value = Bytes::from(actor.to_string());
-    let version = Version {
-        dot,
-        hlc: Hlc::ZERO,
-        write_id,
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
-        checksum: 0,
-        value,
-    };
+    let version = Version { value, ..Version::sample(dot, write_id) };
     item.put(&CausalContext::default(), version, ConflictPolicy::Siblings);
     item
 }
@@ -346,17 +334,13 @@ fn owner_in_another_replica_set_acts_as_last_fallback() {
 fn version(actor: u64, counter: u64) -> Version {
     let value = Bytes::from(format!("{actor}-{counter}"));
     Version {
-        dot: Dot::new(ActorId::new(actor), counter),
         hlc: Hlc::from_bits(counter << 16),
-        write_id: WriteId::new(u128::from(actor) << 64 | u128::from(counter)),
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
         checksum: actor << 32 | counter,
         value,
+        ..Version::sample(
+            Dot::new(ActorId::new(actor), counter),
+            WriteId::new(u128::from(actor) << 64 | u128::from(counter)),
+        )
     }
 }
 

@@ -144,10 +144,9 @@ impl ReplicaReport {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
 
     use super::*;
-    use crate::types::{ActorId, Expiry, Hlc, WriteId};
+    use crate::types::{ActorId, WriteId};
     use crate::version::{CausalContext, Version};
 
     fn dot(counter: u64) -> Dot {
@@ -156,19 +155,7 @@ mod tests {
 
     fn put(item: &mut Siblings, counter: u64, seen: &CausalContext) {
         let (dot, write_id) = (dot(counter), WriteId::new(counter.into()));
-        let version = Version {
-            dot,
-            hlc: Hlc::ZERO,
-            write_id,
-            tombstone: false,
-            expires_at: Expiry::NEVER,
-            context_hash: 0,
-            policy_flipped: false,
-            replaceable: false,
-            preserved_time: None,
-            checksum: 0,
-            value: Bytes::new(),
-        };
+        let version = Version::sample(dot, write_id);
         item.put(seen, version, ConflictPolicy::Siblings);
     }
 

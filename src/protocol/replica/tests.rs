@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::ring::KeyHash;
-use crate::types::{ActorId, Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
+use crate::types::{ActorId, Address, Hlc, PartitionId, WallTime, WriteId};
 use crate::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, VersionVector, checksum};
 
 fn dot(actor: u64, counter: u64) -> Dot {
@@ -23,19 +23,7 @@ fn version(dot: Dot, write_id: u128) -> Version {
     let write_id = WriteId::new(write_id);
     let value = Bytes::from_static(b"v");
     let checksum = checksum(&address("k"), write_id, false, &value);
-    Version {
-        dot,
-        hlc: Hlc::ZERO,
-        write_id,
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
-        checksum,
-        value,
-    }
+    Version { checksum, value, ..Version::sample(dot, write_id) }
 }
 
 /// A fake disk that stores one partition's recent-writes log.

@@ -68,19 +68,7 @@ struct ModelState {
 fn version(dot: Dot, hlc: u64) -> Version {
     let write_id = WriteId::new((u128::from(dot.actor().as_u64()) << 64) | u128::from(dot.counter()));
     let value = Bytes::from(format!("{dot}"));
-    Version {
-        dot,
-        hlc: Hlc::from_bits(hlc),
-        write_id,
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
-        checksum: 0,
-        value,
-    }
+    Version { hlc: Hlc::from_bits(hlc), value, ..Version::sample(dot, write_id) }
 }
 
 /// Runs a history with timestamps skewed by `hlc_lag`. If `raise` is set, a coordinator raises each timestamp above the

@@ -66,17 +66,12 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
 fn any_get_reply() -> impl Strategy<Value = GetReply> {
     let version = (any_dot(), any::<u64>(), any::<u128>(), any::<u64>(), any_bytes(0..200));
     let version = version.prop_map(|(dot, hlc, write_id, checksum, value)| Version {
-        dot,
         hlc: Hlc::from_bits(hlc),
-        write_id: WriteId::new(write_id),
-        tombstone: false,
         expires_at: any_expiry(checksum),
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
         preserved_time: (hlc % 3 == 1).then_some(Hlc::from_bits(hlc)),
         checksum,
         value,
+        ..Version::sample(dot, WriteId::new(write_id))
     });
     (any_bytes(0..100), prop::collection::vec(version, 0..5)).prop_map(|(token, versions)| GetReply {
         token,

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use quorate_protocol::ring::{Layout, LayoutNode, Member, MemberRegistry, Removal, RemovedBy, RingParameters, Roster};
-use quorate_protocol::types::BootGeneration;
 use quorate_protocol::wire::{NodeMoves, NodeStatus, PartitionCopy};
 
 use super::*;
@@ -156,38 +155,7 @@ fn unresponsive_owner_does_not_block_settled_partitions() {
 }
 
 fn status(node: NodeId, hints: u64) -> NodeStatus {
-    NodeStatus {
-        node,
-        name: String::new(),
-        version: String::new(),
-        cluster: None,
-        layout: None,
-        role: "member".to_owned(),
-        partitions: 0,
-        partitions_total: 0,
-        shards: 1,
-        durability: String::new(),
-        unverified: false,
-        disk_level: String::new(),
-        disk_free: 0,
-        disk_reserve: 0,
-        stored_bytes: 0,
-        live_bytes: 0,
-        obsolete_bytes: 0,
-        hints,
-        hint_bytes: 0,
-        key_hints: 0,
-        repair_age_ms: None,
-        unrepaired_partitions: 0,
-        clock_skew_ms: 0,
-        uptime_s: 0,
-        resolve_errors: Vec::new(),
-        s3_plain_http: false,
-        backups: None,
-        purge: None,
-        generation: BootGeneration::new(1),
-        peers: Vec::new(),
-    }
+    NodeStatus { node, partitions: 0, hints, ..NodeStatus::sample() }
 }
 
 /// Regression test: completion was reported too early, and stopping the leaving node then lost its hints.

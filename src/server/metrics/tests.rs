@@ -52,36 +52,16 @@ fn status() -> NodeStatus {
         liveness: "alive".to_owned(),
     };
     NodeStatus {
-        node: NodeId::new(1),
-        name: "n1".to_owned(),
         version: "0".to_owned(),
-        cluster: None,
-        layout: None,
-        role: "member".to_owned(),
-        partitions: 64,
-        partitions_total: 64,
         shards: 2,
-        durability: "sync".to_owned(),
-        unverified: false,
         disk_level: "reserve".to_owned(),
         disk_free: 1_000,
         disk_reserve: 2_000,
-        stored_bytes: 3 << 20,
-        live_bytes: 2 << 20,
-        obsolete_bytes: 1 << 20,
         hints: 4,
         hint_bytes: 5_000,
-        key_hints: 0,
-        repair_age_ms: Some(6_000),
-        unrepaired_partitions: 0,
-        clock_skew_ms: 0,
-        uptime_s: 5,
-        resolve_errors: Vec::new(),
-        s3_plain_http: false,
-        backups: None,
-        purge: None,
         generation: BootGeneration::new(3),
         peers: vec![peer],
+        ..NodeStatus::sample()
     }
 }
 

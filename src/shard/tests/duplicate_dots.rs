@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{ActorId, Address, Durability, Expiry, Hlc, WriteId};
+use quorate_protocol::types::{ActorId, Address, Durability, Hlc, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 use quorate_protocol::wire::{Kind, PutReply};
 
@@ -152,17 +152,10 @@ fn lww_table_keeps_winning_duplicate_dot() {
 fn put_over_two_duplicate_dots_replaces_third_written_under_lww() {
     let first = ConflictPolicy::Siblings;
     let version = |actor: u64, write_id: u128, policy_flipped: bool| Version {
-        dot: Dot::new(ActorId::new(actor), 1),
         hlc: Hlc::from_bits(1),
-        write_id: WriteId::new(write_id),
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
         policy_flipped,
-        replaceable: false,
-        preserved_time: None,
         checksum: 7,
-        value: Bytes::new(),
+        ..Version::sample(Dot::new(ActorId::new(actor), 1), WriteId::new(write_id))
     };
     let mut item = Siblings::default();
     for duplicate in [version(1, 1, false), version(2, 1, false), version(3, 1, true)] {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{DueIndex, HintId, ItemRange, Lookup, PartitionImage, ReadId, ScrubRange, Storage};
+use quorate_protocol::types::{Expiry, Hlc};
 use rocksdb::properties::BACKGROUND_ERRORS;
 use rocksdb::{DB, FlushOptions, Options};
 

@@ -22,9 +22,7 @@ use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{Batch, DigestCodec, ItemKey, Mutation, log_entry_key};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{
-    ActorId, Address, ClusterId, DiskId, Durability, Expiry, Hlc, NodeId, PartitionId, WriteId,
-};
+use quorate_protocol::types::{ActorId, Address, ClusterId, DiskId, Durability, NodeId, PartitionId, WriteId};
 use quorate_protocol::version::{Dot, Siblings, Version, VersionVector, checksum};
 
 use crate::{BootInfo, ReadCompletion, ShardCallbacks, Store, StoreOptions};
@@ -100,17 +98,9 @@ pub(crate) fn record_of(key: &ItemKey, write: u64, bytes: usize) -> Bytes {
     let (address, write_id) = (key.parts().unwrap().1, WriteId::new(write.into()));
     let value = Bytes::from(random_bytes(write, bytes));
     let version = Version {
-        dot: Dot::new(ActorId::new(1), write),
-        hlc: Hlc::default(),
-        write_id,
-        tombstone: false,
-        expires_at: Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
         checksum: checksum(&address, write_id, false, &value),
         value,
+        ..Version::sample(Dot::new(ActorId::new(1), write), write_id)
     };
     Siblings::from_parts(VersionVector::new(), vec![version]).unwrap().to_record()
 }

@@ -27,17 +27,10 @@ fn key(sort: &str) -> ItemKey {
 fn record(sort: &str, value: Option<&str>) -> Bytes {
     let (write_id, bytes) = (quorate_protocol::types::WriteId::new(1), Bytes::from(value.unwrap_or("").to_owned()));
     let version = Version {
-        dot: Dot::new(quorate_protocol::types::ActorId::new(1), 1),
-        hlc: quorate_protocol::types::Hlc::ZERO,
-        write_id,
         tombstone: value.is_none(),
-        expires_at: quorate_protocol::types::Expiry::NEVER,
-        context_hash: 0,
-        policy_flipped: false,
-        replaceable: false,
-        preserved_time: None,
         checksum: checksum(&address_of(sort), write_id, value.is_none(), &bytes),
         value: bytes,
+        ..Version::sample(Dot::new(quorate_protocol::types::ActorId::new(1), 1), write_id)
     };
     let mut item = Siblings::default();
     item.put(&CausalContext::default(), version, ConflictPolicy::Siblings);

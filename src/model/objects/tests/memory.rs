@@ -224,17 +224,13 @@ impl ItemStore for MemoryStore {
             return Err(MemoryError::TooManySiblings);
         }
         let version = Version {
-            dot,
             hlc: item.hlc().max(context.hlc).tick(WallTime::from_millis(state.now)),
-            write_id: request.write_id,
             tombstone: request.mode.is_delete(),
             expires_at: request.expires_at.resolve(WallTime::from_millis(state.now)),
             context_hash: context.fingerprint(),
-            policy_flipped: false,
-            replaceable: false,
-            preserved_time: None,
             checksum: request.checksum,
             value: request.value,
+            ..Version::sample(dot, request.write_id)
         };
         assert!(request.mode.is_delete() || version.has_valid_checksum(&request.address));
         item.put(&context, version, ConflictPolicy::Siblings);

@@ -1,0 +1,66 @@
+//! Sample values for tests, which override the fields that matter to them with struct update syntax.
+
+use bytes::Bytes;
+
+use crate::types::{BootGeneration, Expiry, Hlc, NodeId, WriteId};
+use crate::version::{Dot, Version};
+use crate::wire::NodeStatus;
+
+impl Version {
+    /// Returns an empty value that never expires. Its timestamp and checksum are zero.
+    #[must_use]
+    pub const fn sample(dot: Dot, write_id: WriteId) -> Self {
+        Self {
+            dot,
+            write_id,
+            hlc: Hlc::ZERO,
+            tombstone: false,
+            expires_at: Expiry::NEVER,
+            context_hash: 0,
+            policy_flipped: false,
+            replaceable: false,
+            preserved_time: None,
+            checksum: 0,
+            value: Bytes::new(),
+        }
+    }
+}
+
+impl NodeStatus {
+    /// Returns the status of a healthy node named `n1` that has no peers.
+    #[must_use]
+    pub fn sample() -> Self {
+        Self {
+            node: NodeId::new(1),
+            name: "n1".to_owned(),
+            version: "0.1.0".to_owned(),
+            cluster: None,
+            layout: None,
+            role: "member".to_owned(),
+            partitions: 64,
+            partitions_total: 64,
+            shards: 1,
+            durability: "sync".to_owned(),
+            unverified: false,
+            disk_level: "normal".to_owned(),
+            disk_free: 1 << 40,
+            disk_reserve: 1 << 30,
+            stored_bytes: 3 << 20,
+            live_bytes: 2 << 20,
+            obsolete_bytes: 1 << 20,
+            hints: 0,
+            hint_bytes: 0,
+            key_hints: 0,
+            repair_age_ms: Some(6_000),
+            unrepaired_partitions: 0,
+            clock_skew_ms: 0,
+            uptime_s: 5,
+            resolve_errors: Vec::new(),
+            s3_plain_http: false,
+            backups: None,
+            purge: None,
+            generation: BootGeneration::new(1),
+            peers: Vec::new(),
+        }
+    }
+}
