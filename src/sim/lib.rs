@@ -16,8 +16,8 @@
 //! ```
 //!
 //! The workload includes the object data model, because its garbage collector must allow for writes that become visible
-//! late. `checkers::coverage` lists the invariants that are checked. [`SimBug`] injects bugs on purpose, to prove that
-//! the checkers detect them.
+//! late. [`Checker`] lists the invariants that are checked. [`SimBug`] injects bugs on purpose, to prove that the
+//! checkers detect them.
 //!
 //! Swarm testing and the two phases (inject faults, then heal and check) follow `FoundationDB` and `TigerBeetle`.
 //! Running the nodes as pure state machines on one event queue follows sled.

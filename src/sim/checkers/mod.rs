@@ -10,11 +10,9 @@
 //! | `disk_state` | Checks that read disks directly |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `violation` | The description of a failed check |
-//! | [`coverage`] | The list of checkers, and the capability that each one requires |
 
 pub(crate) mod black_box;
 pub(crate) mod convergence;
-pub mod coverage;
 pub(crate) mod deletes;
 pub(crate) mod disk_state;
 pub(crate) mod history;

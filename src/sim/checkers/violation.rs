@@ -6,33 +6,61 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Checker {
     /// Checker 1: no acknowledged write is lost.
+    ///
+    /// Scope: strict reads during and after the load, and the contents of the disks.
     AckedWrites,
     /// Checker 2: an item keeps exactly its concurrent versions, and each dot identifies one value.
+    ///
+    /// Scope: every committed record and every reply.
     Siblings,
     /// Checker 3: all owners of an item eventually store identical copies.
+    ///
+    /// Scope: records, Merkle trees (also at startup), hints, verification, expiry and purging.
     Convergence,
     /// Checker 4: deleted and expired values never reappear.
+    ///
+    /// Scope: every purge, every later commit, and every read that begins after the purge.
     Deletes,
     /// Checker 5: a strict read reflects acknowledged writes and the results of earlier strict reads.
+    ///
+    /// Scope: when R + W > N; monotonic reads only when 2R > N, because matching replies are not written back.
     Sessions,
     /// Checker 6: an item has no more siblings than concurrent writers.
+    ///
+    /// Scope: the table that receives only read-modify-write updates.
     SiblingCount,
     /// Checker 7: a partition has N distinct owners, and no other node stores a replica of it.
+    ///
+    /// Scope: the initial layout and every commit.
     Owners,
     /// Checker 8: every request completes exactly once and on time, and an idle cluster sends almost no traffic.
+    ///
+    /// Scope: requests, exchanges and hints; total traffic and the traffic of an idle cluster.
     Termination,
     /// Checker 9: no node panics or exceeds a declared limit.
+    ///
+    /// Scope: panics, frames, records.
     Bounds,
     /// Checker 10: every copy that is reported as stored or fsynced really is stored or fsynced.
+    ///
+    /// Scope: every copy listed in an acknowledgment, at that time and after the run.
     Durability,
     /// Checker 11: healthy members are not considered unreachable for long, all members agree on member states, and
     /// gossip traffic stays within its limits.
+    ///
+    /// Scope: after all faults are healed; `sim::detector` measures the detection time.
     Detector,
     /// Checker 12: as observed by clients, no acknowledged strict write is lost or undone.
+    ///
+    /// Scope: every get and range, while the run is within the documented fault tolerance.
     BlackBox,
     /// Checker 13: as observed by clients, every item of a `.cas` table is linearizable.
+    ///
+    /// Scope: every reply to a register client, until a node is cloned or a loss is accepted.
     Linearizability,
     /// Checker 14: no proposal skips a chosen one, and a conditional write has exactly the reported effect.
+    ///
+    /// Scope: every committed proposal and every reply to a write, within the same limits.
     Consensus,
 }
 

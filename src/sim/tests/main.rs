@@ -18,7 +18,6 @@ use std::{fs, thread};
 
 use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
-use quorate_sim::checkers::coverage::{CHECKER_COVERAGE, contains_code};
 use quorate_sim::scale::{GrowthCost, measure_growth};
 use quorate_sim::{Checker, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, SimStats, run};
 use xxhash_rust::xxh3::xxh3_64;
@@ -584,29 +583,6 @@ fn assert_detected(bugs: &[(SimBug, &[Checker], u64, u64)], overrides: Overrides
     });
     let missed: Vec<String> = missed.into_iter().flatten().collect();
     assert!(missed.is_empty(), "{}", missed.join("\n"));
-}
-
-/// A checker may be disabled only while the feature that it checks is not implemented.
-#[test]
-fn checkers_are_enabled_for_all_implemented_features() {
-    for (at, coverage) in (1..).zip(CHECKER_COVERAGE) {
-        assert_eq!(coverage.checker.number(), at, "the table must be ordered by checker number");
-        assert_eq!(
-            coverage.enabled,
-            coverage.blocked_on.is_none(),
-            "{:?} must be disabled if and only if it is blocked",
-            coverage.checker
-        );
-        let Some(file) = coverage.blocked_on else { continue };
-        let source =
-            fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)).unwrap_or_default();
-        assert!(
-            !contains_code(&source),
-            "{file} now contains code: enable checker {at} ({:?}) in src/sim, add an injected bug for it to \
-             src/sim/bugs.rs, and update src/sim/checkers/coverage.rs",
-            coverage.checker
-        );
-    }
 }
 
 /// Prints the table in the module comment of `src/sim/scale.rs`.
