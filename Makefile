@@ -41,7 +41,7 @@ RELEASE := --release --package quorate --test it
 # The default filter in .config/nextest.toml selects the quick tier. The system tier runs the rest.
 ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
-LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_)/)
+LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/))
 
@@ -164,7 +164,7 @@ soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quora
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
 soak-system: deps-system deps-go ## the tests that are too long for the system tier, and the quick ones in release mode
-	$(NEXTEST) $(SIM) $(ALL) -E '$(LONG_SIM)'
+	$(NEXTEST) $(SIM) $(ALL) --run-ignored all -E '$(LONG_SIM)'
 	$(NEXTEST) $(RELEASE) $(ALL) -E 'default() or $(LONG_PROCESS)'
 
 soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites against the S3 API; ARGS select tests

@@ -585,15 +585,15 @@ fn assert_detected(bugs: &[(SimBug, &[Checker], u64, u64)], overrides: Overrides
     assert!(missed.is_empty(), "{}", missed.join("\n"));
 }
 
-/// Prints the table in the module comment of `src/sim/scale.rs`.
+/// Also prints the table in the module comment of `src/sim/scale.rs`.
 #[test]
 #[ignore = "takes minutes; produces the table in src/sim/scale.rs"]
 fn large_clusters_grow_at_constant_cost_per_node() {
     println!("nodes       copies metadata   configs  frames/s  gossip/s    time  CPU per node");
-    for (from, to) in [(10, 11), (100, 101), (100, 200)] {
+    let [small, large, doubled] = [(10, 11), (100, 101), (100, 200)].map(|(from, to)| {
         let start_time = Instant::now();
-        let GrowthCost { copies, metadata_bytes, replica_config_bytes, frame_bytes, gossip_bytes, seconds, .. } =
-            measure_growth(from, to, 4_096);
+        let cost = measure_growth(from, to, 4_096);
+        let GrowthCost { copies, metadata_bytes, replica_config_bytes, frame_bytes, gossip_bytes, seconds, .. } = cost;
         let cpu = start_time.elapsed().as_secs_f64() * 1_000.0 / f64::from(to);
         println!(
             "{from:>3} -> {to:<3}  {copies:>6}  {:>5} K  {:>6} K  {frame_bytes:>6} B  {gossip_bytes:>6} B  \
@@ -601,5 +601,14 @@ fn large_clusters_grow_at_constant_cost_per_node() {
             metadata_bytes >> 10,
             replica_config_bytes >> 10
         );
+        cost
+    });
+    // With ten or twenty times the nodes, no cost per node may even double.
+    for cost in [large, doubled] {
+        let costs = format!("{cost:?} compared with {small:?}");
+        assert!(cost.metadata_bytes < 2 * small.metadata_bytes, "{costs}");
+        assert!(cost.replica_config_bytes < 2 * small.replica_config_bytes, "{costs}");
+        assert!(cost.frame_bytes < 2 * small.frame_bytes, "{costs}");
+        assert!(cost.gossip_bytes < 2 * small.gossip_bytes, "{costs}");
     }
 }
