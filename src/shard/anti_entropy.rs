@@ -23,7 +23,9 @@ use quorate_protocol::wire::{
 use rand_core::Rng;
 
 use crate::env::{ANNOUNCE_INTERVAL, Now, ShardEnv, Ticket, TicketTable};
-use crate::local::{LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of};
+use crate::local::{
+    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of,
+};
 
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
 /// replicas.
@@ -418,7 +420,7 @@ impl AntiEntropy {
         theirs: Option<StoredItem>,
     ) {
         let ticket = Ticket::Exchange(self.pending_merges.next_id());
-        match cx.read_local((partition, key, address), ticket) {
+        match cx.read_local(ItemRef::new(partition, key), address, ticket) {
             LocalRead::Ready(copy) => self.merge_and_push(cx, exchange_id, address, partition, key, theirs, copy),
             LocalRead::Pending => {
                 self.pending_merges.insert(PendingMerge { exchange: exchange_id, address: address.clone(), theirs });
@@ -431,7 +433,7 @@ impl AntiEntropy {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         id: u64,
         copy: LocalCopy,
     ) {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::PurgeState;
-use quorate_protocol::replica::{HintPage, ItemKey, ItemPage, ReadError, ReadId};
+use quorate_protocol::replica::{HintPage, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
@@ -23,7 +23,7 @@ use crate::anti_entropy::AntiEntropy;
 use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_failure};
 use crate::handoff::Handoff;
 use crate::key_hints::KeyHints;
-use crate::local::{LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
+use crate::local::{ItemRef, LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
 use crate::orphan_hints::OrphanHintRecovery;
 use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
@@ -365,35 +365,29 @@ impl Dispatcher {
         let Some(mut read) = cx.finish_read(id, result) else { return };
         for ticket in std::mem::take(&mut read.tickets) {
             if let Some(copy) = cx.copy_for_waiter(&read, ticket) {
-                self.handle_local_read(cx, (read.partition, &read.key), ticket, copy);
+                self.handle_local_read(cx, ItemRef::new(read.partition, &read.key), ticket, copy);
                 self.process_events(cx);
             }
         }
     }
 
     /// Passes an item that was read from disk to the state machine that requested it, which is identified by `ticket`.
-    fn handle_local_read(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        item: (PartitionId, &ItemKey),
-        ticket: Ticket,
-        copy: LocalCopy,
-    ) {
+    fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, item: ItemRef<'_>, ticket: Ticket, copy: LocalCopy) {
         match ticket {
             Ticket::Operation(_) | Ticket::Rebalance(_) | Ticket::PurgeEpoch(_) => {}
             Ticket::Request(id) => self.requests.handle_local_read(cx, item, id, copy),
-            Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, item.1, copy),
+            Ticket::RequestHint(id) => self.requests.handle_hint_read(cx, id, item.key, copy),
             Ticket::ReplicaRead(id) => self.replica_reads.handle_local_read(cx, item, id, copy),
             Ticket::ReplicaWrite(id) => self.replica_writes.handle_local_read(cx, item, id, copy),
-            Ticket::ReplicaHint(id) => self.replica_reads.handle_hint_read(cx, id, item.1, copy),
+            Ticket::ReplicaHint(id) => self.replica_reads.handle_hint_read(cx, id, item.key, copy),
             Ticket::Exchange(id) => self.anti_entropy.handle_local_read(cx, item, id, copy),
             Ticket::Transfer(id) => self.transfer.handle_local_read(cx, item, id, copy),
-            Ticket::Purge(id) => self.purger.handle_local_read(cx, item.0, id, copy),
+            Ticket::Purge(id) => self.purger.handle_local_read(cx, item.partition, id, copy),
             Ticket::OrphanHint(id) => self.orphan_hints.handle_local_read(cx, item, id, copy),
             Ticket::KeyHint(peer) => self.key_hints.handle_local_read(cx, item, peer, copy),
             Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.monitor, id, copy),
             Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
-            Ticket::Repair => repair::handle_local_read(cx, item.1, &copy),
+            Ticket::Repair => repair::handle_local_read(cx, item.key, &copy),
         }
     }
 

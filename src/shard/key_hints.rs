@@ -34,7 +34,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, MergeRequest, de
 use crate::env::{InjectedBug, ShardEnv, Ticket};
 use crate::handoff::RETRY_BACKOFF;
 use crate::local::{
-    DELIVERY_TIMEOUT, DiskLevel, LocalCopy, LocalRead, PAGE_BYTES, PAGE_ITEMS, ShardContext, ShardEvent,
+    DELIVERY_TIMEOUT, DiskLevel, ItemRef, LocalCopy, LocalRead, PAGE_BYTES, PAGE_ITEMS, ShardContext, ShardEvent,
 };
 
 /// Interval at which a target with key hints is checked for a timeout or a new pass.
@@ -178,7 +178,7 @@ impl KeyHints {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         peer: u16,
         copy: LocalCopy,
     ) {
@@ -369,7 +369,7 @@ impl Target {
                 (Action::Keep, _) => {}
                 (Action::Discard, _) | (_, None) => self.discard(cx, item),
                 (Action::Deliver(pair), Some((_, address))) => {
-                    match cx.read_local((item.partition, &item.key, &address), Ticket::KeyHint(pair.peer)) {
+                    match cx.read_local(ItemRef::new(item.partition, &item.key), &address, Ticket::KeyHint(pair.peer)) {
                         LocalRead::Ready(copy) => self.send(cx, item, copy),
                         LocalRead::Pending => self.reads += 1,
                         // The row stays for the next pass.

@@ -23,8 +23,8 @@ use quorate_protocol::types::{Address, Instant, NodeId, PartitionId};
 
 use crate::env::{Ticket, TicketTable};
 use crate::local::{
-    LocalCopy, LocalRead, LocalState, OrphanHints, OrphanReason, PAGE_BYTES, PAGE_HINTS, ShardContext, StoredItem,
-    latch_full_error,
+    ItemRef, LocalCopy, LocalRead, LocalState, OrphanHints, OrphanReason, PAGE_BYTES, PAGE_HINTS, ShardContext,
+    StoredItem, latch_full_error,
 };
 
 /// Pause between two disk reads of the scan for hints whose target node no longer owns their partition.
@@ -150,10 +150,11 @@ impl OrphanHintRecovery {
                 HintRedirect { address: address.clone(), stored, remaining: destinations.len(), failed: false };
             self.redirects.insert(key.clone(), redirect);
             for destination in destinations {
-                match cx.read_local((partition, &destination, &address), Ticket::OrphanHint(self.reads.next_id())) {
-                    LocalRead::Ready(copy) => self.redirect(cx, (partition, &destination), &key, copy),
+                let destination = ItemRef::new(partition, &destination);
+                match cx.read_local(destination, &address, Ticket::OrphanHint(self.reads.next_id())) {
+                    LocalRead::Ready(copy) => self.redirect(cx, destination, &key, copy),
                     LocalRead::Pending => self.reads.insert(key.clone()),
-                    LocalRead::QueueFull => self.redirect(cx, (partition, &destination), &key, Err(latch_full_error())),
+                    LocalRead::QueueFull => self.redirect(cx, destination, &key, Err(latch_full_error())),
                 }
             }
         }
@@ -164,12 +165,12 @@ impl OrphanHintRecovery {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        destination: ItemRef<'_>,
         id: u64,
         copy: LocalCopy,
     ) {
         if let Some(orphan_key) = self.reads.remove(id) {
-            self.redirect(cx, (partition, key), &orphan_key, copy);
+            self.redirect(cx, destination, &orphan_key, copy);
         }
     }
 
@@ -186,15 +187,9 @@ impl OrphanHintRecovery {
     ///
     /// The removal is committed no earlier than the last merge. The hint storage limit does not apply, because the data
     /// is already on this node.
-    fn redirect(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        (partition, destination): (PartitionId, &ItemKey),
-        orphan_key: &ItemKey,
-        copy: LocalCopy,
-    ) {
+    fn redirect(&mut self, cx: &mut ShardContext<'_>, destination: ItemRef<'_>, orphan_key: &ItemKey, copy: LocalCopy) {
         let Some(redirect) = self.redirects.get_mut(orphan_key) else { return };
-        let merged = merge_into(cx, (partition, destination, &redirect.address), redirect.stored.clone(), copy);
+        let merged = merge_into(cx, destination, &redirect.address, redirect.stored.clone(), copy);
         redirect.remaining -= 1;
         redirect.failed |= !merged;
         if redirect.remaining > 0 {
@@ -222,7 +217,8 @@ fn is_orphaned(cx: &ShardContext<'_>, hint: &ItemKey) -> bool {
 /// Returns `false` if the disk is full, the local copy is unreadable or this node no longer stores the partition.
 fn merge_into(
     cx: &mut ShardContext<'_>,
-    (partition, key, address): (PartitionId, &ItemKey, &Address),
+    ItemRef { partition, key }: ItemRef<'_>,
+    address: &Address,
     theirs: StoredItem,
     copy: LocalCopy,
 ) -> bool {

@@ -13,7 +13,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, ReadReply};
 
 use crate::env::Ticket;
-use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem};
 
 /// Handles another owner's reply with its copy of an item that is corrupt on this node.
 pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
@@ -22,7 +22,7 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
     let reply = reply.and_then(|frame| ReadReply::decode(frame.body.clone()).ok());
     let peer = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
     let Some((partition, address)) = cx.merge_repair_reply(&key, peer, reply) else { return };
-    match cx.read_local((partition, &key, &address), Ticket::Repair) {
+    match cx.read_local(ItemRef::new(partition, &key), &address, Ticket::Repair) {
         LocalRead::Ready(copy) => handle_local_read(cx, &key, &copy),
         LocalRead::Pending => {}
         LocalRead::QueueFull => drop(cx.local_mut().corrupt_mut().end_repair(&key)),

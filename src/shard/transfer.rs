@@ -24,7 +24,7 @@ use quorate_protocol::wire::{Frame, Kind, PageReply, PageRequest};
 
 use crate::env::{ShardEnv, Ticket, TicketTable};
 use crate::local::{
-    LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem, pairs_of, transfer_cursor_mutation,
+    ItemRef, LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem, pairs_of, transfer_cursor_mutation,
 };
 
 /// Maximum number of concurrent partition transfers per shard.
@@ -247,7 +247,7 @@ impl PartitionTransfer {
         cx.env_mut().counters.transfer_received_items += 1;
         cx.env_mut().counters.transfer_received_bytes += record.len() as u64;
         let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
-        match cx.read_local((partition, &key, &address), ticket) {
+        match cx.read_local(ItemRef::new(partition, &key), &address, ticket) {
             LocalRead::Ready(copy) => cx.repair(&address, partition, &key, theirs, copy),
             LocalRead::Pending => {
                 self.incoming.insert(IncomingItem { address, theirs, purge_epoch });
@@ -263,7 +263,7 @@ impl PartitionTransfer {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         id: u64,
         copy: LocalCopy,
     ) {

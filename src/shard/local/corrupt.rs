@@ -18,7 +18,7 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Kind, ReadReply, ReadRequest, ReadResult};
 
-use super::ShardContext;
+use super::{ItemRef, ShardContext};
 use crate::env::{Now, ShardEnv};
 
 /// Maximum number of concurrent item repairs. Further corrupt items are repaired when they are next read.
@@ -90,7 +90,8 @@ impl CorruptItems {
         &mut self,
         now: Now,
         env: &mut ShardEnv,
-        (partition, key, address): (PartitionId, &ItemKey, &Address),
+        ItemRef { partition, key }: ItemRef<'_>,
+        address: &Address,
         record: Bytes,
     ) {
         if let Some(corrupt) = self.items.get_mut(key) {

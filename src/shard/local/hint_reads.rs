@@ -8,8 +8,8 @@ use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::Siblings;
 
-use super::ShardContext;
 use super::pending::{LocalCopy, LocalRead, latch_full_error};
+use super::{ItemRef, ShardContext};
 use crate::env::Ticket;
 
 /// A read of all hints that this node stores for one item, with the merged result so far.
@@ -75,7 +75,7 @@ impl<A> HintReads<A> {
         self.pending.insert(id, read);
         let mut completed = None;
         for key in keys {
-            completed = match cx.read_local((partition, &key, address), ticket(id)) {
+            completed = match cx.read_local(ItemRef::new(partition, &key), address, ticket(id)) {
                 LocalRead::Ready(copy) => self.handle_read(cx, id, &key, copy),
                 LocalRead::Pending => None,
                 LocalRead::QueueFull => self.handle_read(cx, id, &key, Err(latch_full_error())),

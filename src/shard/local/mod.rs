@@ -41,7 +41,7 @@ pub(super) use hints::{DELIVERY_TIMEOUT, HintTarget, PAGE_BYTES, PAGE_HINTS};
 pub(super) use merkle::TreePageResult;
 pub(super) use orphans::OrphanHints;
 pub use orphans::{OrphanHint, OrphanReason};
-pub(super) use pending::{LocalCopy, LocalRead, StoredItem, latch_full_error, latch_full_failure};
+pub(super) use pending::{ItemRef, LocalCopy, LocalRead, StoredItem, latch_full_error, latch_full_failure};
 pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
 
 use std::collections::VecDeque;
@@ -92,7 +92,8 @@ impl ShardContext<'_> {
     /// delivered later to the operation tagged `ticket`.
     pub(crate) fn read_local(
         &mut self,
-        (partition, key, address): (PartitionId, &ItemKey, &Address),
+        ItemRef { partition, key }: ItemRef<'_>,
+        address: &Address,
         ticket: Ticket,
     ) -> LocalRead {
         if let Some(queue) = self.local.items.latches.get_mut(key) {
@@ -113,7 +114,7 @@ impl ShardContext<'_> {
         match self.storage.read(id, partition, key) {
             Lookup::Ready(result) => {
                 self.env.counters.reads_ready += 1;
-                LocalRead::Ready(self.decode_copy((partition, key, address), result))
+                LocalRead::Ready(self.decode_copy(ItemRef::new(partition, key), address, result))
             }
             Lookup::Pending => {
                 self.env.counters.reads_pending += 1;
@@ -128,7 +129,7 @@ impl ShardContext<'_> {
     /// `headers`).
     pub(crate) fn read_cached_header(
         &mut self,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         is_sufficient: impl FnOnce(&Siblings) -> bool,
     ) -> Option<StoredItem> {
         let items = &self.local.items;
@@ -148,7 +149,8 @@ impl ShardContext<'_> {
 
     fn decode_copy(
         &mut self,
-        (partition, key, address): (PartitionId, &ItemKey, &Address),
+        ItemRef { partition, key }: ItemRef<'_>,
+        address: &Address,
         result: Result<Option<Bytes>, ReadError>,
     ) -> LocalCopy {
         let copy = match result {
@@ -159,7 +161,13 @@ impl ShardContext<'_> {
                 Err(unreadable) => {
                     match key.is_hint() {
                         true => self.quarantine_hint(key, &record),
-                        false => self.local.corrupt.start_repair(self.now, self.env, (partition, key, address), record),
+                        false => self.local.corrupt.start_repair(
+                            self.now,
+                            self.env,
+                            ItemRef::new(partition, key),
+                            address,
+                            record,
+                        ),
                     }
                     Err(unreadable)
                 }
@@ -178,7 +186,7 @@ impl ShardContext<'_> {
     ) -> Option<CompletedRead> {
         let (partition, key, address) = self.local.items.reads.remove(&id)?;
         let tickets = self.local.items.latches.remove(&key)?;
-        let copy = self.decode_copy((partition, &key, &address), result);
+        let copy = self.decode_copy(ItemRef::new(partition, &key), &address, result);
         Some(CompletedRead { partition, key, tickets, copy })
     }
 
@@ -567,7 +575,7 @@ impl ShardContext<'_> {
     /// recognize their retries: I3 (retries are idempotent).
     pub(crate) fn log_late_writes(
         &mut self,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         ours: &Siblings,
         theirs: &Siblings,
     ) {
@@ -586,7 +594,7 @@ impl ShardContext<'_> {
     /// matching write to the item.
     pub(crate) fn logged_writes(
         &self,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         write_id: WriteId,
     ) -> impl Iterator<Item = (Dot, RequestFingerprint)> {
         self.local.partitions.get(&partition).into_iter().flat_map(move |log| log.uses_of(write_id, key))

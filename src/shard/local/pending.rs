@@ -20,6 +20,19 @@ pub(super) const LATCH_QUEUE_MAX: usize = 1_024;
 /// proportional to its capacity.
 const WRITTEN_CAPACITY: usize = 100;
 
+/// The location of an item or a hint in this node's storage.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ItemRef<'a> {
+    pub(crate) partition: PartitionId,
+    pub(crate) key: &'a ItemKey,
+}
+
+impl<'a> ItemRef<'a> {
+    pub(crate) const fn new(partition: PartitionId, key: &'a ItemKey) -> Self {
+        Self { partition, key }
+    }
+}
+
 /// A decoded item together with its encoded record.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredItem {

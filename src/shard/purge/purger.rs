@@ -16,7 +16,7 @@ use quorate_protocol::replica::{DueIndex, ItemKey, ItemPage, ItemRange, Mutation
 use quorate_protocol::types::{Instant, PartitionId};
 
 use crate::env::{Ticket, TicketTable};
-use crate::local::{LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, ShardEvent, latch_full_error};
+use crate::local::{ItemRef, LocalCopy, LocalRead, PAGE_ITEMS, ShardContext, ShardEvent, latch_full_error};
 
 /// Maximum number of expiry or purge index rows processed per tick. It is no less than the number of requests that one
 /// event-loop iteration can handle, so that cleanup keeps up with a saturated shard.
@@ -110,7 +110,7 @@ impl Purger {
         for _ in 0..ROWS_PER_TICK {
             let Some(row) = scan.rows.pop_front_if(|_| self.reads.len() < READS_MAX) else { break };
             let Some((_, address)) = row.key.parts() else { continue };
-            match cx.read_local((partition, &row.key, &address), Ticket::Purge(self.reads.next_id())) {
+            match cx.read_local(ItemRef::new(partition, &row.key), &address, Ticket::Purge(self.reads.next_id())) {
                 LocalRead::Ready(copy) => process_row(cx, partition, &row, copy),
                 LocalRead::Pending => self.reads.insert(row),
                 LocalRead::QueueFull => process_row(cx, partition, &row, Err(latch_full_error())),

@@ -14,7 +14,7 @@ use quorate_protocol::wire::{
 
 use super::request::validate_linearizable;
 use crate::env::{Destination, InjectedBug, ShardEnv, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure};
 
 /// The decoded body of a request for a vote.
 #[derive(Debug)]
@@ -45,12 +45,12 @@ impl Acceptor {
             Destination::Remote(partition, _) => return Err(cx.env().not_an_owner(partition)),
             Destination::Handled => return Ok(()),
         };
-        let read = match cx.read_cached_header((partition, &key), |ours| !request.needs_value(ours)) {
+        let read = match cx.read_cached_header(ItemRef::new(partition, &key), |ours| !request.needs_value(ours)) {
             Some(item_header) => LocalRead::Ready(Ok(Some(item_header))),
-            None => cx.read_local((partition, &key, &address), Ticket::Acceptor(self.pending.next_id())),
+            None => cx.read_local(ItemRef::new(partition, &key), &address, Ticket::Acceptor(self.pending.next_id())),
         };
         match read {
-            LocalRead::Ready(copy) => vote(cx, (source, &header), (partition, &key), request, copy)?,
+            LocalRead::Ready(copy) => vote(cx, (source, &header), ItemRef::new(partition, &key), request, copy)?,
             LocalRead::Pending => self.pending.insert((source, header, request)),
             LocalRead::QueueFull => return Err(latch_full_failure()),
         }
@@ -58,15 +58,9 @@ impl Acceptor {
     }
 
     /// Votes once the local copy has been read, unless the owners or the purge epoch have changed in the meantime.
-    pub(crate) fn handle_local_read(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        item: (PartitionId, &ItemKey),
-        id: u64,
-        copy: LocalCopy,
-    ) {
+    pub(crate) fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, item: ItemRef<'_>, id: u64, copy: LocalCopy) {
         let Some((source, header, request)) = self.pending.remove(id) else { return };
-        if cx.env_mut().reject_if_stale(source, &header, item.0) {
+        if cx.env_mut().reject_if_stale(source, &header, item.partition) {
             return;
         }
         let checked = cx.env_mut().check_purge_epoch(&header);
@@ -124,7 +118,7 @@ pub(super) fn confirms_read(env: &ShardEnv, item: &Siblings) -> bool {
 fn vote(
     cx: &mut ShardContext<'_>,
     (source, header): (Source, &Header),
-    (partition, key): (PartitionId, &ItemKey),
+    ItemRef { partition, key }: ItemRef<'_>,
     request: VoteRequest,
     copy: LocalCopy,
 ) -> Result<(), Failure> {

@@ -30,7 +30,7 @@ use super::acceptor::{check_may_vote, confirms_read};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
-use crate::local::{LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
 use crate::requests::{RequestMonitor, Verb};
 
 /// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.
@@ -199,7 +199,7 @@ impl Proposer {
         }
         let ticket = Ticket::Round(self.next_step_id(cx));
         self.step = Step::Reading(promises);
-        match cx.shard.read_local((self.partition, &self.key, &self.address), ticket) {
+        match cx.shard.read_local(ItemRef::new(self.partition, &self.key), &self.address, ticket) {
             LocalRead::Ready(copy) => self.handle_local_read(cx, copy),
             LocalRead::Pending => {}
             LocalRead::QueueFull => self.handle_local_read(cx, Err(latch_full_error())),

@@ -8,7 +8,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, K
 
 use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{
-    LocalCopy, LocalRead, ShardContext, StoredItem, is_object_gc_record, latch_full_failure, replaces_values,
+    ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, is_object_gc_record, latch_full_failure, replaces_values,
 };
 
 /// A peer's merge or hint request that is waiting for the local copy to be read from disk.
@@ -45,7 +45,7 @@ impl ReplicaWriter {
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot merge a corrupt item: {error}")))?;
         let key = ItemKey::new(&address, hash);
-        self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
+        self.merge_into(cx, (source, header), ItemRef::new(partition, &key), &address, StoredItem::new(item, record))
     }
 
     pub(crate) fn accept_hint(
@@ -89,7 +89,7 @@ impl ReplicaWriter {
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot store a corrupt hint: {error}")))?;
         let epoch = header.purge_epoch.min(cx.env().purge.epoch);
         let key = ItemKey::new(&address, hash).hint_key(HintId { target, partition, epoch });
-        self.merge_into(cx, (source, header), (partition, &key, &address), StoredItem::new(item, record))
+        self.merge_into(cx, (source, header), ItemRef::new(partition, &key), &address, StoredItem::new(item, record))
     }
 
     /// Reads the local item or hint at `key` and merges a peer's item into it.
@@ -97,17 +97,18 @@ impl ReplicaWriter {
         &mut self,
         cx: &mut ShardContext<'_>,
         (source, header): (Source, Header),
-        (partition, key, address): (PartitionId, &ItemKey, &Address),
+        ItemRef { partition, key }: ItemRef<'_>,
+        address: &Address,
         incoming: StoredItem,
     ) -> Result<(), Failure> {
         let initial_policy = cx.env().initial_policy(address.table());
         let is_sufficient = |ours: &Siblings| replaces_values(&incoming.item, ours, initial_policy);
-        if let Some(item_header) = cx.read_cached_header((partition, key), is_sufficient) {
+        if let Some(item_header) = cx.read_cached_header(ItemRef::new(partition, key), is_sufficient) {
             Self::merge(cx, (source, header), address, partition, key, incoming, Ok(Some(item_header)));
             return Ok(());
         }
         let ticket = Ticket::ReplicaWrite(self.pending.next_id());
-        match cx.read_local((partition, key, address), ticket) {
+        match cx.read_local(ItemRef::new(partition, key), address, ticket) {
             LocalRead::Ready(copy) => Self::merge(cx, (source, header), address, partition, key, incoming, copy),
             LocalRead::Pending => {
                 self.pending.insert(IncomingMerge { source, header, address: address.clone(), incoming });
@@ -122,7 +123,7 @@ impl ReplicaWriter {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         id: u64,
         copy: LocalCopy,
     ) {
@@ -161,7 +162,7 @@ impl ReplicaWriter {
             }
         };
         if let Some(ours) = ours.as_ref().filter(|ours| !key.is_hint() && ours.item.register().is_none()) {
-            cx.log_late_writes((partition, key), &ours.item, &theirs.item);
+            cx.log_late_writes(ItemRef::new(partition, key), &ours.item, &theirs.item);
         }
         let before = ours.as_ref().map_or(0, StoredItem::stored_bytes);
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {

@@ -25,7 +25,7 @@ use quorate_protocol::wire::{
 };
 
 use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ReadDetail, ShardContext, latch_full_failure};
+use crate::local::{HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ReadDetail, ShardContext, latch_full_failure};
 
 /// A read or inspect request that is waiting for the local copy of an item to be read from disk.
 #[derive(Debug)]
@@ -178,7 +178,7 @@ impl ReplicaReader {
             Destination::Local(partition, hash, header) => {
                 let key = ItemKey::new(&address, hash);
                 let ticket = Ticket::ReplicaRead(self.pending.next_id());
-                match cx.read_local((partition, &key, &address), ticket) {
+                match cx.read_local(ItemRef::new(partition, &key), &address, ticket) {
                     LocalRead::Ready(copy) => {
                         Self::send_inspected_copy(cx, (source, header.correlation), partition, &key, copy);
                     }
@@ -300,10 +300,11 @@ impl ReplicaReader {
     ) {
         cx.env_mut().counters.replica_reads += 1;
         let key = ItemKey::new(address, hash);
-        let item_header = detail.allows_header().then(|| cx.read_cached_header((partition, &key), |_| true)).flatten();
+        let item_header =
+            detail.allows_header().then(|| cx.read_cached_header(ItemRef::new(partition, &key), |_| true)).flatten();
         let local_read = match item_header {
             Some(item_header) => LocalRead::Ready(Ok(Some(item_header))),
-            None => cx.read_local((partition, &key, address), Ticket::ReplicaRead(self.pending.next_id())),
+            None => cx.read_local(ItemRef::new(partition, &key), address, Ticket::ReplicaRead(self.pending.next_id())),
         };
         match local_read {
             LocalRead::Ready(copy) => Self::send_copy(cx, (source, header.correlation), partition, &key, copy, &detail),
@@ -316,7 +317,7 @@ impl ReplicaReader {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         id: u64,
         copy: LocalCopy,
     ) {
@@ -346,7 +347,9 @@ impl ReplicaReader {
     ) {
         let uses: Option<Vec<_>> = match detail {
             ReadDetail::PreRead { .. } if cx.env().has_bug(InjectedBug::OmitEarlierAttempts) => Some(Vec::new()),
-            ReadDetail::PreRead { write_id, .. } => Some(cx.logged_writes((partition, key), *write_id).collect()),
+            ReadDetail::PreRead { write_id, .. } => {
+                Some(cx.logged_writes(ItemRef::new(partition, key), *write_id).collect())
+            }
             _ => None,
         };
         let result = Self::read_result(cx, copy, detail);

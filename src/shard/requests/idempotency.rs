@@ -150,8 +150,7 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     let receipts = item.receipts().of(write_id).map(|receipt| (receipt.dot, receipt.fingerprint));
     // A log can name a write that the item does not know, because it was lost or its value never arrived. Taking that
     // for the first attempt would acknowledge a write that the replicated item does not contain.
-    let logged =
-        cx.logged_writes((operation.partition, &operation.key), write_id).chain(put.prior_writes.iter().copied());
+    let logged = cx.logged_writes(operation.item_ref(), write_id).chain(put.prior_writes.iter().copied());
     let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
     if prior_writes.is_empty() && item.receipts().may_have_evicted(write_id) {
         return WriteIdStatus::Forgotten;

@@ -171,7 +171,7 @@ use self::replicate::Replicator;
 use self::timers::TimerKind;
 use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
-use crate::local::{LocalCopy, LocalRead, ShardContext, is_object_gc_record, latch_full_failure};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, is_object_gc_record, latch_full_failure};
 
 /// The state machine that coordinates or forwards the gets and puts of one shard.
 #[derive(Debug)]
@@ -352,9 +352,9 @@ impl RequestCoordinator {
         // A put that is not a retry and replaces every stored value needs only the item's metadata, which may be
         // cached.
         let ClientRequest::Put(put) = &operation.request else { return };
-        let is_logged = cx.logged_writes((operation.partition, &operation.key), put.request.write_id).next().is_some();
+        let is_logged = cx.logged_writes(operation.item_ref(), put.request.write_id).next().is_some();
         let header_suffices = |local_item: &Siblings| !is_logged && operation.can_write_from_header(local_item);
-        if let Some(item_header) = cx.read_cached_header((operation.partition, &operation.key), header_suffices) {
+        if let Some(item_header) = cx.read_cached_header(operation.item_ref(), header_suffices) {
             return self.coordinate_write(cx, id, Ok(Some(item_header)));
         }
         match self.reads.read_local(cx, operation, LocalReadPurpose::Write(id)) {
@@ -546,7 +546,7 @@ impl RequestCoordinator {
     pub(crate) fn handle_local_read(
         &mut self,
         cx: &mut ShardContext<'_>,
-        (partition, key): (PartitionId, &ItemKey),
+        ItemRef { partition, key }: ItemRef<'_>,
         read_id: u64,
         local: LocalCopy,
     ) {

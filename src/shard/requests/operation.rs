@@ -24,7 +24,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest};
 use super::stats::Verb;
 use super::timings::RequestTimings;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
-use crate::local::{ShardContext, StoredItem};
+use crate::local::{ItemRef, ShardContext, StoredItem};
 
 /// A get or put that this shard coordinates.
 #[derive(Debug)]
@@ -118,6 +118,11 @@ impl Operation {
             charged_bytes: 0,
             timings: RequestTimings::default(),
         }
+    }
+
+    /// Returns the location of the coordinator's own copy of the item.
+    pub(super) const fn item_ref(&self) -> ItemRef<'_> {
+        ItemRef::new(self.partition, &self.key)
     }
 
     /// Returns the purge epoch with which to label the hints that this request creates.

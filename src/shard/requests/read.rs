@@ -51,7 +51,7 @@ use super::replicate::Replicator;
 use super::stats::Verb;
 use super::timers::TimerKind;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
-use crate::local::{HintRead, HintReads, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply};
+use crate::local::{HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply};
 
 /// Minimum age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge
 /// budget is exhausted.
@@ -134,8 +134,8 @@ impl ReadCoordinator {
         operation: &Operation,
         purpose: LocalReadPurpose,
     ) -> LocalRead {
-        let item_ref = (operation.partition, &operation.key, &operation.address);
-        let result = cx.read_local(item_ref, Ticket::Request(self.local_reads.next_id()));
+        let result =
+            cx.read_local(operation.item_ref(), &operation.address, Ticket::Request(self.local_reads.next_id()));
         if matches!(result, LocalRead::Pending) {
             self.local_reads.insert(purpose);
         }
@@ -617,7 +617,7 @@ impl ReadCoordinator {
                 continue;
             }
             let merged = StoredItem::new(item.clone(), record.clone());
-            match cx.read_local((partition, key, address), Ticket::Request(self.local_reads.next_id())) {
+            match cx.read_local(ItemRef::new(partition, key), address, Ticket::Request(self.local_reads.next_id())) {
                 LocalRead::Ready(local) => cx.repair(address, partition, key, merged, local),
                 LocalRead::Pending => {
                     let (address, purge_epoch) = (address.clone(), operation.purge_epoch);
