@@ -4,7 +4,7 @@
 //! argument, randomness comes from a seed, and every effect is returned as data for the caller to execute. The server
 //! and the simulator can therefore run the same code.
 //!
-//! The `quorate-shard` crate composes the replication state machines. They build on [`version`], [`ring`] and [`wire`],
+//! The `quorate-shard` crate contains the replication state machines. They build on [`version`], [`ring`] and [`wire`],
 //! and everything builds on [`types`].
 //!
 //! # Modules
@@ -18,19 +18,15 @@
 //! | [`wire`] | Frames and the encoding of messages |
 //! | [`access`] | Principals, grants and credentials, and the access that a request needs |
 //! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
-//! | [`coordinator`] | Quorum decisions for one get or put (Dynamo 4.5) |
 //! | [`latency`] | Ranking of peers by latency, and the timing and budget of hedges |
 //! | [`replica`] | One node's copy of a partition, and the storage interface |
 //! | [`merkle`] | The Merkle tree of a partition (Dynamo 4.7) |
-//! | [`anti_entropy`] | Exchanges between replicas, and their schedule (Dynamo 4.7) |
 //! | [`membership`] | Failure detection by SWIM with Lifeguard, and clock skew detection |
 //! | [`epoch`] | Detection of data directories that were rolled back, cloned or replaced |
 //! | [`purge`] | Purge epochs, and the horizon below which tombstones are removed |
 //! | `test_util` | Sample values for tests (feature `test-util`) |
 
 pub mod access;
-pub mod anti_entropy;
-pub mod coordinator;
 pub mod epoch;
 pub mod latency;
 pub mod membership;

@@ -11,7 +11,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemPage, ReadError, ReadId};
@@ -19,7 +18,7 @@ use quorate_protocol::types::{Instant, NodeId, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
 
-use crate::anti_entropy::AntiEntropy;
+use crate::anti_entropy::{AntiEntropy, ExchangePair};
 use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_failure};
 use crate::handoff::Handoff;
 use crate::key_hints::KeyHints;

@@ -25,12 +25,12 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{HintKind, HintPage, HintRange, ItemKey, Lookup, Mutation, ReadError, ReadId};
 use quorate_protocol::types::{Instant, NodeId, PartitionId, backoff};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, MergeRequest, decode_control};
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, ShardEnv, Ticket};
 use crate::handoff::RETRY_BACKOFF;
 use crate::local::{

@@ -1,6 +1,6 @@
 //! The replication state machine for a subset of a node's partitions.
 //!
-//! A [`Shard`] composes the state machines of `quorate-protocol`. It is deterministic, and both the server and the
+//! A [`Shard`] builds on the types and formats of `quorate-protocol`. It is deterministic, and both the server and the
 //! simulator run it. The caller drives it in turns:
 //!
 //! ```text
@@ -32,6 +32,7 @@
 //! |---|---|
 //! | `dispatch` | Routing of inputs and events to the state machines, which do not call each other |
 //! | `requests` | Coordination of client requests |
+//! | `quorum` | Quorum decisions for one get or put (Dynamo 4.5) |
 //! | `registers` | Paxos rounds and votes for linearizable items |
 //! | `replica` | Handling of peer requests (reads, merges and comparisons), scans and inspection |
 //! | `handoff` | Delivery of hints to their targets (Dynamo 4.6) |
@@ -54,6 +55,7 @@ mod key_hints;
 mod local;
 mod orphan_hints;
 mod purge;
+mod quorum;
 mod rebalance;
 mod recheck;
 mod registers;

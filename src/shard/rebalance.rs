@@ -16,7 +16,6 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{Mutation, TRANSFER_UNVERIFIED, replica_config_key};
 use quorate_protocol::ring::{
     Action, CatchUpStatus, LayoutId, Ownership, PeerView, ReplicaConfig, ReplicaRole, ReplicaSet,
@@ -25,6 +24,7 @@ use quorate_protocol::types::{Instant, NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, Frame, Kind, ReplicaConfigReply, ReplicaConfigRequest};
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::{Correlation, InjectedBug, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{ShardContext, ShardEvent, ready_marker, transfer_cursor_mutation};
 

@@ -16,13 +16,13 @@
 use core::time::Duration;
 use std::collections::BTreeMap;
 
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{CompareReply, CompareRequest, Frame, Kind};
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::InjectedBug;
 use crate::local::{CompletedExchange, ShardContext, ShardEvent};
 

@@ -14,7 +14,6 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::{ReplicaRole, partition_of};
@@ -22,6 +21,7 @@ use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, PageReply, PageRequest};
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::{ShardEnv, Ticket, TicketTable};
 use crate::local::{
     ItemRef, LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem, pairs_of, transfer_cursor_mutation,

@@ -39,7 +39,7 @@ use super::{MemberRegistry, RemovedBy, ReplicaConfig, ReplicaSet};
 use crate::types::NodeId;
 
 /// Maximum number of distinct owners across all replica sets of a partition. A coordinator can track the replies of
-/// that many replicas per request (`coordinator::SLOTS_MAX`).
+/// that many replicas per request (`SLOTS_MAX` in `quorate-shard`).
 const OWNERS_MAX: usize = 32;
 
 /// A node's role in one partition: owner, not an owner, or an intermediate stage of rebalancing.

@@ -30,8 +30,6 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::coordinator::JointQuorum;
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
@@ -50,6 +48,8 @@ use self::bulk_repairs::BulkRepairs;
 use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
+use crate::anti_entropy::ExchangePair;
+use crate::quorum::JointQuorum;
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,10 +12,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_protocol::coordinator::{JointQuorum, SLOTS_MAX, Slot, SlotSet};
 use quorate_protocol::ring::{LayoutId, PreferenceList, ReplicaConfig, ReplicaRole, ReplicaSet};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::{PeerIndex, View};
+
+use crate::quorum::{JointQuorum, SLOTS_MAX, Slot, SlotSet};
 
 /// Maximum number of replica sets that a partition can be moving to at once while still serving requests.
 const PENDING_SETS_MAX: usize = 3;

@@ -1,7 +1,6 @@
 //! The methods of `ShardContext` that give access to the time, the shard's state, the event queue and storage listings.
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{
     DigestRange, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation, ReadId, ScanRange, Storage,
 };
@@ -10,6 +9,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Body, Failure, Header, Kind};
 
 use super::{HintTarget, LocalState, ShardContext, ShardEvent, TreePageResult};
+use crate::anti_entropy::ExchangePair;
 use crate::env::{Now, ShardEnv, Source};
 
 impl<'a> ShardContext<'a> {

@@ -11,7 +11,6 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::version::Siblings;
@@ -19,6 +18,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Kind, ReadReply, ReadRequest, ReadResult};
 
 use super::{ItemRef, ShardContext};
+use crate::anti_entropy::ExchangePair;
 use crate::env::{Now, ShardEnv};
 
 /// Maximum number of concurrent item repairs. Further corrupt items are repaired when they are next read.

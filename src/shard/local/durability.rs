@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Durability, PartitionId};
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::{Output, Ticket};
 
 /// An operation, reply or anti-entropy exchange that is waiting for a commit or an fsync.

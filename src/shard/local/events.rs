@@ -1,11 +1,11 @@
 //! The events through which a shard's state machines notify each other without depending on each other.
 
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::wire::Frame;
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::Source;
 
 /// A notification from one of a shard's state machines to the others, delivered by the dispatcher.

@@ -13,10 +13,11 @@
 //! Merkle trees hash the full record, so that hash is cached with the header. A hash of the header alone would not
 //! detect a corrupt value.
 
-use quorate_protocol::coordinator::ReplicaRead;
 use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::version::{ConflictPolicy, Dot, ItemHeader, Siblings, Version};
 use quorate_protocol::wire::Header;
+
+use crate::quorum::ReplicaRead;
 
 /// The part of an item that a replica returns for a read: everything, only the header, or selected versions.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -47,7 +47,6 @@ pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutat
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::merkle::{ItemSummary, ListedItem, TreeDelta};
 use quorate_protocol::replica::{
     Batch, DigestCodec, DigestKey, DotIssuer, HintId, ItemKey, Lookup, Mutation, ReadError, ReadId, Storage,
@@ -64,6 +63,7 @@ use self::disk_space::TOMBSTONE_BYTES;
 use self::hint_usage::{HINT_OVERHEAD_BYTES, HintUsage};
 use self::hints::HINTS_FULL_RETRY_AFTER;
 use self::pending::LATCH_QUEUE_MAX;
+use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 
 /// Maximum number of rows in a page of a Merkle tree build, a partition transfer or a purge.

@@ -27,9 +27,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::replica::{TRANSFER_COMPLETE, TRANSFER_UNVERIFIED};
 use quorate_protocol::types::PartitionId;
+
+use crate::anti_entropy::ExchangePair;
 
 /// Tracks what each of a shard's partitions still needs in order to catch up after possible data loss or during a move:
 /// a bulk transfer, or anti-entropy with other owners.

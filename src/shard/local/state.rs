@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
     Batch, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, RecentWrites, Storage,
@@ -26,6 +25,7 @@ use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
 use super::scrub::Scrubs;
+use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
 /// The shard state that concerns stored data: uncommitted writes, recent-writes logs, Merkle trees and hints.

@@ -1,10 +1,10 @@
 //! The confirmation of a purge epoch by one shard, which implements the repair and drain rules.
 
-use quorate_protocol::anti_entropy::ExchangePair;
 use quorate_protocol::purge::{PurgeBlocker, PurgeEpoch};
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
 
+use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, Ticket};
 use crate::local::ShardContext;
 use crate::rebalance::Rebalancer;

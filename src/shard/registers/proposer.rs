@@ -14,8 +14,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::coordinator::QuorumStatus;
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, backoff};
@@ -29,8 +27,10 @@ use rand_core::Rng;
 use super::acceptor::{check_may_vote, confirms_read};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
+use crate::anti_entropy::ExchangePair;
 use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
+use crate::quorum::QuorumStatus;
 use crate::requests::{RequestMonitor, Verb};
 
 /// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::{JointQuorum, QuorumStatus, Slot, SlotSet};
 use quorate_protocol::types::{Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 
 use crate::env::{Correlation, InjectedBug, Output, Owners, ShardEnv};
 use crate::local::ShardContext;
+use crate::quorum::{JointQuorum, QuorumStatus, Slot, SlotSet};
 
 /// Minimum time after which a request is sent again to the owners that have not voted. It doubles with each resend.
 const RESEND_AFTER: Duration = Duration::from_millis(500);

@@ -14,6 +14,7 @@ use quorate_protocol::wire::{
     PageRequest,
 };
 
+use crate::anti_entropy::{diff_range, diff_reply};
 use crate::env::{RETRY_AFTER, Source, decode_failure};
 use crate::local::{PAGE_ITEMS, ShardContext};
 
@@ -165,7 +166,7 @@ impl AntiEntropyServer {
         if !request.until.is_empty() && index_order(&request.until) <= index_order(&request.after) {
             return Err(Failure::new(FailureCode::BadInput, "invalid key range: the end is not after the start"));
         }
-        let range = request.range(cx.env().view.layout.partition_bits());
+        let range = diff_range(&request, cx.env().view.layout.partition_bits());
         let id = cx.next_read_id();
         self.listings
             .insert(id, PendingListing { source, correlation: header.correlation, kind: ListingKind::Diff(request) });
@@ -195,7 +196,7 @@ impl AntiEntropyServer {
                 cx.env_mut().reply(source, bytes);
             }
             (Ok(page), ListingKind::Diff(request)) => {
-                let reply = request.reply(page);
+                let reply = diff_reply(&request, page);
                 cx.env_mut().counters.pages_matched += u64::from(reply.groups.is_empty());
                 let header = cx.env().response_header(Kind::DiffReply, correlation);
                 let bytes = Frame::encode(header, &reply);

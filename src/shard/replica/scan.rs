@@ -17,7 +17,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::coordinator::{JointQuorum, QuorumStatus, SlotSet};
 use quorate_protocol::merkle::{ListedItem, index_order};
 use quorate_protocol::replica::{self, ItemKey, ReadError, ReadId, ScanPage, ScanRange};
 use quorate_protocol::types::{Instant, PartitionId, TableName};
@@ -28,6 +27,7 @@ use crate::env::{
     Correlation, InjectedBug, Output, Owners, RETRY_AFTER, ShardEnv, Source, deadline_of, decode_failure, remaining_ms,
 };
 use crate::local::{ShardContext, ShardEvent};
+use crate::quorum::{JointQuorum, QuorumStatus, SlotSet};
 
 /// Maximum number of keys in a scan page. That is about 64 KiB of typical keys, and bounds the work of the read pool.
 const SCAN_KEYS_MAX: usize = 1_024;

@@ -15,13 +15,13 @@
 //! If no owner answers a sloppy request at all, the node that received it coordinates it and uses a hint as its local
 //! copy. See `RequestCoordinator::coordinate_as_fallback` and I2 (fallbacks coordinate last).
 
-use quorate_protocol::coordinator::Slot;
 use quorate_protocol::types::Strictness;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, HintRequest, Kind, ReadRequest};
 
 use super::operation::Operation;
 use crate::local::ShardContext;
+use crate::quorum::Slot;
 
 /// Returns the next reachable fallback that the operation has not used yet, and marks it as used.
 fn next_fallback(cx: &mut ShardContext<'_>, operation: &mut Operation) -> Option<PeerIndex> {

@@ -9,7 +9,6 @@
 //! `quorate_protocol::latency`). A budget limits hedging to about 5% of reads; see `ReadCoordinator::hedge` for the
 //! exception.
 
-use quorate_protocol::coordinator::{ReplicaRead, Slot};
 use quorate_protocol::wire::{Kind, ReadRequest};
 
 use super::fallback::send_fallback_read;
@@ -18,6 +17,7 @@ use super::overwrite::encode_read_request;
 use super::replicate::Replicator;
 use super::timers::TimerKind;
 use crate::local::ShardContext;
+use crate::quorum::{ReplicaRead, Slot};
 
 /// Contacts more replicas until the received and outstanding replies are enough to meet the quorum, or until no replica
 /// is left.

@@ -38,7 +38,6 @@
 //! - The write's receipt has been purged, or has been evicted and the ID was supplied by the caller. An evicted ID that
 //!   Quorate generated is rejected with `FailureCode::OutcomeUnknown` instead.
 
-use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::types::limits::RECEIPTS_MAX;
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
@@ -48,6 +47,7 @@ use super::replicate::Replicator;
 use super::write::{add_receipt, covers_context, live_version_count};
 use crate::env::{InjectedBug, Ticket};
 use crate::local::{ShardContext, StoredItem};
+use crate::quorum::WriteQuorum;
 
 /// The classification of a put by the earlier uses of its write ID (idempotency key), which distinguishes a new write
 /// from a retry.

@@ -11,7 +11,6 @@
 //! | `Some` | `Some`  | write-back  |                                                        |
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::{ReadQuorum, Slot, SlotSet, WriteQuorum};
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
@@ -25,6 +24,7 @@ use super::stats::Verb;
 use super::timings::RequestTimings;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
 use crate::local::{ItemRef, ShardContext, StoredItem};
+use crate::quorum::{ReadQuorum, Slot, SlotSet, WriteQuorum};
 
 /// A get or put that this shard coordinates.
 #[derive(Debug)]

@@ -70,7 +70,6 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::Slot;
 use quorate_protocol::types::Strictness;
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
@@ -82,6 +81,7 @@ use super::timers::TimerKind;
 use super::validate::validate_item_limits;
 use crate::env::{InjectedBug, remaining_ms};
 use crate::local::ShardContext;
+use crate::quorum::Slot;
 
 /// The timeout of the pre-read, as a multiple of the timeout for a replica write. The read may have to wait for the
 /// disk.

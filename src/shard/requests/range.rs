@@ -40,7 +40,6 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::{Slot, SlotSet};
 use quorate_protocol::merkle::running_hash;
 use quorate_protocol::register::Revision;
 use quorate_protocol::replica::{
@@ -60,6 +59,7 @@ use crate::env::{
     remaining_ms,
 };
 use crate::local::{ShardContext, ShardEvent};
+use crate::quorum::{Slot, SlotSet};
 
 /// Limit on a shard's range queries plus its pending range reads from storage, including reads for peers. Each one
 /// holds a page in memory.

@@ -34,9 +34,6 @@
 
 use core::time::Duration;
 
-use quorate_protocol::coordinator::{
-    GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
-};
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Strictness;
@@ -52,6 +49,9 @@ use super::stats::Verb;
 use super::timers::TimerKind;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
 use crate::local::{HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply};
+use crate::quorum::{
+    GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
+};
 
 /// Minimum age of a request at which a slow replica is presumed unresponsive, so that the read hedges even if the hedge
 /// budget is exhausted.

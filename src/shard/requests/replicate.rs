@@ -25,7 +25,6 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::coordinator::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
@@ -39,6 +38,7 @@ use super::stats::{RequestMonitor, Verb};
 use super::timers::TimerKind;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
 use crate::local::{LocalCopy, ShardContext, StoredItem};
+use crate::quorum::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
 
 /// Holds a shard's requests in flight, replicates their writes and sends their replies.
 ///

@@ -3,15 +3,15 @@
 //! Both the reply to a successful put and the error for a failed one list the nodes that have a copy, as required by
 //! I7 (acknowledgments are accurate).
 
-use quorate_protocol::anti_entropy::ExchangePair;
-use quorate_protocol::coordinator::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot};
 use quorate_protocol::types::{Hlc, plural};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
 use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage};
 use super::write::has_all_history;
+use crate::anti_entropy::ExchangePair;
 use crate::local::{ShardContext, ShardEvent};
+use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot};
 
 /// Sends the live versions that a get has read, with a context token, and returns the number of those versions.
 ///

@@ -13,7 +13,6 @@
 //! - If this node no longer owns the partition, or must defer to the current owners under H7 (joining owners defer),
 //!   the request is forwarded. The owner recognizes a put by its write ID: I3 (retries are idempotent).
 
-use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::replica::decode_verified;
 use quorate_protocol::types::PartitionId;
 
@@ -22,6 +21,7 @@ use super::forward::forward_candidates;
 use super::operation::{ClientRequest, CoordinatorRole, OperationStage, ReadPurpose};
 use crate::env::InjectedBug;
 use crate::local::ShardContext;
+use crate::quorum::WriteQuorum;
 
 /// A wrapper around the request coordinator that restarts in-flight gets and puts when their partition's owners change.
 pub(crate) struct RequestRestarter<'a>(pub(crate) &'a mut RequestCoordinator);

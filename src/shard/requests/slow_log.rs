@@ -23,7 +23,6 @@
 
 use core::time::Duration;
 
-use quorate_protocol::coordinator::Slot;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{Address, Instant, PartitionId, TableName, WriteId};
@@ -34,6 +33,7 @@ use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::stats::Verb;
 use crate::env::{Now, Source};
 use crate::local::ShardContext;
+use crate::quorum::Slot;
 
 /// Maximum number of slow requests that a shard may log in a burst.
 const BURST: u32 = 10;

@@ -1,10 +1,10 @@
 //! Timestamps that an operation records as it progresses, for the slow-request log (see `slow_log`).
 
-use quorate_protocol::coordinator::{Slot, SlotSet};
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::REPLICAS_MAX;
 
 use crate::env::Now;
+use crate::quorum::{Slot, SlotSet};
 
 /// The times at which a coordinated get or put reached each stage. A zero `Instant` means that it has not reached that
 /// stage.

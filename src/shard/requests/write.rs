@@ -9,7 +9,6 @@
 //!
 //! Steps 2 to 4 run while the shard handles a single input, so no other write to the item can come between them.
 
-use quorate_protocol::coordinator::WriteQuorum;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
 use quorate_protocol::version::{
@@ -24,6 +23,7 @@ use super::replicate::Replicator;
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use crate::env::{InjectedBug, Now, Ticket};
 use crate::local::{ShardContext, StoredItem};
+use crate::quorum::WriteQuorum;
 
 /// Runs the checks on a put that do not need the stored item, and returns the client's decoded context.
 ///

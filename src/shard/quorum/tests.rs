@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use quorate_protocol::types::{ActorId, Hlc, Strictness, WriteId};
+use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 
 use super::*;
-use crate::types::{ActorId, Hlc, Strictness, WriteId};
-use crate::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
 
 fn item(actor: u64) -> Siblings {
     let mut item = Siblings::default();
@@ -363,8 +363,8 @@ fn copies(steps: &[(usize, usize, u8)], policy: ConflictPolicy) -> [Siblings; 3]
 }
 
 fn header_reply(item: &Siblings, unverified: bool) -> ReplicaRead {
-    let bytes = crate::version::ItemHeader::extract(&item.to_record()).unwrap();
-    let (item, missing_values) = crate::version::ItemHeader::decode(&bytes).unwrap().into_parts();
+    let bytes = quorate_protocol::version::ItemHeader::extract(&item.to_record()).unwrap();
+    let (item, missing_values) = quorate_protocol::version::ItemHeader::decode(&bytes).unwrap().into_parts();
     ReplicaRead::Header { item, missing_values, unverified }
 }
 

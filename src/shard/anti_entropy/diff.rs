@@ -10,11 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-use crate::merkle::{LeafSet, ListedItem, index_order};
-use crate::replica::{DigestRange, ItemPage};
-use crate::types::PartitionId;
-use crate::wire::{DiffReply, DiffRequest};
+use quorate_protocol::merkle::{LeafSet, ListedItem, index_order};
+use quorate_protocol::replica::{DigestRange, ItemPage};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::wire::{DiffReply, DiffRequest};
 
 /// The average number of items in a group. An equal item then costs one bit, and a missing one about 3 KiB.
 const GROUP_ITEMS: usize = 64;
@@ -96,40 +95,38 @@ impl DiffCursor {
     }
 }
 
-impl DiffRequest {
-    /// Returns the index rows that the receiver must read. The limits are twice those of the sender's page, so they
-    /// cut the range short only if the sender lacks most of its items.
-    #[must_use]
-    pub fn range(&self, partition_bits: u32) -> DigestRange {
-        DigestRange {
-            partition: self.partition,
-            partition_bits,
-            leaves: Some(self.leaves.clone()),
-            after: self.after.clone(),
-            until: self.until.clone(),
-            limit: (2 * GROUP_ITEMS * self.sums.len()).max(PEER_ITEMS_MIN),
-            key_bytes: 2 * PAGE_KEY_BYTES,
-        }
+/// Returns the index rows that the receiver must read. The limits are twice those of the sender's page, so they
+/// cut the range short only if the sender lacks most of its items.
+#[must_use]
+pub(crate) fn diff_range(request: &DiffRequest, partition_bits: u32) -> DigestRange {
+    DigestRange {
+        partition: request.partition,
+        partition_bits,
+        leaves: Some(request.leaves.clone()),
+        after: request.after.clone(),
+        until: request.until.clone(),
+        limit: (2 * GROUP_ITEMS * request.sums.len()).max(PEER_ITEMS_MIN),
+        key_bytes: 2 * PAGE_KEY_BYTES,
     }
+}
 
-    /// Builds the reply from the receiver's `page` of [`Self::range`].
-    #[must_use]
-    pub fn reply(&self, page: ItemPage) -> DiffReply {
-        let (sums, more) = (group_sums(&page.items, self.sums.len()), page.more);
-        // The sums of a part of the range cannot be compared with the sender's.
-        let differs = |group: usize| more || sums.get(group) != self.sums.get(group);
-        let groups = (0..=u8::MAX).take(sums.len()).filter(|group| differs(usize::from(*group))).collect();
-        let (mut reply, mut bytes) = (DiffReply { more, groups, items: Vec::new() }, 0);
-        for item in page.items.into_iter().filter(|item| differs(group_of(item, sums.len()))) {
-            if bytes >= REPLY_BYTES {
-                reply.more = true;
-                break;
-            }
-            bytes += item.key.len() + size_of::<u64>();
-            reply.items.push((item.key, item.hash));
+/// Builds the reply from the receiver's `page` of [`diff_range`].
+#[must_use]
+pub(crate) fn diff_reply(request: &DiffRequest, page: ItemPage) -> DiffReply {
+    let (sums, more) = (group_sums(&page.items, request.sums.len()), page.more);
+    // The sums of a part of the range cannot be compared with the sender's.
+    let differs = |group: usize| more || sums.get(group) != request.sums.get(group);
+    let groups = (0..=u8::MAX).take(sums.len()).filter(|group| differs(usize::from(*group))).collect();
+    let (mut reply, mut bytes) = (DiffReply { more, groups, items: Vec::new() }, 0);
+    for item in page.items.into_iter().filter(|item| differs(group_of(item, sums.len()))) {
+        if bytes >= REPLY_BYTES {
+            reply.more = true;
+            break;
         }
-        reply
+        bytes += item.key.len() + size_of::<u64>();
+        reply.items.push((item.key, item.hash));
     }
+    reply
 }
 
 fn group_count(items: &[ListedItem]) -> usize {

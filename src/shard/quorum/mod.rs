@@ -2,7 +2,7 @@
 //!
 //! The caller feeds in one replica's reply at a time (`add_result`) and checks the quorum (`status`). It then obtains
 //! the client's response (`response`) and any follow-up work (`final_action`). Timers, networking and storage belong to
-//! the shard. Replicas are identified by *slots*: positions in the partition's list of owners.
+//! the caller. Replicas are identified by *slots*: positions in the partition's list of owners.
 //!
 //! ```text
 //!   Get  Wait --R replies, equal---> Reply               Put  Wait --W acks------------> Reply
@@ -14,9 +14,9 @@ mod get;
 mod put;
 mod quorums;
 
-pub use get::{GetFinalAction, GetResponse, ReadQuorum, ReplicaRead};
-pub use put::{AckedCopy, CopyHolder, PutResponse, ReplicaAck, WriteQuorum};
-pub use quorums::{JointQuorum, QuorumStatus, SLOTS_MAX, Slot, SlotSet};
+pub(crate) use get::{GetFinalAction, GetResponse, ReadQuorum, ReplicaRead};
+pub(crate) use put::{AckedCopy, CopyHolder, PutResponse, ReplicaAck, WriteQuorum};
+pub(crate) use quorums::{JointQuorum, QuorumStatus, SLOTS_MAX, Slot, SlotSet};
 
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,12 @@
 //! Counts the acknowledgments of a quorum write and tracks which nodes store the copies.
 
+use quorate_protocol::types::Strictness;
+
 use super::{JointQuorum, QuorumStatus, Slot, SlotSet};
-use crate::types::Strictness;
 
 /// The reply of an owner or a fallback to a replicated write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplicaAck {
+pub(crate) enum ReplicaAck {
     /// The node stored the item.
     Stored {
         /// Whether the copy has been fsynced and survives a power loss.
@@ -17,7 +18,7 @@ pub enum ReplicaAck {
 
 /// The role of a node that acknowledged a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CopyHolder {
+pub(crate) enum CopyHolder {
     /// The partition owner for which the copy is intended, as opposed to a fallback.
     Owner,
     /// An owner whose acknowledgment counts toward W for a replica set to which it does not belong. This can happen
@@ -29,19 +30,19 @@ pub enum CopyHolder {
 
 /// A copy of a write that an owner or a fallback has acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AckedCopy {
+pub(crate) struct AckedCopy {
     /// The owner for which this copy is intended, as an index into the partition's owner list. The copy is stored
     /// either by that owner or by a fallback node on its behalf.
-    pub slot: Slot,
+    pub(crate) slot: Slot,
     /// The role of the node that stores the copy.
-    pub holder: CopyHolder,
+    pub(crate) holder: CopyHolder,
     /// Whether the copy has been fsynced and survives a power loss.
-    pub fsynced: bool,
+    pub(crate) fsynced: bool,
 }
 
 /// The outcome of a quorum write, to be reported to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PutResponse {
+pub(crate) enum PutResponse {
     /// The write quorum is met.
     Reply {
         /// The copies, in order of acknowledgment.
@@ -59,7 +60,7 @@ pub enum PutResponse {
 /// Each owner of the partition counts once, through its own acknowledgment or, for a sloppy request, through that of
 /// its fallback. While the partition moves, an owner counts in every replica set that contains it.
 #[derive(Debug, Clone)]
-pub struct WriteQuorum {
+pub(crate) struct WriteQuorum {
     quorums: JointQuorum,
     strictness: Strictness,
     /// Owners that hold the item.
@@ -78,13 +79,13 @@ pub struct WriteQuorum {
 impl WriteQuorum {
     /// Creates the state of a write that needs `w` of `n` acknowledgments.
     #[must_use]
-    pub fn new(n: u8, w: u8, strictness: Strictness) -> Self {
+    pub(crate) fn new(n: u8, w: u8, strictness: Strictness) -> Self {
         Self::joint(JointQuorum::single(n, w), strictness)
     }
 
     /// Creates the state of a write that needs a quorum in each replica set of a partition.
     #[must_use]
-    pub fn joint(quorums: JointQuorum, strictness: Strictness) -> Self {
+    pub(crate) fn joint(quorums: JointQuorum, strictness: Strictness) -> Self {
         let none = SlotSet::default();
         let copies = Vec::with_capacity(quorums.slots().count());
         let (stored, unknown, on_fallback, exhausted) = (none, none, none, none);
@@ -93,7 +94,7 @@ impl WriteQuorum {
 
     /// Records an owner's reply to the write. A late acknowledgment counts even if the owner had already timed out or
     /// returned an error.
-    pub fn add_result(&mut self, slot: Slot, result: ReplicaAck) {
+    pub(crate) fn add_result(&mut self, slot: Slot, result: ReplicaAck) {
         match result {
             _ if self.stored.contains(slot) => {}
             ReplicaAck::Unknown => self.unknown.insert(slot),
@@ -107,7 +108,7 @@ impl WriteQuorum {
 
     /// Stops counting an owner's acknowledgment toward W, because the owner became unreachable before the coordinator
     /// replied to the client. The owner might come back without its data.
-    pub fn revoke_ack(&mut self, slot: Slot) {
+    pub(crate) fn revoke_ack(&mut self, slot: Slot) {
         if self.stored.contains(slot) {
             self.stored.remove(slot);
             self.copies.retain(|copy| copy.slot != slot || copy.holder != CopyHolder::Owner);
@@ -116,7 +117,7 @@ impl WriteQuorum {
 
     /// Stops counting the acknowledgment of a fallback that became unreachable, and treats its hint as outstanding
     /// again.
-    pub fn revoke_fallback_ack(&mut self, fallback: u16) {
+    pub(crate) fn revoke_fallback_ack(&mut self, fallback: u16) {
         let is_on_fallback = |copy: &&AckedCopy| copy.holder == CopyHolder::Fallback(fallback);
         let Some(slot) = self.copies.iter().find(is_on_fallback).map(|copy| copy.slot) else { return };
         self.copies.retain(|copy| copy.holder != CopyHolder::Fallback(fallback));
@@ -124,13 +125,13 @@ impl WriteQuorum {
     }
 
     /// Records that the write was sent to the node `fallback` as a hint for the given owner.
-    pub fn assign_fallback(&mut self, slot: Slot, fallback: u16) {
+    pub(crate) fn assign_fallback(&mut self, slot: Slot, fallback: u16) {
         self.clear_fallback(slot);
         self.pending_fallbacks.push((slot, fallback));
     }
 
     /// Records that no fallback node is left that could store the write as a hint for the given owner.
-    pub fn mark_fallbacks_exhausted(&mut self, slot: Slot) {
+    pub(crate) fn mark_fallbacks_exhausted(&mut self, slot: Slot) {
         self.clear_fallback(slot);
         self.exhausted.insert(slot);
     }
@@ -143,7 +144,7 @@ impl WriteQuorum {
 
     /// Records a fallback node's reply to a hinted write. If the fallback failed, returns the owner that now needs
     /// another one.
-    pub fn add_fallback(&mut self, fallback: u16, result: ReplicaAck) -> Option<Slot> {
+    pub(crate) fn add_fallback(&mut self, fallback: u16, result: ReplicaAck) -> Option<Slot> {
         let slot =
             self.pending_fallbacks.iter().filter(|(_, pending)| *pending == fallback).map(|(slot, _)| *slot).min()?;
         self.clear_fallback(slot);
@@ -159,26 +160,26 @@ impl WriteQuorum {
 
     /// Returns whether the given owner has replied to the write or failed.
     #[must_use]
-    pub const fn has_replied(&self, slot: Slot) -> bool {
+    pub(crate) const fn has_replied(&self, slot: Slot) -> bool {
         self.stored.union(self.unknown).contains(slot)
     }
 
     /// Returns whether the given owner has acknowledged the write.
     #[must_use]
-    pub const fn is_stored(&self, slot: Slot) -> bool {
+    pub(crate) const fn is_stored(&self, slot: Slot) -> bool {
         self.stored.contains(slot)
     }
 
     /// Returns whether a fallback has stored the write as a hint for the given owner.
     #[must_use]
-    pub const fn is_hinted(&self, slot: Slot) -> bool {
+    pub(crate) const fn is_hinted(&self, slot: Slot) -> bool {
         self.on_fallback.contains(slot)
     }
 
     /// Returns whether the write needs a fallback node for the given owner: no copy is stored for that owner, no hint
     /// is outstanding, and a fallback may still be tried.
     #[must_use]
-    pub fn needs_fallback(&self, slot: Slot) -> bool {
+    pub(crate) fn needs_fallback(&self, slot: Slot) -> bool {
         let is_pending = self.pending_fallbacks.iter().any(|(pending, _)| *pending == slot);
         !is_pending && !self.stored.union(self.on_fallback).union(self.exhausted).contains(slot)
     }
@@ -189,7 +190,7 @@ impl WriteQuorum {
     /// The coordinator waits for this, or for the deadline, before it reports a failed write. The reported number of
     /// copies then includes those that were in flight.
     #[must_use]
-    pub fn all_replied(&self) -> bool {
+    pub(crate) fn all_replied(&self) -> bool {
         // An owner that has no fallback but has not failed may still reply.
         let abandoned = self.unknown.intersection(self.exhausted);
         let all = self.quorums.slots();
@@ -198,7 +199,7 @@ impl WriteQuorum {
 
     /// Returns whether the write quorum is met, pending or failed.
     #[must_use]
-    pub fn status(&self) -> QuorumStatus {
+    pub(crate) fn status(&self) -> QuorumStatus {
         match self.strictness {
             Strictness::Sloppy => {
                 let failed_slots = self.unknown.intersection(self.exhausted).difference(self.counted_slots());
@@ -210,7 +211,7 @@ impl WriteQuorum {
 
     /// Returns the client's response, based on the acknowledgments so far.
     #[must_use]
-    pub fn response(&self) -> PutResponse {
+    pub(crate) fn response(&self) -> PutResponse {
         let mut copies = self.copies.clone();
         match self.status() {
             QuorumStatus::Met => {
@@ -225,7 +226,7 @@ impl WriteQuorum {
 
     /// Returns the number of copies that count toward W.
     #[must_use]
-    pub fn counted(&self) -> usize {
+    pub(crate) fn counted(&self) -> usize {
         self.counted_slots().count()
     }
 
@@ -239,7 +240,7 @@ impl WriteQuorum {
     /// Returns the owners that may have missed the write and have no fallback. The caller stores hints for them or
     /// leaves them to anti-entropy.
     #[must_use]
-    pub fn final_action(&self) -> Vec<Slot> {
+    pub(crate) fn final_action(&self) -> Vec<Slot> {
         self.quorums.slots().iter().filter(|slot| self.needs_fallback(*slot)).collect()
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use proptest::prelude::*;
+use quorate_protocol::merkle::{FANOUT, ListedItem, MerkleTree};
+use quorate_protocol::replica::{DigestCodec, DigestRange, ItemPage, MapCursor};
+use quorate_protocol::types::{Instant, PartitionId};
+use quorate_protocol::wire::{Body, DiffReply};
 
 use super::*;
-use crate::merkle::{FANOUT, ListedItem, MerkleTree};
-use crate::replica::{DigestCodec, DigestRange, ItemPage, MapCursor};
-use crate::types::{Instant, PartitionId};
-use crate::wire::{Body, DiffReply};
 
 const PARTITION: PartitionId = PartitionId::new(0);
 
@@ -65,7 +65,7 @@ fn run(ours: &mut Map, theirs: &mut Map, limit: usize) -> (ExchangeOutcome, Vec<
             ExchangeStep::Pause => exchange.handle_pause(),
             ExchangeStep::ListLocal(range) => exchange.handle_page(read(range, &our_index)),
             ExchangeStep::Diff(request) => {
-                let reply = request.reply(read(request.range(0), &their_index));
+                let reply = diff_reply(&request, read(diff_range(&request, 0), &their_index));
                 round_trips.push(request.to_body().len() + reply.to_body().len());
                 exchange.handle_diff(reply);
             }

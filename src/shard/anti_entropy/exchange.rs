@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use quorate_protocol::merkle::{FANOUT, MerkleTree, leaf_of};
+use quorate_protocol::replica::{DigestRange, ItemPage};
+use quorate_protocol::types::PartitionId;
+use quorate_protocol::wire::{DiffReply, DiffRequest};
 
 use super::diff::DiffCursor;
-use crate::merkle::{FANOUT, MerkleTree, leaf_of};
-use crate::replica::{DigestRange, ItemPage};
-use crate::types::PartitionId;
-use crate::wire::{DiffReply, DiffRequest};
 
 /// The maximum number of differing items that one anti-entropy round syncs concurrently.
 const SYNCS_IN_FLIGHT_MAX: usize = 8;
 
 /// An action that the caller must perform to advance an anti-entropy exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ExchangeStep {
+pub(crate) enum ExchangeStep {
     /// Request Merkle tree hashes from the peer. A non-empty list names the inner nodes whose leaf hashes are needed.
     /// An empty list requests the hashes of the inner nodes themselves, which the peer omits if the roots of both trees
     /// are equal.
@@ -34,7 +34,7 @@ pub enum ExchangeStep {
 
 /// The result of an anti-entropy exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExchangeOutcome {
+pub(crate) enum ExchangeOutcome {
     /// All differing items that were readable have been synced.
     Completed {
         /// The number of items synced.
@@ -49,7 +49,7 @@ pub enum ExchangeOutcome {
 
 /// The result of syncing one item between two replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncResult {
+pub(crate) enum SyncResult {
     /// The records were equal already, although their index rows differed when they were listed.
     Identical,
     /// The records differed, and both replicas now have their merge.
@@ -79,7 +79,7 @@ enum ExchangeStage {
 
 /// The state machine for one anti-entropy round between two replicas of a partition.
 #[derive(Debug)]
-pub struct Exchange {
+pub(crate) struct Exchange {
     partition: PartitionId,
     partition_bits: u32,
     stage: ExchangeStage,
@@ -100,7 +100,7 @@ pub struct Exchange {
 impl Exchange {
     /// Creates an anti-entropy round whose first step requests the hashes of the inner nodes of the peer's Merkle tree.
     #[must_use]
-    pub fn new(partition: PartitionId, partition_bits: u32) -> Self {
+    pub(crate) fn new(partition: PartitionId, partition_bits: u32) -> Self {
         Self {
             partition,
             partition_bits,
@@ -119,18 +119,18 @@ impl Exchange {
 
     /// Returns whether this anti-entropy round found that one replica's disk has silently lost an item.
     #[must_use]
-    pub const fn found_corruption(&self) -> bool {
+    pub(crate) const fn found_corruption(&self) -> bool {
         self.found_corruption
     }
 
     /// Returns the next step for the caller to perform, if any.
-    pub fn next_step(&mut self) -> Option<ExchangeStep> {
+    pub(crate) fn next_step(&mut self) -> Option<ExchangeStep> {
         self.steps.pop_front()
     }
 
     /// Compares the Merkle tree hashes that the peer sent with the local ones. The anti-entropy round fails if the peer
     /// sent the wrong number of hashes.
-    pub fn handle_sums(&mut self, ours: &MerkleTree, theirs: &[u64]) {
+    pub(crate) fn handle_sums(&mut self, ours: &MerkleTree, theirs: &[u64]) {
         if !ours.is_ready() {
             return self.finish(ExchangeOutcome::Failed);
         }
@@ -180,7 +180,7 @@ impl Exchange {
     }
 
     /// Resumes the anti-entropy round after the wait for writes in flight that [`ExchangeStep::Pause`] requested.
-    pub fn handle_pause(&mut self) {
+    pub(crate) fn handle_pause(&mut self) {
         if matches!(self.stage, ExchangeStage::Pause) {
             self.stage = ExchangeStage::RecheckLeaves;
             self.steps.push_back(ExchangeStep::Compare(self.inner.clone()));
@@ -188,7 +188,7 @@ impl Exchange {
     }
 
     /// Handles the page of the local digest index that [`ExchangeStep::ListLocal`] requested.
-    pub fn handle_page(&mut self, page: ItemPage) {
+    pub(crate) fn handle_page(&mut self, page: ItemPage) {
         if matches!(self.stage, ExchangeStage::LocalPage) {
             self.cursor.set_page(page);
             self.stage = ExchangeStage::Items;
@@ -197,7 +197,7 @@ impl Exchange {
     }
 
     /// Handles the peer's reply to an [`ExchangeStep::Diff`]. The exchange fails if the reply does not fit the request.
-    pub fn handle_diff(&mut self, reply: DiffReply) {
+    pub(crate) fn handle_diff(&mut self, reply: DiffReply) {
         if matches!(self.stage, ExchangeStage::RemoteDiff) {
             let Some(differences) = self.cursor.apply(reply) else { return self.fail() };
             self.pending.extend(differences);
@@ -207,7 +207,7 @@ impl Exchange {
     }
 
     /// Records the outcome of merging the item with the storage key `key` on both replicas.
-    pub fn handle_synced(&mut self, key: &[u8], result: SyncResult) {
+    pub(crate) fn handle_synced(&mut self, key: &[u8], result: SyncResult) {
         if matches!(self.stage, ExchangeStage::Done) {
             return;
         }
@@ -226,7 +226,7 @@ impl Exchange {
     }
 
     /// Aborts the anti-entropy round because the caller could not perform one of its steps.
-    pub fn fail(&mut self) {
+    pub(crate) fn fail(&mut self) {
         self.finish(ExchangeOutcome::Failed);
     }
 

@@ -3,15 +3,15 @@
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{Instant, PartitionId, backoff};
+use quorate_protocol::types::{Instant, PartitionId, backoff};
 
 /// A partition and the peer with which anti-entropy compares it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ExchangePair {
+pub(crate) struct ExchangePair {
     /// The partition to compare.
-    pub partition: PartitionId,
+    pub(crate) partition: PartitionId,
     /// The local index of the node that holds the other replica.
-    pub peer: u16,
+    pub(crate) peer: u16,
 }
 
 /// The mean interval between anti-entropy exchanges of one partition with one peer. Both replicas initiate exchanges,
@@ -20,7 +20,7 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(20);
 /// The initial delay before a failed anti-entropy round is retried. It doubles up to [`EXCHANGE_INTERVAL`].
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent anti-entropy rounds per shard. A round spends most of its time waiting.
-pub const RUNNING_MAX: usize = 16;
+pub(crate) const RUNNING_MAX: usize = 16;
 
 /// The anti-entropy scheduling state of one partition and peer.
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +40,7 @@ struct ScheduleEntry {
 
 /// The schedule of a shard's anti-entropy exchanges, with a due time for each partition and peer.
 #[derive(Debug, Default)]
-pub struct ExchangeSchedule {
+pub(crate) struct ExchangeSchedule {
     pairs: BTreeMap<ExchangePair, ScheduleEntry>,
     /// The scheduled anti-entropy rounds that are not running, one per partition and peer, ordered by due time. A large
     /// cluster has thousands, of which few are due.
@@ -51,7 +51,7 @@ pub struct ExchangeSchedule {
 impl ExchangeSchedule {
     /// Starts scheduling anti-entropy for a partition with one peer. The first round is due immediately, and has
     /// priority if either replica may have missed a write.
-    pub fn add(&mut self, pair: ExchangePair, now: Instant, dirty: bool) {
+    pub(crate) fn add(&mut self, pair: ExchangePair, now: Instant, dirty: bool) {
         let entry = ScheduleEntry {
             due: now,
             running: false,
@@ -70,7 +70,7 @@ impl ExchangeSchedule {
 
     /// Stops scheduling anti-entropy for a partition. Its running rounds immediately stop counting toward
     /// [`RUNNING_MAX`], even if they finish later.
-    pub fn remove(&mut self, partition: PartitionId) {
+    pub(crate) fn remove(&mut self, partition: PartitionId) {
         let pairs: Vec<ExchangePair> = self.pairs.range(pairs_of(partition)).map(|(pair, _)| *pair).collect();
         for pair in pairs {
             let Some(entry) = self.pairs.remove(&pair) else { continue };
@@ -81,7 +81,7 @@ impl ExchangeSchedule {
 
     /// Makes anti-entropy due immediately for all partitions shared with `peer`, because either node may have missed
     /// writes.
-    pub fn mark_peer_dirty(&mut self, peer: u16, now: Instant) {
+    pub(crate) fn mark_peer_dirty(&mut self, peer: u16, now: Instant) {
         let pairs: Vec<ExchangePair> = self.pairs.keys().copied().filter(|pair| pair.peer == peer).collect();
         for pair in pairs {
             self.mark_dirty(pair, now);
@@ -89,7 +89,7 @@ impl ExchangeSchedule {
     }
 
     /// Makes anti-entropy due immediately for one partition and peer, because one of the two replicas missed a write.
-    pub fn mark_dirty(&mut self, pair: ExchangePair, now: Instant) {
+    pub(crate) fn mark_dirty(&mut self, pair: ExchangePair, now: Instant) {
         let Some(entry) = self.pairs.get_mut(&pair) else { return };
         let before = entry.due;
         entry.mark_dirty(now);
@@ -100,7 +100,7 @@ impl ExchangeSchedule {
 
     /// Schedules anti-entropy for a partition and peer no later than `deadline`, regardless of backoff, unless it is
     /// already running.
-    pub fn expedite(&mut self, pair: ExchangePair, deadline: Instant) {
+    pub(crate) fn expedite(&mut self, pair: ExchangePair, deadline: Instant) {
         if let Some(entry) = self.pairs.get_mut(&pair)
             && self.waiting.remove(&(entry.due, pair))
         {
@@ -114,7 +114,7 @@ impl ExchangeSchedule {
     ///
     /// Rounds selected by `is_awaited` come first, because they block reads or a partition move. Next come those whose
     /// replicas may have missed a write, together with those overdue by a full interval, which could otherwise starve.
-    pub fn start_next(
+    pub(crate) fn start_next(
         &mut self,
         now: Instant,
         is_eligible: impl Fn(ExchangePair) -> bool,
@@ -138,7 +138,7 @@ impl ExchangeSchedule {
     /// Returns the time at which the next eligible anti-entropy round is due, or `None` if there is none or
     /// [`RUNNING_MAX`] is reached.
     #[must_use]
-    pub fn next_due(&self, is_eligible: impl Fn(ExchangePair) -> bool) -> Option<Instant> {
+    pub(crate) fn next_due(&self, is_eligible: impl Fn(ExchangePair) -> bool) -> Option<Instant> {
         if self.running >= RUNNING_MAX {
             return None;
         }
@@ -147,7 +147,7 @@ impl ExchangeSchedule {
 
     /// Records the end of an anti-entropy round and schedules the next one. `jitter` (0 to 1,023) spreads a node's
     /// rounds over time.
-    pub fn finish(&mut self, pair: ExchangePair, completed: bool, now: Instant, jitter: u32) {
+    pub(crate) fn finish(&mut self, pair: ExchangePair, completed: bool, now: Instant, jitter: u32) {
         let Some(entry) = self.pairs.get_mut(&pair).filter(|entry| entry.running) else { return };
         entry.running = false;
         self.running -= 1;
@@ -164,23 +164,16 @@ impl ExchangeSchedule {
         self.waiting.insert((entry.due, pair));
     }
 
-    /// Returns the start time of the last completed anti-entropy round for a partition and peer. The two replicas agree
-    /// on all earlier writes.
-    #[must_use]
-    pub fn synced_at(&self, pair: ExchangePair) -> Option<Instant> {
-        self.pairs.get(&pair)?.synced_at
-    }
-
     /// Returns the time up to which the partition is in sync with all peers, or `None` if anti-entropy has never
     /// completed with one of them.
     #[must_use]
-    pub fn partition_synced_at(&self, partition: PartitionId) -> Option<Instant> {
+    pub(crate) fn partition_synced_at(&self, partition: PartitionId) -> Option<Instant> {
         self.pairs.range(pairs_of(partition)).map(|(_, entry)| entry.synced_at).min().flatten()
     }
 
     /// Returns the number of anti-entropy rounds in progress.
     #[must_use]
-    pub fn running(&self) -> usize {
+    pub(crate) fn running(&self) -> usize {
         self.running
     }
 }

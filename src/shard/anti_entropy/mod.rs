@@ -1,16 +1,35 @@
-//! Anti-entropy (Dynamo 4.7): the initiating side of the exchanges that make replicas equal.
+//! Anti-entropy (Dynamo 4.7): keeps replicas equal even if their items are never read.
 //!
-//! `ExchangeSchedule` decides when to compare a partition with a peer, and `Exchange` decides the steps. This module
-//! executes the steps: it sends requests, lists local keys, and fetches and pushes the items that differ. It also
-//! drives the building and scrubbing of Merkle trees. The responding side is in `replica/compare.rs`.
+//! An exchange between two replicas of a partition has these steps:
+//!
+//! 1. Compare the Merkle roots, then the inner nodes, then the leaves below the inner nodes that differ.
+//! 2. Pause and compare the differing leaves again, to ignore writes that were in flight.
+//! 3. Find the differing items of the remaining leaves in one pass over both digest indexes (see the `diff` module).
+//! 4. Send the differing items in both directions.
+//! 5. If a leaf had no differing records, compare it a last time. Unless it has changed, a disk has lost data.
+//!
+//! [`Exchange`] is the state machine of the initiating replica; the peer only replies. [`ExchangeSchedule`] chooses the
+//! next partition and peer: every pair periodically, and pairs that may have missed a write immediately.
+//!
+//! No state is kept between exchanges. An interrupted exchange starts over, but the items that it synced no longer
+//! differ.
+//!
+//! [`AntiEntropy`] executes the steps: it sends requests, lists local keys, and fetches and pushes the items that
+//! differ. It also drives the building and scrubbing of Merkle trees. The responding side is in `replica/compare.rs`.
+
+mod diff;
+mod exchange;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use diff::{diff_range, diff_reply};
+pub(crate) use schedule::ExchangePair;
 
 use core::time::Duration;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::anti_entropy::{
-    Exchange, ExchangeOutcome, ExchangePair, ExchangeSchedule, ExchangeStep, RUNNING_MAX, SyncResult,
-};
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::replica::{DigestRange, ItemKey, ItemPage, ReadError, ReadId, UnreadableCopy, decode_verified};
 use quorate_protocol::ring::ReplicaRole;
@@ -22,6 +41,8 @@ use quorate_protocol::wire::{
 };
 use rand_core::Rng;
 
+use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
+use self::schedule::{ExchangeSchedule, RUNNING_MAX};
 use crate::env::{ANNOUNCE_INTERVAL, Now, ShardEnv, Ticket, TicketTable};
 use crate::local::{
     ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of,

@@ -13,12 +13,13 @@
 //! Monotonic reads require 2R > N, such as R = 2 and N = 3. Any two reads then have an owner in common, and the first
 //! read has written back any differences before it replied. With R = 1, a read never sees a difference.
 
+use quorate_protocol::version::{ConflictPolicy, Dot, Siblings};
+
 use super::{JointQuorum, QuorumStatus, Slot, SlotSet};
-use crate::version::{ConflictPolicy, Dot, Siblings};
 
 /// One replica's reply to a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplicaRead {
+pub(crate) enum ReplicaRead {
     /// The replica's full copy. An absent item is represented as an empty one.
     Full {
         /// The replica's copy of the item.
@@ -44,7 +45,7 @@ pub enum ReplicaRead {
 
 /// The coordinator's next action once a read quorum is met or has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GetResponse {
+pub(crate) enum GetResponse {
     /// All replies agree, so the coordinator can reply to the client.
     Reply,
     /// The replicas returned different copies, so W owners must store the merged item before the client gets it.
@@ -64,7 +65,7 @@ pub enum GetResponse {
 
 /// The read repair that remains after the coordinator has replied to a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GetFinalAction {
+pub(crate) enum GetFinalAction {
     /// No replica needs read repair.
     Nothing,
     /// The listed replicas returned stale copies and need read repair.
@@ -73,7 +74,7 @@ pub enum GetFinalAction {
 
 /// The state machine that counts and merges the replicas' replies to one read.
 #[derive(Debug, Clone)]
-pub struct ReadQuorum {
+pub(crate) struct ReadQuorum {
     quorums: JointQuorum,
     policy: ConflictPolicy,
     merged: Siblings,
@@ -111,13 +112,13 @@ struct ValueFetch {
 impl ReadQuorum {
     /// Creates the state of a read that needs `r` of `n` replicas.
     #[must_use]
-    pub fn new(n: u8, r: u8, policy: ConflictPolicy) -> Self {
+    pub(crate) fn new(n: u8, r: u8, policy: ConflictPolicy) -> Self {
         Self::joint(JointQuorum::single(n, r), policy)
     }
 
     /// Creates the state of a read that needs a quorum in each replica set of a partition.
     #[must_use]
-    pub fn joint(quorums: JointQuorum, policy: ConflictPolicy) -> Self {
+    pub(crate) fn joint(quorums: JointQuorum, policy: ConflictPolicy) -> Self {
         Self {
             policy,
             merged: Siblings::default(),
@@ -134,7 +135,7 @@ impl ReadQuorum {
     /// Sets whether the read may count a reply from one replica set toward another set's quorum, in place of a failed
     /// owner. Sloppy reads allow this while a partition moves from old to new replicas.
     #[must_use]
-    pub fn with_lending(self, lending: bool) -> Self {
+    pub(crate) fn with_lending(self, lending: bool) -> Self {
         Self { lending, ..self }
     }
 
@@ -142,7 +143,7 @@ impl ReadQuorum {
     ///
     /// A second reply from the same replica is ignored, unless omitted values are being fetched from it. In that case a
     /// full copy replaces its earlier metadata-only reply, and [`ReplicaRead::Unknown`] discards that reply.
-    pub fn add_result(&mut self, slot: Slot, reply: ReplicaRead) {
+    pub(crate) fn add_result(&mut self, slot: Slot, reply: ReplicaRead) {
         if self.has_replied(slot) {
             return self.handle_fetch_miss(slot, reply);
         }
@@ -189,7 +190,7 @@ impl ReadQuorum {
 
     /// Fills in the values that the given replica omitted from its read reply and has now sent. The caller must have
     /// verified their checksums.
-    pub fn add_values(&mut self, slot: Slot, values: &Siblings) {
+    pub(crate) fn add_values(&mut self, slot: Slot, values: &Siblings) {
         self.fetches.retain(|fetch| fetch.from != slot);
         let item = self
             .replies
@@ -204,13 +205,13 @@ impl ReadQuorum {
 
     /// Returns whether the merged item has all its values. Until then it must not be returned, sent or stored.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.dots_with_values.is_empty() || self.missing_values().next().is_none()
     }
 
     /// Returns the dots of the merged versions whose values have not been received.
     fn missing_values(&self) -> impl Iterator<Item = Dot> {
-        let is_missing = |version: &&crate::version::Version| {
+        let is_missing = |version: &&quorate_protocol::version::Version| {
             !version.tombstone && version.value.is_empty() && self.dots_with_values.contains(&version.dot)
         };
         self.merged.versions().iter().filter(is_missing).map(|version| version.dot)
@@ -218,7 +219,7 @@ impl ReadQuorum {
 
     /// Picks a replica to ask for values that were omitted from the read replies. Returns the replica and the IDs of
     /// the versions to fetch, or `None` if there is nothing more to request.
-    pub fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
+    pub(crate) fn next_fetch(&mut self) -> Option<(Slot, Vec<Dot>)> {
         let is_in_flight = |dot: &Dot| self.fetches.iter().any(|fetch| !fetch.slow && fetch.dots.contains(dot));
         let unrequested: Vec<Dot> = self.missing_values().filter(|dot| !is_in_flight(dot)).collect();
         let has = |recorded: &SlotReply, dot: Dot| {
@@ -236,17 +237,17 @@ impl ReadQuorum {
     }
 
     /// Marks all outstanding value fetches as overdue, so that the values may also be fetched from other replicas.
-    pub fn mark_fetches_slow(&mut self) {
+    pub(crate) fn mark_fetches_slow(&mut self) {
         self.fetches.iter_mut().for_each(|fetch| fetch.slow = true);
     }
 
     /// Returns the replicas from which values omitted from a read reply are still being fetched.
-    pub fn fetching(&self) -> impl Iterator<Item = Slot> {
+    pub(crate) fn fetching(&self) -> impl Iterator<Item = Slot> {
         self.fetches.iter().map(|fetch| fetch.from)
     }
 
     /// Sets whether a fallback may still reply in place of a failed owner, which keeps the read from failing.
-    pub fn expect_fallbacks(&mut self, expected: bool) {
+    pub(crate) fn expect_fallbacks(&mut self, expected: bool) {
         self.fallbacks_expected = expected;
     }
 
@@ -255,7 +256,7 @@ impl ReadQuorum {
     ///
     /// An empty reply does not count. A fallback knows only the writes that it received, so it cannot tell that the
     /// item is absent (invariant I4).
-    pub fn add_fallback(&mut self, item: &Siblings) {
+    pub(crate) fn add_fallback(&mut self, item: &Siblings) {
         if item.is_empty() {
             return;
         }
@@ -268,25 +269,25 @@ impl ReadQuorum {
 
     /// Returns the copy of the item that the given replica sent for this read, if any. The copy may lack its values.
     #[must_use]
-    pub fn copy_of(&self, slot: Slot) -> Option<&Siblings> {
+    pub(crate) fn copy_of(&self, slot: Slot) -> Option<&Siblings> {
         self.replies.iter().find(|(reply_slot, _)| *reply_slot == slot)?.1.item.as_ref()
     }
 
     /// Returns whether the given replica has replied to the read or failed.
     #[must_use]
-    pub fn has_replied(&self, slot: Slot) -> bool {
+    pub(crate) fn has_replied(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, _)| *reply_slot == slot)
     }
 
     /// Returns whether the given replica's reply counts toward the read quorum R.
     #[must_use]
-    pub fn is_counted(&self, slot: Slot) -> bool {
+    pub(crate) fn is_counted(&self, slot: Slot) -> bool {
         self.replies.iter().any(|(reply_slot, recorded)| *reply_slot == slot && recorded.counts)
     }
 
     /// Returns the number of replies that count toward R.
     #[must_use]
-    pub fn counted(&self) -> u8 {
+    pub(crate) fn counted(&self) -> u8 {
         let count = self.replies.iter().filter(|(_, recorded)| recorded.counts).count();
         u8::try_from(count).expect("there are at most SLOTS_MAX replies")
     }
@@ -294,7 +295,7 @@ impl ReadQuorum {
     /// Returns how many more replicas the read must query to reach R, and which replicas are candidates. Assumes that
     /// all outstanding requests to the replicas in `queried` succeed.
     #[must_use]
-    pub fn missing(&self, queried: SlotSet) -> (usize, SlotSet) {
+    pub(crate) fn missing(&self, queried: SlotSet) -> (usize, SlotSet) {
         let (counting, uncounted) = self.classify_slots();
         self.quorums.missing(queried.difference(uncounted).union(counting))
     }
@@ -310,7 +311,7 @@ impl ReadQuorum {
 
     /// Returns whether the read quorum is met, pending or failed.
     #[must_use]
-    pub fn status(&self) -> QuorumStatus {
+    pub(crate) fn status(&self) -> QuorumStatus {
         let (counting, uncounted) = self.classify_slots();
         match self.quorums.status(counting, uncounted) {
             QuorumStatus::Failed if self.fallbacks_expected => QuorumStatus::Pending,
@@ -321,27 +322,27 @@ impl ReadQuorum {
 
     /// Returns whether the quorum is met as a strict read requires: without any fallback.
     #[must_use]
-    pub fn is_met_by_owners(&self) -> bool {
+    pub(crate) fn is_met_by_owners(&self) -> bool {
         let (counting, uncounted) = self.classify_slots();
         self.fallback_merged.is_empty() && self.quorums.status(counting, uncounted) == QuorumStatus::Met
     }
 
     /// Returns whether every replica has replied or failed.
     #[must_use]
-    pub fn all_replied(&self) -> bool {
+    pub(crate) fn all_replied(&self) -> bool {
         self.replies.len() >= self.quorums.slots().count()
     }
 
     /// Returns the merge of all replies. It may lack values unless [`ReadQuorum::is_complete`] is true.
     #[must_use]
-    pub fn merged(&self) -> &Siblings {
+    pub(crate) fn merged(&self) -> &Siblings {
         &self.merged
     }
 
     /// Returns the coordinator's next action. Call this once [`ReadQuorum::status`] is not `Pending`, or at the
     /// deadline.
     #[must_use]
-    pub fn response(&self) -> GetResponse {
+    pub(crate) fn response(&self) -> GetResponse {
         if self.status() != QuorumStatus::Met {
             let unknown = |(_, recorded): &&(Slot, SlotReply)| !recorded.counts;
             let unknown = self.replies.iter().filter(unknown).map(|(slot, _)| *slot).collect();
@@ -355,7 +356,7 @@ impl ReadQuorum {
 
     /// Returns the read repair needed by the replicas that have replied.
     #[must_use]
-    pub fn final_action(&self) -> GetFinalAction {
+    pub(crate) fn final_action(&self) -> GetFinalAction {
         let stale = self.slots_where(|item| !item.same_metadata(&self.merged));
         if stale.is_empty() { GetFinalAction::Nothing } else { GetFinalAction::Repair(stale) }
     }
