@@ -49,7 +49,7 @@ use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
 use crate::anti_entropy::ExchangePair;
-use crate::quorum::JointQuorum;
+use crate::quorum::{JointQuorum, SetQuorum};
 
 /// Time budget of a background request to another owner.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -524,12 +524,10 @@ impl ShardEnv {
 
     /// Returns the quorum rule for a request: `required` replicas must respond in the partition's current replica set
     /// and in each set that the partition is moving to. If a test has injected `bug`, only the current set counts.
-    pub(crate) fn quorums(&self, owners: &Owners, required: u8, bug: InjectedBug) -> JointQuorum {
-        if self.has_bug(bug) {
-            JointQuorum::joint(required, owners.current(), Vec::new())
-        } else {
-            owners.quorums(required)
-        }
+    pub(crate) fn quorums(&self, owners: &Owners, required: u8, bug: Option<InjectedBug>) -> JointQuorum {
+        let is_joint = !bug.is_some_and(|bug| self.has_bug(bug));
+        let pending = owners.pending().filter(|_| is_joint).map(|set| SetQuorum::new(set, required));
+        JointQuorum::new(SetQuorum::new(owners.current(), required), pending.collect())
     }
 
     /// Returns whether to forward requests for `partition` because this node is catching up and a current owner is

@@ -16,7 +16,7 @@ use quorate_protocol::ring::{LayoutId, PreferenceList, ReplicaConfig, ReplicaRol
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::{PeerIndex, View};
 
-use crate::quorum::{JointQuorum, SLOTS_MAX, Slot, SlotSet};
+use crate::quorum::{SLOTS_MAX, Slot, SlotSet};
 
 /// Maximum number of replica sets that a partition can be moving to at once while still serving requests.
 const PENDING_SETS_MAX: usize = 3;
@@ -113,10 +113,9 @@ impl Owners {
         self.current
     }
 
-    /// Returns the joint quorum that needs `required` owners in the current replica set and in each pending one.
-    pub(crate) fn quorums(&self, required: u8) -> JointQuorum {
-        let pending = self.pending.iter().copied().filter(|replica_set| replica_set.count() > 0).collect();
-        JointQuorum::joint(required, self.current, pending)
+    /// Returns the positions of the owners in each pending replica set.
+    pub(super) fn pending(&self) -> impl Iterator<Item = SlotSet> {
+        self.pending.into_iter().filter(|replica_set| replica_set.count() > 0)
     }
 }
 

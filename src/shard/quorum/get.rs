@@ -110,15 +110,9 @@ struct ValueFetch {
 }
 
 impl ReadQuorum {
-    /// Creates the state of a read that needs `r` of `n` replicas.
-    #[must_use]
-    pub(crate) fn new(n: u8, r: u8, policy: ConflictPolicy) -> Self {
-        Self::joint(JointQuorum::single(n, r), policy)
-    }
-
     /// Creates the state of a read that needs a quorum in each replica set of a partition.
     #[must_use]
-    pub(crate) fn joint(quorums: JointQuorum, policy: ConflictPolicy) -> Self {
+    pub(crate) fn new(quorums: JointQuorum, policy: ConflictPolicy) -> Self {
         Self {
             policy,
             merged: Siblings::default(),

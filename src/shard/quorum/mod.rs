@@ -16,7 +16,7 @@ mod quorums;
 
 pub(crate) use get::{GetFinalAction, GetResponse, ReadQuorum, ReplicaRead};
 pub(crate) use put::{AckedCopy, CopyHolder, PutResponse, ReplicaAck, WriteQuorum};
-pub(crate) use quorums::{JointQuorum, QuorumStatus, SLOTS_MAX, Slot, SlotSet};
+pub(crate) use quorums::{JointQuorum, QuorumStatus, SLOTS_MAX, SetQuorum, Slot, SlotSet};
 
 #[cfg(test)]
 mod tests;

@@ -77,15 +77,9 @@ pub(crate) struct WriteQuorum {
 }
 
 impl WriteQuorum {
-    /// Creates the state of a write that needs `w` of `n` acknowledgments.
-    #[must_use]
-    pub(crate) fn new(n: u8, w: u8, strictness: Strictness) -> Self {
-        Self::joint(JointQuorum::single(n, w), strictness)
-    }
-
     /// Creates the state of a write that needs a quorum in each replica set of a partition.
     #[must_use]
-    pub(crate) fn joint(quorums: JointQuorum, strictness: Strictness) -> Self {
+    pub(crate) fn new(quorums: JointQuorum, strictness: Strictness) -> Self {
         let none = SlotSet::default();
         let copies = Vec::with_capacity(quorums.slots().count());
         let (stored, unknown, on_fallback, exhausted) = (none, none, none, none);

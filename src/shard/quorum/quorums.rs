@@ -55,13 +55,6 @@ const _: () = assert!(REPLICAS_MAX <= SLOTS_MAX);
 const _: () = assert!(SLOTS_MAX <= u32::BITS as usize, "SlotSet needs one bit per slot");
 
 impl SlotSet {
-    /// Returns the set of the first `count` replicas in a partition's owner list.
-    #[must_use]
-    pub(crate) fn first(count: usize) -> Self {
-        assert!(count <= SLOTS_MAX, "slot count {count} exceeds {SLOTS_MAX}");
-        Self(u32::try_from((1_u64 << count) - 1).expect("SLOTS_MAX bits fit in a u32"))
-    }
-
     /// Adds the replica at position `slot` to the set.
     pub(crate) const fn insert(&mut self, slot: Slot) {
         self.0 |= 1 << slot.0;
@@ -116,37 +109,59 @@ impl FromIterator<Slot> for SlotSet {
     }
 }
 
+/// The quorum requirement within one replica set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SetQuorum {
+    owners: SlotSet,
+    required: usize,
+}
+
+impl SetQuorum {
+    /// Requires `required` of `owners`, or all of them if there are fewer, as in a one-node cluster.
+    pub(crate) fn new(owners: SlotSet, required: u8) -> Self {
+        assert!(required >= 1, "a quorum must be at least 1");
+        assert!(owners.count() > 0, "a replica set must not be empty");
+        Self { owners, required: usize::from(required).min(owners.count()) }
+    }
+
+    /// Returns the number of replies that this set needs in addition to those in `counted`.
+    fn shortfall(self, counted: SlotSet) -> usize {
+        self.required.saturating_sub(self.owners.intersection(counted).count())
+    }
+
+    /// Returns the number of `slots` from other sets that can take the place of this set's failed owners.
+    fn lendable(self, slots: SlotSet, failed_slots: SlotSet) -> usize {
+        slots.difference(self.owners).count().min(self.owners.intersection(failed_slots).count())
+    }
+}
+
 /// The quorum requirement of a read or write, which must be met in a partition's current replica set and in every set
-/// to which the partition is moving.
+/// to which the partition is moving. Only `ShardEnv::quorums` builds one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct JointQuorum {
-    required: u8,
-    current: SlotSet,
+    current: SetQuorum,
     /// The replica sets to which the partition is moving. Usually empty, which needs no allocation.
-    pending: Vec<SlotSet>,
+    pending: Vec<SetQuorum>,
 }
 
 impl JointQuorum {
-    /// Creates a quorum of `required` out of `n` owners, for a partition that is not moving.
-    #[must_use]
-    pub(crate) fn single(n: u8, required: u8) -> Self {
-        assert!(required >= 1 && required <= n, "the quorum was validated to be between 1 and n");
-        Self { required, current: SlotSet::first(usize::from(n)), pending: Vec::new() }
+    pub(crate) const fn new(current: SetQuorum, pending: Vec<SetQuorum>) -> Self {
+        Self { current, pending }
     }
 
-    /// Creates a quorum that needs `required` replies from each of a partition's current and pending replica sets. If a
-    /// set has fewer owners, as in a one-node cluster, all of them must reply.
-    #[must_use]
-    pub(crate) fn joint(required: u8, current: SlotSet, pending: Vec<SlotSet>) -> Self {
-        assert!(required >= 1, "a quorum must be at least 1");
-        assert!(pending.iter().chain([&current]).all(|set| set.count() > 0), "a replica set must not be empty");
-        Self { required, current, pending }
+    fn sets(&self) -> impl Iterator<Item = &SetQuorum> {
+        std::iter::once(&self.current).chain(&self.pending)
+    }
+
+    /// Returns the sets in which `counted` is not a quorum.
+    fn unmet_sets(&self, counted: SlotSet) -> impl Iterator<Item = &SetQuorum> {
+        self.sets().filter(move |set| set.shortfall(counted) > 0)
     }
 
     /// Returns the union of all replica sets.
     #[must_use]
     pub(crate) fn slots(&self) -> SlotSet {
-        self.pending.iter().fold(self.current, |all, set| all.union(*set))
+        self.sets().fold(SlotSet::default(), |all, set| all.union(set.owners))
     }
 
     /// Returns how many more replies the quorum needs and which replicas it depends on, given that those in `counted`
@@ -154,27 +169,23 @@ impl JointQuorum {
     /// that still lack a quorum.
     #[must_use]
     pub(crate) fn missing(&self, counted: SlotSet) -> (usize, SlotSet) {
-        let shortfall = |set: &SlotSet| {
-            usize::from(self.required).min(set.count()).saturating_sub(set.intersection(counted).count())
-        };
-        let sets = [&self.current].into_iter().chain(&self.pending).map(|set| (shortfall(set), *set));
-        sets.filter(|(missing, _)| *missing > 0)
-            .fold((0, SlotSet::default()), |(most, slots), (missing, set)| (most.max(missing), slots.union(set)))
+        self.unmet_sets(counted).fold((0, SlotSet::default()), |(most, slots), set| {
+            (most.max(set.shortfall(counted)), slots.union(set.owners))
+        })
     }
 
     /// Returns whether the quorum across all replica sets is met, pending or failed, given the replicas that have
     /// succeeded (`counted`) and failed.
     #[must_use]
     pub(crate) fn status(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
-        let mut worst = self.status_of_set(self.current, counted, failed_slots);
-        for set in &self.pending {
-            worst = match (worst, self.status_of_set(*set, counted, failed_slots)) {
-                (QuorumStatus::Failed, _) | (_, QuorumStatus::Failed) => QuorumStatus::Failed,
-                (QuorumStatus::Pending, _) | (_, QuorumStatus::Pending) => QuorumStatus::Pending,
-                (QuorumStatus::Met, QuorumStatus::Met) => QuorumStatus::Met,
-            };
+        let mut status = QuorumStatus::Met;
+        for set in self.unmet_sets(counted) {
+            if set.owners.difference(failed_slots).count() < set.required {
+                return QuorumStatus::Failed;
+            }
+            status = QuorumStatus::Pending;
         }
-        worst
+        status
     }
 
     /// Returns whether a sloppy quorum is met, failed or pending while a partition moves between replica sets. Unlike
@@ -183,20 +194,13 @@ impl JointQuorum {
     /// exists.
     #[must_use]
     pub(crate) fn status_with_lending(&self, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
-        let all = self.slots();
-        let lent =
-            |set: SlotSet, slots: SlotSet| slots.difference(set).count().min(set.intersection(failed_slots).count());
-        let sets = [self.current].into_iter().chain(self.pending.iter().copied());
-        let (mut met, mut failed) = (true, false);
-        for set in sets {
-            let required = usize::from(self.required).min(set.count());
-            met &= set.intersection(counted).count() + lent(set, counted) >= required;
-            failed |= set.difference(failed_slots).count() + lent(set, all.difference(failed_slots)) < required;
-        }
-        match (met, failed) {
-            (true, _) => QuorumStatus::Met,
-            (false, true) => QuorumStatus::Failed,
-            (false, false) => QuorumStatus::Pending,
+        let is_quorum = |slots| self.sets().all(|set| set.shortfall(slots) <= set.lendable(slots, failed_slots));
+        if is_quorum(counted) {
+            QuorumStatus::Met
+        } else if is_quorum(self.slots().difference(failed_slots)) {
+            QuorumStatus::Pending
+        } else {
+            QuorumStatus::Failed
         }
     }
 
@@ -204,19 +208,6 @@ impl JointQuorum {
     /// that set has no quorum of its own.
     #[must_use]
     pub(crate) fn lent(&self, counted: SlotSet) -> SlotSet {
-        let sets = [self.current].into_iter().chain(self.pending.iter().copied());
-        let is_short = |set: &SlotSet| set.intersection(counted).count() < usize::from(self.required).min(set.count());
-        sets.filter(is_short).fold(SlotSet::default(), |lent, set| lent.union(counted.difference(set)))
-    }
-
-    fn status_of_set(&self, set: SlotSet, counted: SlotSet, failed_slots: SlotSet) -> QuorumStatus {
-        let required = usize::from(self.required).min(set.count());
-        if set.intersection(counted).count() >= required {
-            QuorumStatus::Met
-        } else if set.count() - set.intersection(failed_slots).count() < required {
-            QuorumStatus::Failed
-        } else {
-            QuorumStatus::Pending
-        }
+        self.unmet_sets(counted).fold(SlotSet::default(), |lent, set| lent.union(counted.difference(set.owners)))
     }
 }

@@ -23,8 +23,23 @@ fn copy(item: Siblings) -> ReplicaRead {
     ReplicaRead::Full { item, unverified: false }
 }
 
+fn set_quorum(owners: &[usize], required: u8) -> SetQuorum {
+    SetQuorum::new(owners.iter().copied().map(slot).collect(), required)
+}
+
+/// Returns a quorum of `required` owners in each of `sets`, of which the first is the current one.
+fn joint(required: u8, sets: &[Vec<usize>]) -> JointQuorum {
+    let mut sets = sets.iter().map(|owners| set_quorum(owners, required));
+    JointQuorum::new(sets.next().unwrap(), sets.collect())
+}
+
+/// Returns a quorum of `required` out of `n` owners, for a partition that is not moving.
+fn single(n: u8, required: u8) -> JointQuorum {
+    joint(required, &[(0..n.into()).collect()])
+}
+
 fn get(r: u8) -> ReadQuorum {
-    ReadQuorum::new(3, r, ConflictPolicy::Siblings)
+    ReadQuorum::new(single(3, r), ConflictPolicy::Siblings)
 }
 
 fn slot(at: usize) -> Slot {
@@ -85,7 +100,7 @@ fn duplicate_reply_is_counted_once() {
     get.add_result(slot(0), copy(item(1)));
     get.add_result(slot(0), copy(item(1)));
     assert_eq!(get.status(), QuorumStatus::Pending);
-    let mut put = WriteQuorum::new(3, 2, Strictness::Strict);
+    let mut put = WriteQuorum::new(single(3, 2), Strictness::Strict);
     put.add_result(slot(0), ReplicaAck::Stored { fsynced: true });
     put.add_result(slot(0), ReplicaAck::Stored { fsynced: true });
     assert_eq!(put.status(), QuorumStatus::Pending);
@@ -93,7 +108,7 @@ fn duplicate_reply_is_counted_once() {
 
 #[test]
 fn failed_write_reports_acknowledged_copies() {
-    let mut put = WriteQuorum::new(3, 3, Strictness::Strict);
+    let mut put = WriteQuorum::new(single(3, 3), Strictness::Strict);
     put.add_result(slot(1), ReplicaAck::Stored { fsynced: true });
     put.add_result(slot(2), ReplicaAck::Unknown);
     assert_eq!(put.status(), QuorumStatus::Failed);
@@ -107,7 +122,7 @@ fn fallback_counts_only_for_sloppy_writes() {
     let stored = ReplicaAck::Stored { fsynced: true };
     for (strictness, expected) in [(Strictness::Sloppy, QuorumStatus::Met), (Strictness::Strict, QuorumStatus::Failed)]
     {
-        let mut put = WriteQuorum::new(3, 2, strictness);
+        let mut put = WriteQuorum::new(single(3, 2), strictness);
         put.add_result(slot(0), stored);
         put.add_result(slot(1), ReplicaAck::Unknown);
         put.add_result(slot(2), ReplicaAck::Unknown);
@@ -122,7 +137,7 @@ fn fallback_counts_only_for_sloppy_writes() {
 
 #[test]
 fn owner_and_its_fallback_count_as_one_copy() {
-    let mut put = WriteQuorum::new(3, 2, Strictness::Sloppy);
+    let mut put = WriteQuorum::new(single(3, 2), Strictness::Sloppy);
     put.assign_fallback(slot(0), 7);
     assert_eq!(put.add_fallback(7, ReplicaAck::Stored { fsynced: true }), None);
     put.add_result(slot(0), ReplicaAck::Stored { fsynced: true });
@@ -131,7 +146,7 @@ fn owner_and_its_fallback_count_as_one_copy() {
 
 #[test]
 fn sloppy_write_fails_only_when_fallbacks_are_exhausted() {
-    let mut put = WriteQuorum::new(3, 3, Strictness::Sloppy);
+    let mut put = WriteQuorum::new(single(3, 3), Strictness::Sloppy);
     put.add_result(slot(2), ReplicaAck::Unknown);
     put.assign_fallback(slot(2), 7);
     assert_eq!(put.add_fallback(7, ReplicaAck::Unknown), Some(slot(2)));
@@ -164,8 +179,8 @@ proptest! {
         replies in prop::collection::vec((0_usize..6, any::<bool>()), 0..20),
     ) {
         prop_assume!(quorum <= n);
-        let mut get = ReadQuorum::new(n, quorum, ConflictPolicy::Siblings);
-        let mut put = WriteQuorum::new(n, quorum, Strictness::Strict);
+        let mut get = ReadQuorum::new(single(n, quorum), ConflictPolicy::Siblings);
+        let mut put = WriteQuorum::new(single(n, quorum), Strictness::Strict);
         let mut first = std::collections::BTreeMap::new();
         for (at, useful) in replies.into_iter().filter(|(at, _)| *at < usize::from(n)) {
             if first.contains_key(&at) {
@@ -224,12 +239,10 @@ proptest! {
         required in 1_u8..5,
         sloppy in any::<bool>(),
     ) {
-        let slots = |replica_set: &Vec<usize>| replica_set.iter().copied().map(slot).collect::<SlotSet>();
-        let quorums =
-            JointQuorum::joint(required, slots(&replica_sets[0]), replica_sets[1..].iter().map(slots).collect());
+        let quorums = joint(required, &replica_sets);
         let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
-        let mut put = WriteQuorum::joint(quorums.clone(), strictness);
-        let mut get = ReadQuorum::joint(quorums, ConflictPolicy::Siblings);
+        let mut put = WriteQuorum::new(quorums.clone(), strictness);
+        let mut get = ReadQuorum::new(quorums, ConflictPolicy::Siblings);
         let mut known: [Option<SlotOutcome>; 7] = [None; 7];
         for (at, outcome) in fates {
             if known[at].is_some() || !replica_sets.iter().any(|replica_set| replica_set.contains(&at)) {
@@ -291,16 +304,10 @@ proptest! {
 /// A partition moves from {a, b, c} to {a, b, m}. Node b is down, m is slow, and there is no other fallback.
 #[test]
 fn owner_in_another_replica_set_acts_as_last_fallback() {
-    let replica_sets = || {
-        JointQuorum::joint(
-            2,
-            [0, 1, 2].map(slot).into_iter().collect(),
-            vec![[0, 1, 3].map(slot).into_iter().collect()],
-        )
-    };
+    let replica_sets = || joint(2, &[vec![0, 1, 2], vec![0, 1, 3]]);
     for (strictness, expected) in [(Strictness::Sloppy, QuorumStatus::Met), (Strictness::Strict, QuorumStatus::Failed)]
     {
-        let mut put = WriteQuorum::joint(replica_sets(), strictness);
+        let mut put = WriteQuorum::new(replica_sets(), strictness);
         for at in [0, 2] {
             put.add_result(slot(at), ReplicaAck::Stored { fsynced: true });
         }
@@ -322,7 +329,7 @@ fn owner_in_another_replica_set_acts_as_last_fallback() {
             }
         );
         let mut get =
-            ReadQuorum::joint(replica_sets(), ConflictPolicy::Siblings).with_lending(strictness == Strictness::Sloppy);
+            ReadQuorum::new(replica_sets(), ConflictPolicy::Siblings).with_lending(strictness == Strictness::Sloppy);
         for at in 0..4 {
             get.add_result(slot(at), if at % 2 == 0 { copy(item(1)) } else { ReplicaRead::Unknown });
         }
@@ -381,8 +388,8 @@ proptest! {
     ) {
         let policy = if latest { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
         let items = copies(&steps, policy);
-        let mut full = ReadQuorum::new(3, 3, policy);
-        let mut mixed = ReadQuorum::new(3, 3, policy);
+        let mut full = ReadQuorum::new(single(3, 3), policy);
+        let mut mixed = ReadQuorum::new(single(3, 3), policy);
         for at in order {
             full.add_result(slot(at), copy(items[at].clone()));
             let reply = if heads[at] { header_reply(&items[at], false) } else { copy(items[at].clone()) };
@@ -420,7 +427,7 @@ proptest! {
         steps in prop::collection::vec((0_usize..3, 0_usize..3, 0_u8..3), 1..12),
     ) {
         let items = copies(&steps, ConflictPolicy::Siblings);
-        let mut get = ReadQuorum::new(3, 2, ConflictPolicy::Siblings);
+        let mut get = ReadQuorum::new(single(3, 2), ConflictPolicy::Siblings);
         get.add_result(slot(0), copy(items[0].clone()));
         get.add_result(slot(1), header_reply(&items[1], false));
         let Some((from, _)) = get.next_fetch() else { return Ok(()) };
@@ -434,4 +441,16 @@ proptest! {
         expected.join(&items[2], ConflictPolicy::Siblings);
         prop_assert_eq!(get.merged(), &expected);
     }
+}
+
+#[test]
+fn each_replica_set_needs_its_own_count() {
+    let quorum = JointQuorum::new(set_quorum(&[0, 1, 2], 2), vec![set_quorum(&[0, 1, 2, 3, 4, 5], 4)]);
+    let slots = |slots: &[usize]| slots.iter().copied().map(slot).collect();
+    let status = |counted: &[usize], failed: &[usize]| quorum.status(slots(counted), slots(failed));
+    assert_eq!(status(&[0, 1, 3, 4], &[2, 5]), QuorumStatus::Met);
+    assert_eq!(status(&[0, 1, 2], &[]), QuorumStatus::Pending);
+    assert_eq!(status(&[0, 3, 4, 5], &[]), QuorumStatus::Pending);
+    assert_eq!(status(&[0, 1, 2], &[3, 4, 5]), QuorumStatus::Failed);
+    assert_eq!(quorum.missing(slots(&[0])).0, 3);
 }

@@ -43,7 +43,7 @@ impl VoteCollector {
             correlation: Correlation::round(id),
             frame: Bytes::new(),
             owners,
-            quorum: env.quorums(&owners, env.majority(), InjectedBug::VoteCurrentSetOnly),
+            quorum: env.quorums(&owners, env.majority(), Some(InjectedBug::VoteCurrentSetOnly)),
             contacted: owners.slot_of(me).into_iter().collect(),
             granted: SlotSet::default(),
             refused: SlotSet::default(),

@@ -157,7 +157,8 @@ impl Scans {
                 _ => failed.insert(slot),
             }
         }
-        let (quorums, counted) = (owners.quorums(scan_quorum(cx.env(), &request)), SlotSet::default());
+        let quorums = cx.env().quorums(&owners, scan_quorum(cx.env(), &request), None);
+        let counted = SlotSet::default();
         let scan = CoordinatedScan { source, frame, request, owners, quorums, counted, failed, pages: Vec::new() };
         self.advance(cx.env_mut(), scan_id, scan);
     }

@@ -129,8 +129,8 @@ pub(super) fn try_handle_retry(
     // the first attempt, which the client has not seen.
     let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
     put.minted = Some((dot, token, live_version_count(item, cx.now().wall_time)));
-    let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
-    operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
+    let quorums = cx.env().quorums(&operation.owners, put.w, Some(InjectedBug::WriteCurrentSetOnly));
+    operation.write = Some(WriteQuorum::new(quorums, operation.strictness));
     let record = replicator.replicate(cx, id, item, &[]);
     if changed {
         cx.store(partition, &key, existing, StoredItem::new(item.clone(), record));

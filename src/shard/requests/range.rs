@@ -300,7 +300,8 @@ impl RangeCoordinator {
         let trusts_local = cx.env().has_bug(InjectedBug::RangeWithoutQuorum);
         let Some(query) = self.queries.get_mut(&query_id) else { return };
         query.r = if trusts_local { 1 } else { query.r };
-        let (owners, quorums) = (query.owners, query.owners.quorums(query.r));
+        let owners = query.owners;
+        let quorums = cx.env().quorums(&owners, query.r, None);
         let mut request = None;
         loop {
             let pending = query.contacted.difference(query.replied).difference(query.timed_out);

@@ -99,9 +99,11 @@ impl ReadCoordinator {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let initial_policy = cx.env().initial_policy(operation.address.table());
         // While a partition moves, a sloppy read may count an owner from one replica set as a fallback in another.
-        let quorum =
-            ReadQuorum::joint(cx.env().quorums(&operation.owners, r, InjectedBug::ReadCurrentSetOnly), initial_policy)
-                .with_lending(operation.strictness == Strictness::Sloppy);
+        let quorum = ReadQuorum::new(
+            cx.env().quorums(&operation.owners, r, Some(InjectedBug::ReadCurrentSetOnly)),
+            initial_policy,
+        )
+        .with_lending(operation.strictness == Strictness::Sloppy);
         let local_slot = operation.local_slot;
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
         operation.sent_at = cx.now().instant;
@@ -569,8 +571,8 @@ impl ReadCoordinator {
             GetResponse::Store { holders: up_to_date } => up_to_date,
         };
         cx.env_mut().counters.write_backs += 1;
-        let quorums = cx.env().quorums(&operation.owners, *w, InjectedBug::WriteBackCurrentSetOnly);
-        let mut write = WriteQuorum::joint(quorums, Strictness::Strict);
+        let quorums = cx.env().quorums(&operation.owners, *w, Some(InjectedBug::WriteBackCurrentSetOnly));
+        let mut write = WriteQuorum::new(quorums, Strictness::Strict);
         // A write-back goes to owners only. A hint would add little, because its target will soon get the same versions
         // from the other owners.
         operation.owners.slots().for_each(|slot| write.mark_fallbacks_exhausted(slot));

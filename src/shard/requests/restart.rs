@@ -74,8 +74,8 @@ impl RequestRestarter<'_> {
                 self.0.advance(cx, next);
             }
             ClientRequest::Put(put) if put.minted.is_some() => {
-                let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
-                operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
+                let quorums = cx.env().quorums(&operation.owners, put.w, Some(InjectedBug::WriteCurrentSetOnly));
+                operation.write = Some(WriteQuorum::new(quorums, operation.strictness));
                 self.resend_write(cx, id);
             }
             ClientRequest::Put(put) => {

@@ -171,8 +171,8 @@ pub(super) fn apply_write(
     add_receipt(cx, put, dot, put.fingerprint(), &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);
     put.minted = Some((dot, token, live_version_count(&item, cx.now().wall_time)));
-    let quorums = cx.env().quorums(&operation.owners, put.w, InjectedBug::WriteCurrentSetOnly);
-    operation.write = Some(WriteQuorum::joint(quorums, operation.strictness));
+    let quorums = cx.env().quorums(&operation.owners, put.w, Some(InjectedBug::WriteCurrentSetOnly));
+    operation.write = Some(WriteQuorum::new(quorums, operation.strictness));
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, &item, &[]);
     // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.
