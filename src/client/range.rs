@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::item_store::{ItemsPage, QuorumOptions, read_page};
+use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_protocol::types::{Address, Strictness};
 use quorate_protocol::wire::{Cursor, RangeRequest};
 
@@ -47,8 +47,8 @@ pub struct Page {
 
 impl<'a> Range<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, first: Address) -> Self {
-        let QuorumOptions { r, strictness, .. } = shared.quorum_options();
-        let request = RangeRequest { r, strictness, ..RangeRequest::from(first) };
+        let consistency = shared.quorum_options().read();
+        let request = RangeRequest { consistency, ..RangeRequest::from(first) };
         Self { shared, request, after: None, has_own_quorum: false, timeout: shared.timeouts.request }
     }
 
@@ -90,14 +90,14 @@ impl<'a> Range<'a> {
 
     /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
-        self.request.r = replicas;
+        self.request.consistency.required = replicas;
         self.has_own_quorum = true;
         self
     }
 
     /// Uses strict quorums, which do not count fallback nodes, to reread items on which the replicas differ.
     pub const fn strict(mut self) -> Self {
-        self.request.strictness = Strictness::Strict;
+        self.request.consistency.strictness = Strictness::Strict;
         self
     }
 

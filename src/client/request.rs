@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
-use quorate_protocol::types::{Address, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, ExpiryError, Hlc, Strictness, WallTime, WriteId};
 use quorate_protocol::version::{Version, checksum};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
@@ -34,13 +34,16 @@ pub struct Get<'a> {
 impl<'a> Get<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address) -> Self {
         let quorums = shared.quorums;
-        let request = GetRequest { address, r: quorums.read.unwrap_or(0), strictness: quorums.strictness };
+        let request = GetRequest {
+            address,
+            consistency: Consistency { required: quorums.read.unwrap_or(0), strictness: quorums.strictness },
+        };
         Self { shared, request, ordinary_feature: None, timeout: shared.timeouts.request }
     }
 
     /// Sets the number of replicas that must respond (R), from 1 to N.
     pub const fn r(mut self, replicas: u8) -> Self {
-        self.request.r = replicas;
+        self.request.consistency.required = replicas;
         self.ordinary_feature = Some("read quorums");
         self
     }
@@ -48,14 +51,14 @@ impl<'a> Get<'a> {
     /// Counts only owners toward the read quorum. If their copies differ, the merged result is stored on a write quorum
     /// before the reply, so strict reads are monotonic.
     pub const fn strict(mut self) -> Self {
-        self.request.strictness = Strictness::Strict;
+        self.request.consistency.strictness = Strictness::Strict;
         self
     }
 
     /// Lets fallback nodes count toward the read quorum. The read can miss writes and deletes that only unreachable
     /// owners have.
     pub const fn sloppy(mut self) -> Self {
-        self.request.strictness = Strictness::Sloppy;
+        self.request.consistency.strictness = Strictness::Sloppy;
         self.ordinary_feature = Some("sloppy quorums");
         self
     }
@@ -118,8 +121,7 @@ pub struct Put<'a> {
     value: Bytes,
     token: Bytes,
     condition: Condition,
-    w: u8,
-    strictness: Strictness,
+    consistency: Consistency,
     /// A requested feature that `.cas` tables do not support. The client's default quorums do not count.
     ordinary_feature: Option<&'static str>,
     write_id: Option<WriteId>,
@@ -164,8 +166,7 @@ impl<'a> Put<'a> {
             value,
             token: Bytes::new(),
             condition: Condition::None,
-            w: quorums.write.unwrap_or(0),
-            strictness: quorums.strictness,
+            consistency: Consistency { required: quorums.write.unwrap_or(0), strictness: quorums.strictness },
             ordinary_feature: None,
             write_id: None,
             attempt: Attempt::First,
@@ -228,19 +229,19 @@ impl<'a> Put<'a> {
 
     /// Sets the number of replicas that must acknowledge the write (W), from 1 to N.
     pub const fn w(mut self, copies: u8) -> Self {
-        self.w = copies;
+        self.consistency.required = copies;
         self.require_ordinary("write quorums")
     }
 
     /// Counts only owners toward the write quorum.
     pub const fn strict(mut self) -> Self {
-        self.strictness = Strictness::Strict;
+        self.consistency.strictness = Strictness::Strict;
         self
     }
 
     /// Lets hints on fallback nodes count toward the write quorum.
     pub const fn sloppy(mut self) -> Self {
-        self.strictness = Strictness::Sloppy;
+        self.consistency.strictness = Strictness::Sloppy;
         self.require_ordinary("sloppy quorums")
     }
 
@@ -368,8 +369,7 @@ impl<'a> Put<'a> {
             address: self.address,
             write_id,
             mode: self.mode,
-            w: self.w,
-            strictness: self.strictness,
+            consistency: self.consistency,
             token: self.token,
             value: self.value,
             expires_at,

@@ -7,7 +7,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
-use quorate_protocol::types::{Strictness, TableName, WriteId};
+use quorate_protocol::types::{Consistency, Strictness, TableName, WriteId};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::FailureCode;
 
@@ -54,10 +54,8 @@ impl RequestKind {
 /// The validated query parameters of a single-item request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueryParams {
-    /// The value of `r` or `w`, or 0 for the default. Clients cannot pass 0 explicitly.
-    pub(crate) quorum: u8,
-    /// Whether fallbacks count toward the quorum.
-    pub(crate) strictness: Strictness,
+    /// The `r` or `w` parameter, and `quorum`.
+    pub(crate) consistency: Consistency,
     pub(crate) timeout: Duration,
     /// Whether the write adds a sibling instead of replacing existing versions.
     pub(crate) sibling: bool,
@@ -68,12 +66,12 @@ pub(crate) struct QueryParams {
 impl QueryParams {
     /// Parses a query string (the part of the URL after `?`). `timeout` is the default for `timeout_ms`.
     pub(crate) fn parse(query: Option<&str>, kind: RequestKind, timeout: Duration) -> Result<Self, ApiError> {
-        let mut params = Self { quorum: 0, strictness: Strictness::Sloppy, timeout, sibling: false, ttl: None };
+        let mut params = Self { consistency: Consistency::sloppy(0), timeout, sibling: false, ttl: None };
         for (name, value) in kind.query().parse(query)? {
             let value = decode(value)?;
             match name {
-                "r" | "w" => params.quorum = parse_quorum(kind, &value)?,
-                "quorum" => params.strictness = parse_strictness(&value)?,
+                "r" | "w" => params.consistency.required = parse_quorum(kind, &value)?,
+                "quorum" => params.consistency.strictness = parse_strictness(&value)?,
                 "timeout_ms" => params.timeout = parse_timeout(&value)?,
                 "sibling" => params.sibling = parse_bool(name, &value)?,
                 "ttl_ms" => params.ttl = Some(parse_ttl(&value)?),

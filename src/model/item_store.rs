@@ -4,7 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Expiry, Instant, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode,
@@ -120,10 +120,16 @@ pub struct QuorumOptions {
 }
 
 impl QuorumOptions {
+    /// Returns the consistency of a read with these options.
+    #[must_use]
+    pub const fn read(self) -> Consistency {
+        Consistency { required: self.r, strictness: self.strictness }
+    }
+
     /// Builds a read request with these options.
     #[must_use]
     pub const fn get(self, address: Address) -> GetRequest {
-        GetRequest { address, r: self.r, strictness: self.strictness }
+        GetRequest { address, consistency: self.read() }
     }
 
     /// Builds a put or delete request with these options. `token` is the context of an earlier read, or empty.
@@ -136,8 +142,8 @@ impl QuorumOptions {
         token: Bytes,
     ) -> PutRequest {
         let checksum = checksum(&address, write_id, mode.is_delete(), &value);
-        let Self { w, strictness, .. } = self;
-        PutRequest { address, write_id, mode, w, strictness, token, checksum, value, expires_at, preserved_time: None }
+        let consistency = Consistency { required: self.w, strictness: self.strictness };
+        PutRequest { address, write_id, mode, consistency, token, checksum, value, expires_at, preserved_time: None }
     }
 }
 
@@ -172,7 +178,7 @@ pub struct ItemsPage {
 /// Panics if the request has a grouping, because dropping an absent item could then hide its group.
 pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
     assert!(request.grouping.is_none(), "grouped ranges need a reader that searches groups");
-    let RangeRequest { r, strictness, without_values, .. } = request;
+    let RangeRequest { consistency, without_values, .. } = request;
     let (table, key) = (request.first.table().as_bytes().clone(), request.first.key().clone());
     let reply = items.range(request).await?;
     let mut page = ItemsPage { items: Vec::with_capacity(reply.items.len()), last_key: None };
@@ -182,7 +188,7 @@ pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result
         } else {
             // Nodes never return a sort key that is too long.
             let Ok(address) = Address::new(table.clone(), key.clone(), sort.clone()) else { continue };
-            let mut item = items.get(GetRequest { address, r, strictness }).await?;
+            let mut item = items.get(GetRequest { address, consistency }).await?;
             if without_values {
                 item.versions.iter_mut().for_each(|version| version.value = Bytes::new());
             }

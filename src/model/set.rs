@@ -96,12 +96,13 @@ impl SetWrite {
 pub async fn read<I: ItemStore<Error: From<CursorError>>>(
     items: &I,
     key: &Address,
-    QuorumOptions { r, strictness, .. }: QuorumOptions,
+    quorum: QuorumOptions,
     limit: u16,
     after: Option<&Cursor>,
 ) -> Result<(Vec<(Bytes, Cursor)>, Option<Cursor>), I::Error> {
     let (first, _) = item(key, Bytes::new());
-    let range = RangeRequest { until: RANGE_END.into(), limit, r, strictness, ..RangeRequest::from(first) };
+    let range =
+        RangeRequest { until: RANGE_END.into(), limit, consistency: quorum.read(), ..RangeRequest::from(first) };
     let range = if let Some(after) = after { range.after(after)? } else { range };
     let ItemsPage { items, last_key } = read_page(items, range).await?;
     let found = items

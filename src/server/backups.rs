@@ -114,10 +114,10 @@ fn split_off_retired(items: &mut Vec<BackupItem>, now: WallTime) -> Vec<BackupIt
 }
 
 async fn read_table(store: &NodeItemStore) -> Result<Vec<BackupItem>, Failure> {
-    let QuorumOptions { r, strictness, .. } = majority(store);
+    let consistency = majority(store).read();
     let (mut items, mut cursor) = (Vec::new(), Some(Bytes::new()));
     while let Some(sort) = cursor {
-        let request = RangeRequest { after_first: true, r, strictness, ..RangeRequest::from(address(sort)?) };
+        let request = RangeRequest { after_first: true, consistency, ..RangeRequest::from(address(sort)?) };
         let page = read_page(store, request).await?;
         for (_, reply) in page.items {
             let siblings = reply.versions.iter().map(|version| serde_json::from_slice(&version.value));

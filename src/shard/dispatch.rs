@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemPage, ReadError, ReadId};
-use quorate_protocol::types::{Instant, NodeId, PartitionId, Strictness};
+use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
 
@@ -102,7 +102,7 @@ impl Dispatcher {
             ShardEvent::ExchangeVoided(pair) => self.rebalancer.handle_voided(cx, pair),
             ShardEvent::ForwardToOwner { source, frame, partition } => {
                 let correlation = frame.header.correlation;
-                let forwarded = self.requests.forward(cx, source, frame, (partition, Strictness::Strict));
+                let forwarded = self.requests.forward(cx, source, frame, partition, Consistency::strict(0));
                 if let Err(failure) = forwarded {
                     cx.env_mut().reply_failure(source, correlation, &failure);
                 }

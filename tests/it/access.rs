@@ -7,7 +7,7 @@ use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanReply,
@@ -55,7 +55,7 @@ fn address(table: &'static str) -> Address {
 }
 
 fn get(table: &'static str) -> Frame {
-    frame(Kind::Get, 1, GetRequest { address: address(table), r: 1, strictness: Strictness::Sloppy }.to_body())
+    frame(Kind::Get, 1, GetRequest { address: address(table), consistency: Consistency::sloppy(1) }.to_body())
 }
 
 fn put(table: &'static str, preserved_time: Option<Hlc>) -> Frame {
@@ -65,8 +65,7 @@ fn put(table: &'static str, preserved_time: Option<Hlc>) -> Frame {
         address,
         write_id,
         mode: WriteMode::Replace,
-        w: 0,
-        strictness: Strictness::Sloppy,
+        consistency: Consistency::sloppy(0),
         token: Bytes::new(),
         value,
         expires_at: Expiry::NEVER,

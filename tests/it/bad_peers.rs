@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_pki::authority::random_node;
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
-use quorate_protocol::types::{Address, ClusterId, Strictness};
+use quorate_protocol::types::{Address, ClusterId, Consistency};
 use quorate_protocol::wire::{
     Body, FailureCode, Frame, GetReply, GetRequest, HEADER_BYTES, Hello, Kind, encode_control,
 };
@@ -65,7 +65,7 @@ impl TargetCluster {
 
 fn get_request(key: &'static str) -> Bytes {
     let address = Address::new("kept".into(), key.into(), "".into()).expect("the address is valid");
-    let request = GetRequest { address, r: 0, strictness: Strictness::Sloppy };
+    let request = GetRequest { address, consistency: Consistency::sloppy(0) };
     let mut body = Vec::new();
     request.encode(&mut body);
     body.into()

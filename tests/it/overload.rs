@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::{Address, Expiry, Strictness, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, WriteMode, decode_control,
@@ -43,22 +43,20 @@ fn frame_of(kind: Kind, correlation: u64, budget_ms: u32, body: Vec<u8>) -> Fram
 
 fn get(correlation: u64, key: &str) -> Frame {
     let mut body = Vec::new();
-    GetRequest { address: address(key), r: 1, strictness: Strictness::Strict }.encode(&mut body);
+    GetRequest { address: address(key), consistency: Consistency::strict(1) }.encode(&mut body);
     frame_of(Kind::Get, correlation, 10_000, body)
 }
 
 fn put(correlation: u64, budget_ms: u32, key: &str, value: Vec<u8>) -> Frame {
     let (address, write_id, value) = (address(key), WriteId::new(u128::from(correlation) + 1), Bytes::from(value));
     let checksum = checksum(&address, write_id, false, &value);
-    let (mode, strictness, token) = (WriteMode::Put, Strictness::Strict, Bytes::new());
     let mut body = Vec::new();
     PutRequest {
         address,
         write_id,
-        mode,
-        w: 2,
-        strictness,
-        token,
+        mode: WriteMode::Put,
+        consistency: Consistency::strict(2),
+        token: Bytes::new(),
         checksum,
         value,
         expires_at: Expiry::NEVER,

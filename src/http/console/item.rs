@@ -12,7 +12,7 @@ use quorate_protocol::replica::inspection::{
 };
 use quorate_protocol::ring::{KeyHash, PreferenceList, Roster, partition_of};
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{Address, Strictness, WallTime};
+use quorate_protocol::types::{Address, Consistency, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Cursor, GetReply, GetRequest, InspectRequest, RangeRequest};
 use quorate_report::cell::{TableColumn, TextStyle};
@@ -86,8 +86,8 @@ async fn inspect<D: Backend>(request: &DataRequest<D>, address: &Address) -> Ins
 
 /// Reads an item with the default quorum or else from one replica. Returns notices about what failed.
 async fn read<D: Backend>(request: &DataRequest<D>, address: &Address) -> (Option<GetReply>, Vec<Element>) {
-    let (store, get) =
-        (request.store(), |r| GetRequest { address: address.clone(), r, strictness: Strictness::Strict });
+    let store = request.store();
+    let get = |r| GetRequest { address: address.clone(), consistency: Consistency::strict(r) };
     let error = match store.get(get(0)).await {
         Ok(reply) => return (Some(reply), Vec::new()),
         Err(error) => Element::error(error),

@@ -37,7 +37,7 @@ use futures_util::future::join_all;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
-use quorate_protocol::types::{Address, Strictness, WriteId};
+use quorate_protocol::types::{Address, Consistency, Strictness, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, PutReply, PutRequest};
 use schemars::JsonSchema;
@@ -389,7 +389,7 @@ impl OperationFields<'_> {
             ));
         }
         let r = self.r.map_or(Ok(0), |r| parse_quorum(RequestKind::Read, &r.to_string()))?;
-        Ok(GetRequest { address, r, strictness: self.strictness()? })
+        Ok(GetRequest { address, consistency: Consistency { required: r, strictness: self.strictness()? } })
     }
 
     fn value(&self, is_delete: bool, value_bytes_max: usize) -> Result<Bytes, ApiError> {
@@ -424,8 +424,7 @@ impl OperationFields<'_> {
             address,
             write_id,
             mode,
-            w,
-            strictness,
+            consistency: Consistency { required: w, strictness },
             token,
             checksum,
             value,

@@ -62,7 +62,7 @@ async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Res
     }
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
     let client = client_identity(parts)?;
-    let request = GetRequest { address, r: parameters.quorum, strictness: parameters.strictness };
+    let request = GetRequest { address, consistency: parameters.consistency };
     let reply = get(state, client, &request, parameters.timeout).await?;
     item_response(state, parts, reply)
 }
@@ -127,8 +127,7 @@ async fn write_with_id<D: Backend>(
     let buffered = read_value(state, parts, body).await?;
     let request = PutRequest {
         checksum: checksum(&address, write_id, is_delete, &buffered.value),
-        w: parameters.quorum,
-        strictness: parameters.strictness,
+        consistency: parameters.consistency,
         value: buffered.value.clone(),
         address,
         write_id,

@@ -100,8 +100,8 @@ fn parse_request(key: &Address, query: Option<&str>, timeout: Duration) -> Resul
             "reverse" => request.reverse = parameters::parse_bool("reverse", &decode(value)?)?,
             "values" => request.without_values = !parameters::parse_bool("values", &decode(value)?)?,
             "after" => after = Some(decode(value)?.parse::<Cursor>().map_err(|error| bad_input(error.to_string()))?),
-            "r" => request.r = parse_quorum(parameters::RequestKind::Read, &decode(value)?)?,
-            "quorum" => request.strictness = parse_strictness(&decode(value)?)?,
+            "r" => request.consistency.required = parse_quorum(parameters::RequestKind::Read, &decode(value)?)?,
+            "quorum" => request.consistency.strictness = parse_strictness(&decode(value)?)?,
             "timeout_ms" => timeout = parse_timeout(&decode(value)?)?,
             unknown => return Err(parameter_names::RANGE.unknown_param(unknown)),
         }

@@ -20,7 +20,7 @@ use axum::response::Response;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::json;
 use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError, RecordUpdate};
-use quorate_protocol::types::WriteId;
+use quorate_protocol::types::{Consistency, WriteId};
 use quorate_protocol::wire::{FailureCode, GetRequest};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -70,7 +70,7 @@ async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response
     address.table().require_ordinary("records")?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
     let client = client_identity(parts)?;
-    let request = GetRequest { address, r: parameters.quorum, strictness: parameters.strictness };
+    let request = GetRequest { address, consistency: parameters.consistency };
     let reply = get(state, client, &request, parameters.timeout).await?;
     if reply.versions.is_empty() {
         return Err(ApiError::not_found(reply.token));
@@ -105,7 +105,8 @@ async fn write_with_id<D: Backend>(
         _ => error,
     })?;
     let changes = if parts.method == Method::PUT { parse_put(&buffered.value) } else { parse_patch(&buffered.value) }?;
-    let options = QuorumOptions { r: 0, w: parameters.quorum, strictness: parameters.strictness };
+    let Consistency { required: w, strictness } = parameters.consistency;
+    let options = QuorumOptions { r: 0, w, strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
     let store = HttpItemStore::with_total_timeout(state, client, timeout);
     let reply = changes.write(&store, (address, write_id), attempt_of(&parts.headers), options, ttl, timeout).await?;

@@ -20,7 +20,7 @@ use axum::response::Response;
 use quorate_model::item_store::ItemStore as _;
 use quorate_model::registers::{self, outcome_name};
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
-use quorate_protocol::types::{Address, Strictness, WriteId};
+use quorate_protocol::types::{Address, Consistency, WriteId};
 use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -78,7 +78,7 @@ pub(super) async fn read<D: Backend>(
     let timeout = parse_query(state, parts, &address, RequestKind::Read)?.timeout;
     let preconditions = Preconditions::parse(&parts.headers)?;
     let store = HttpItemStore::new(state, client_identity(parts)?, timeout);
-    let item = store.get(GetRequest { address, r: 0, strictness: Strictness::Strict }).await?;
+    let item = store.get(GetRequest { address, consistency: Consistency::strict(0) }).await?;
     // A 404 takes precedence over the preconditions (RFC 9110, section 13.2.1).
     if !item.versions.is_empty() {
         if !preconditions.if_match_holds(&item) {
@@ -175,7 +175,7 @@ async fn apply<D: Backend>(
              one ETag of the item, or settle an earlier write with POST ?resolve=WRITE_ID",
         ));
     }
-    let read = store.get(GetRequest { address: address.clone(), r: 0, strictness: Strictness::Strict }).await;
+    let read = store.get(GetRequest { address: address.clone(), consistency: Consistency::strict(0) }).await;
     let mut item = read.map_err(ApiError::into_not_applied)?;
     for _ in 0..EVALUATIONS_MAX {
         let holds = preconditions.if_match_holds(&item) && preconditions.if_none_match_holds(&item);

@@ -11,7 +11,9 @@ use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::register::RegisterState;
 use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
-use quorate_protocol::types::{ActorId, Address, BootGeneration, ClusterId, Hlc, NodeId, Quorum, Strictness, WallTime};
+use quorate_protocol::types::{
+    ActorId, Address, BootGeneration, ClusterId, Consistency, Hlc, NodeId, Quorum, Strictness, WallTime,
+};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
@@ -166,10 +168,14 @@ impl FakeBackend {
         let reply = match kind {
             Kind::Get => {
                 let request = GetRequest::decode(body).map_err(|error| bad(error.to_string()))?;
-                let recorded =
-                    RecordedRequest { quorum: request.r, strictness: request.strictness, mode: None, timeout };
+                let recorded = RecordedRequest {
+                    quorum: request.consistency.required,
+                    strictness: request.consistency.strictness,
+                    mode: None,
+                    timeout,
+                };
                 state.requests.push(recorded);
-                Quorum::new(3, or(request.r), 2).map_err(|error| bad(error.to_string()))?;
+                Quorum::new(3, or(request.consistency.required), 2).map_err(|error| bad(error.to_string()))?;
                 let item = state.items.get(&request.address).cloned().unwrap_or_default();
                 let visible = item.visible(wall_clock());
                 let token = visible.context.to_token(&request.address, &view.token_keys);
@@ -201,9 +207,10 @@ impl FakeBackend {
 
 fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) -> Result<PutReply, Failure> {
     let bad = |text: String| Failure::new(FailureCode::BadInput, text);
-    let (quorum, strictness, mode) = (request.w, request.strictness, Some(request.mode));
+    let Consistency { required: quorum, strictness } = request.consistency;
+    let mode = Some(request.mode);
     state.requests.push(RecordedRequest { quorum, strictness, mode, timeout });
-    let w = if request.w == 0 { 2 } else { request.w };
+    let w = if quorum == 0 { 2 } else { quorum };
     Quorum::new(3, 2, w).map_err(|error| bad(error.to_string()))?;
     let tombstone = request.mode.is_delete();
     assert_eq!(request.checksum, checksum(&request.address, request.write_id, tombstone, &request.value));

@@ -23,7 +23,6 @@ use super::read::ObjectInfo;
 use super::record::FormatError;
 use super::store::{ObjectStore, StoreError, store_error, successor, with_sort_key};
 use super::upload::{FIRST_NAME, first_manifest_address};
-use crate::item_store::QuorumOptions;
 use crate::registers::RegisterStore;
 
 /// The number of rows after which a page ends, which take a fraction of a second to read. Each range read is charged
@@ -228,8 +227,8 @@ impl<I: RegisterStore> ListingReader<'_, I> {
         let from = from.map(|from| from.max(prefix).max(FIRST_NAME));
         let Some(from) = from.filter(|from| from.starts_with(prefix)) else { return Ok(None) };
         let first = with_sort_key(&self.first, Bytes::copy_from_slice(from))?;
-        let QuorumOptions { r, strictness, .. } = self.objects.quorum();
-        Ok(Some(RangeRequest { until: end_of_prefix(prefix), r, strictness, ..RangeRequest::from(first) }))
+        let consistency = self.objects.quorum().read();
+        Ok(Some(RangeRequest { until: end_of_prefix(prefix), consistency, ..RangeRequest::from(first) }))
     }
 
     async fn read(&mut self, range: RangeRequest) -> Result<RangeReply, StoreError<I>> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use quorate_protocol::types::{Address, Hlc, Strictness, WallTime};
+use quorate_protocol::types::{Address, Consistency, Hlc, WallTime};
 use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
@@ -137,7 +137,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn read_slice(&self, slice: &ChunkSlice) -> Result<Result<Bytes, usize>, StoreError<I>> {
         let address = chunk_address(slice.extent, slice.number);
         let extract = |bytes: &Bytes| (bytes.len() == slice.chunk_len).then(|| bytes.slice(slice.bytes.clone()));
-        let any = GetRequest { address: address.clone(), r: 1, strictness: Strictness::Sloppy };
+        let any = GetRequest { address: address.clone(), consistency: Consistency::sloppy(1) };
         // Treat a failed read like a missing copy, because other replicas may have the chunk.
         if let Ok(found) = self.items.get(any).await
             && let Some(bytes) = found.versions.iter().find_map(|version| extract(&version.value))

@@ -127,8 +127,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         request: RangeRequest,
     ) -> Result<(Vec<(Bytes, GetReply)>, Option<Bytes>), StoreError<I>> {
-        let QuorumOptions { r, strictness, .. } = self.quorum();
-        let page = read_page(&self.items, RangeRequest { r, strictness, ..request }).await.map_err(store_error)?;
+        let consistency = self.quorum().read();
+        let page = read_page(&self.items, RangeRequest { consistency, ..request }).await.map_err(store_error)?;
         Ok((page.items, page.last_key.and_then(|last_key| successor(&last_key))))
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Address, Strictness, WriteId};
+use quorate_protocol::types::{Address, Consistency, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
@@ -105,7 +105,7 @@ struct Snapshot {
 
 impl Snapshot {
     async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
-        let request = GetRequest { address: address.clone(), r: 0, strictness: Strictness::Strict };
+        let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
         Self::from_reply::<S>(store.get(request).await?)
     }
 

@@ -132,8 +132,8 @@ where
 
     fn range(&self, selection: &CellSelection) -> Result<RangeRequest, I::Error> {
         let range = RangeRequest::from(self.address(selection.prefix()?)?).within_prefix();
-        let QuorumOptions { r, strictness, .. } = self.quorum;
-        Ok(RangeRequest { limit: RANGE_ITEMS_MAX, r, strictness, ..range })
+        let consistency = self.quorum.read();
+        Ok(RangeRequest { limit: RANGE_ITEMS_MAX, consistency, ..range })
     }
 
     fn address(&self, sort: Bytes) -> Result<Address, CellError> {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::AccessLevel::{Admin, Read, Write};
 use super::*;
 use crate::register::{Change, Condition, Revision};
-use crate::types::{Address, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
+use crate::types::{Address, Consistency, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
 use crate::wire::{
     AccessRule, Body, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanRequest, TableAdminCheck,
     TableChange, UpdateRequest, WriteMode, decode_control, encode_control,
@@ -156,7 +156,7 @@ fn sample_bodies() -> Vec<Bytes> {
     let scan =
         |table| ScanRequest { partition: PartitionId::new(1), limit: 1, table, after: "a".into(), use_quorum: true };
     let mut bodies = vec![
-        GetRequest { address: address(), r: 1, strictness }.to_body(),
+        GetRequest { address: address(), consistency: Consistency { required: 1, strictness } }.to_body(),
         InspectRequest { address: address() }.to_body(),
         RangeRequest::from(address()).to_body(),
         scan("tt".into()).to_body(),
@@ -171,8 +171,7 @@ fn sample_bodies() -> Vec<Bytes> {
             address: address(),
             write_id,
             mode,
-            w: 1,
-            strictness,
+            consistency: Consistency { required: 1, strictness },
             token,
             checksum,
             value,

@@ -25,7 +25,7 @@ use quorate_protocol::register::{
 use quorate_protocol::replica::{DueIndex, ItemKey, RecentWrites};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings};
 use quorate_protocol::types::{
-    ActorId, Address, BootGeneration, ClusterId, DiskId, Expiry, Hlc, NodeId, PartitionId, Strictness, WallTime,
+    ActorId, Address, BootGeneration, ClusterId, Consistency, DiskId, Expiry, Hlc, NodeId, PartitionId, WallTime,
     WriteId,
 };
 use quorate_protocol::version::{
@@ -176,8 +176,7 @@ fn put() -> PutRequest {
         address: address(),
         write_id: WriteId::new(1),
         mode: WriteMode::Put,
-        w: 2,
-        strictness: Strictness::Strict,
+        consistency: Consistency::strict(2),
         token: token(),
         checksum: 5,
         value: Bytes::from_static(b"v"),
@@ -223,7 +222,7 @@ fn frames() {
 
 #[test]
 fn client_requests() {
-    let get = GetRequest { address: address(), r: 2, strictness: Strictness::Sloppy };
+    let get = GetRequest { address: address(), consistency: Consistency::sloppy(2) };
     let scan = ScanRequest {
         partition: PartitionId::new(3),
         limit: 9,

@@ -25,5 +25,5 @@ pub use host_port::{HostPort, HostPortError};
 pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, PartitionId, WriteId};
 pub use plural::plural;
 pub use policy::ConflictPolicy;
-pub use quorum::{Quorum, QuorumError, Strictness};
+pub use quorum::{Consistency, Quorum, QuorumError, Strictness};
 pub use time::{Hlc, Instant, WallTime, backoff};

@@ -83,3 +83,32 @@ pub enum Strictness {
     /// which nodes were fallbacks.
     Sloppy,
 }
+
+/// The quorum that one read or write needs, like a consistency level in Cassandra.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Consistency {
+    /// R for a read, and W for a write. In a request, 0 selects the node's default.
+    pub required: u8,
+    /// Whether fallbacks count toward `required`.
+    pub strictness: Strictness,
+}
+
+impl Consistency {
+    /// Requires this number of owners.
+    #[must_use]
+    pub const fn strict(required: u8) -> Self {
+        Self { required, strictness: Strictness::Strict }
+    }
+
+    /// Requires this number of owners or fallbacks.
+    #[must_use]
+    pub const fn sloppy(required: u8) -> Self {
+        Self { required, strictness: Strictness::Sloppy }
+    }
+
+    /// Returns whether fallbacks count.
+    #[must_use]
+    pub const fn is_sloppy(self) -> bool {
+        matches!(self.strictness, Strictness::Sloppy)
+    }
+}

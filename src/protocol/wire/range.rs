@@ -28,9 +28,9 @@ use super::WireError;
 use super::body::{Body, Sink, put_bytes_u16};
 use super::codec::Reader;
 use super::exchange::KeysReply;
-use super::request::{GetReply, strictness, strictness_u8};
+use super::request::{GetReply, consistency, put_consistency};
 use crate::types::limits::SORT_KEY_BYTES_MAX;
-use crate::types::{Address, Grouping, PartitionId, Strictness, end_of_prefix};
+use crate::types::{Address, Consistency, Grouping, PartitionId, end_of_prefix};
 use crate::version::{SingleValue, TokenSigner};
 
 /// The maximum number of items in a page of a range read.
@@ -65,10 +65,8 @@ pub struct RangeRequest {
     pub limit: u16,
     /// The approximate size limit of the page in bytes.
     pub bytes: u32,
-    /// The read quorum R, or 0 for the node's default.
-    pub r: u8,
-    /// Whether a strict or sloppy quorum applies when the range read has to fetch an item individually.
-    pub strictness: Strictness,
+    /// The read quorum. Its strictness applies only to items that have to be fetched individually.
+    pub consistency: Consistency,
     /// The groups of which only the first item is returned. Requires ascending order.
     ///
     /// If that item needs a get, and the get finds it absent, the page says nothing about the rest of its group.
@@ -190,8 +188,7 @@ impl Body for RangeRequest {
         out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
         out.put_u16(self.limit);
         out.put_u32(self.bytes);
-        out.put_u8(self.r);
-        out.put_u8(strictness_u8(self.strictness));
+        put_consistency(out, self.consistency);
         encode_grouping(out, self.grouping.as_ref());
     }
 }
@@ -208,8 +205,7 @@ impl RangeRequest {
             without_values: false,
             limit: ITEMS_DEFAULT,
             bytes: BYTES_DEFAULT,
-            r: 0,
-            strictness: Strictness::Sloppy,
+            consistency: Consistency::sloppy(0),
             grouping: None,
         }
     }
@@ -256,8 +252,7 @@ impl RangeRequest {
             without_values: has(FLAG_NO_VALUES),
             limit: reader.u16("limit")?,
             bytes: reader.u32("bytes")?,
-            r: reader.u8("r")?,
-            strictness: strictness(&mut reader)?,
+            consistency: consistency(&mut reader, "r")?,
             grouping: decode_grouping(&mut reader)?,
         };
         reader.finish()?;

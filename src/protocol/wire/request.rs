@@ -25,7 +25,7 @@ use super::body::{Body, Sink, put_bytes_u16, put_bytes_u32};
 use super::codec::Reader;
 use crate::merkle::index_order;
 use crate::register::Revision;
-use crate::types::{Address, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
+use crate::types::{Address, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, SingleValue, TokenSigner, Version};
 
 /// A client's request to read an item.
@@ -33,10 +33,8 @@ use crate::version::{Dot, SingleValue, TokenSigner, Version};
 pub struct GetRequest {
     /// The address of the item to read.
     pub address: Address,
-    /// The read quorum R, or 0 for the node's default.
-    pub r: u8,
-    /// Whether replies from fallbacks count toward R.
-    pub strictness: Strictness,
+    /// The read quorum.
+    pub consistency: Consistency,
 }
 
 /// The reply to a client's read: the item's live versions and a context token.
@@ -93,10 +91,8 @@ pub struct PutRequest {
     pub write_id: WriteId,
     /// Whether to write a value or a tombstone, and which versions to replace.
     pub mode: WriteMode,
-    /// The write quorum W, or 0 for the node's default.
-    pub w: u8,
-    /// Whether hints on fallbacks count toward W.
-    pub strictness: Strictness,
+    /// The write quorum.
+    pub consistency: Consistency,
     /// The context token from an earlier reply, or empty for no context.
     pub token: Bytes,
     /// The end-to-end checksum of the address, write ID, tombstone flag and value.
@@ -202,19 +198,22 @@ pub struct ScannedItem {
     pub live: bool,
 }
 
-pub(super) fn strictness(reader: &mut Reader) -> Result<Strictness, WireError> {
+/// Decodes a [`Consistency`], whose count is called `name` in errors.
+pub(super) fn consistency(reader: &mut Reader, name: &'static str) -> Result<Consistency, WireError> {
+    let required = reader.u8(name)?;
     match reader.u8("strictness")? {
-        0 => Ok(Strictness::Sloppy),
-        1 => Ok(Strictness::Strict),
+        0 => Ok(Consistency::sloppy(required)),
+        1 => Ok(Consistency::strict(required)),
         other => Err(WireError::Field { what: "strictness", found: u64::from(other) }),
     }
 }
 
-pub(super) fn strictness_u8(strictness: Strictness) -> u8 {
-    match strictness {
+pub(super) fn put_consistency(out: &mut impl Sink, consistency: Consistency) {
+    out.put_u8(consistency.required);
+    out.put_u8(match consistency.strictness {
         Strictness::Sloppy => 0,
         Strictness::Strict => 1,
-    }
+    });
 }
 
 fn expiry(reader: &mut Reader) -> Result<Expiry, WireError> {
@@ -239,8 +238,7 @@ pub(super) fn preserved_time(reader: &mut Reader) -> Result<Option<Hlc>, WireErr
 impl Body for GetRequest {
     fn encode(&self, out: &mut impl Sink) {
         self.address.encode(out);
-        out.put_u8(self.r);
-        out.put_u8(strictness_u8(self.strictness));
+        put_consistency(out, self.consistency);
     }
 }
 
@@ -248,7 +246,7 @@ impl GetRequest {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let out = Self { address: reader.address()?, r: reader.u8("r")?, strictness: strictness(&mut reader)? };
+        let out = Self { address: reader.address()?, consistency: consistency(&mut reader, "r")? };
         reader.finish()?;
         Ok(out)
     }
@@ -353,8 +351,7 @@ impl Body for PutRequest {
             WriteMode::Replace => 3,
             WriteMode::Patch => 4,
         });
-        out.put_u8(self.w);
-        out.put_u8(strictness_u8(self.strictness));
+        put_consistency(out, self.consistency);
         put_bytes_u32(out, &self.token);
         out.put_u64(self.checksum);
         put_bytes_u32(out, &self.value);
@@ -382,8 +379,7 @@ impl PutRequest {
                 4 => WriteMode::Patch,
                 other => return Err(WireError::Field { what: "write mode", found: u64::from(other) }),
             },
-            w: reader.u8("w")?,
-            strictness: strictness(&mut reader)?,
+            consistency: consistency(&mut reader, "w")?,
             token: reader.bytes_u32("context")?,
             checksum: reader.u64("checksum")?,
             value: reader.bytes_u32("value")?,

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ring::{Layout, LayoutId, Member, RingParameters, Roster};
-use crate::types::{ActorId, Address, ClusterId, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
+use crate::types::{ActorId, Address, ClusterId, Consistency, Expiry, Hlc, NodeId, PartitionId, Strictness, WriteId};
 use crate::version::{Dot, RequestFingerprint, Version};
 
 fn any_bytes(range: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
@@ -52,8 +52,7 @@ fn any_put() -> impl Strategy<Value = PutRequest> {
                 address,
                 write_id,
                 mode,
-                w,
-                strictness,
+                consistency: Consistency { required: w, strictness },
                 token,
                 checksum,
                 value,
@@ -100,7 +99,8 @@ proptest! {
         keys in prop::collection::vec(any_bytes(0..50), 0..9), record in any_bytes(0..99), unverified in any::<bool>(),
     ) {
         prop_assert_eq!(PutRequest::decode(put.to_body()).unwrap(), put.clone());
-        let get = GetRequest { address: get_address.clone(), r, strictness };
+        let consistency = Consistency { required: r, strictness };
+        let get = GetRequest { address: get_address.clone(), consistency };
         prop_assert_eq!(GetRequest::decode(get.to_body()).unwrap(), get);
         prop_assert_eq!(GetReply::decode(reply.to_body()).unwrap(), reply.clone());
         prop_assert_eq!(PutReply::decode(put_reply.to_body()).unwrap(), put_reply);
@@ -140,7 +140,7 @@ proptest! {
                 reverse: unverified,
                 without_values: !flag,
                 grouping: grouping.clone().filter(|_| flag),
-                r,
+                consistency,
                 ..RangeRequest::from(get_address.clone())
             };
             prop_assert_eq!(RangeRequest::decode(range.to_body()).unwrap(), range);

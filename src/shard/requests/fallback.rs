@@ -15,7 +15,6 @@
 //! If no owner answers a sloppy request at all, the node that received it coordinates it and uses a hint as its local
 //! copy. See `RequestCoordinator::coordinate_as_fallback` and I2 (fallbacks coordinate last).
 
-use quorate_protocol::types::Strictness;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, HintRequest, Kind, ReadRequest};
 
@@ -64,7 +63,7 @@ pub(super) fn send_hint(cx: &mut ShardContext<'_>, operation: &mut Operation, sl
 ///
 /// Returns `false` if nothing was sent, because the request is strict or no fallback is left.
 pub(super) fn send_fallback_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> bool {
-    if operation.strictness == Strictness::Strict {
+    if !operation.consistency.is_sloppy() {
         return false;
     }
     let fallback = next_fallback(cx, operation);

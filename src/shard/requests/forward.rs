@@ -25,7 +25,7 @@
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
-use quorate_protocol::types::{PartitionId, Strictness};
+use quorate_protocol::types::{Consistency, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, decode_control, encode_control,
@@ -68,7 +68,8 @@ impl Forwarder {
         cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
-        (partition, strictness): (PartitionId, Strictness),
+        partition: PartitionId,
+        consistency: Consistency,
     ) -> Result<(), Failure> {
         // The sender chose this node as a coordinator, so the two nodes have different replica configurations.
         if frame.header.forwarded() {
@@ -86,7 +87,8 @@ impl Forwarder {
             forward_candidates(cx, partition),
             deadline,
         );
-        (forward.strictness, forward.attempted) = (strictness, frame.header.is_repeat());
+        forward.strictness = consistency.strictness;
+        forward.attempted = frame.header.is_repeat();
         forward.purge_epoch = cx.env().purge.epoch;
         self.start(replicator, cx, forward)
     }
@@ -104,7 +106,7 @@ impl Forwarder {
         reason: &str,
     ) {
         let Some(operation) = replicator.in_flight.remove(id) else { return };
-        let Operation { source, correlation, partition, strictness, .. } = operation;
+        let Operation { source, correlation, partition, consistency, .. } = operation;
         let verb = operation.request.verb();
         let failure =
             Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the request: {reason}"));
@@ -112,8 +114,8 @@ impl Forwarder {
             return replicator.send_failure(cx, verb, source, correlation, &failure);
         }
         let (kind, body, attempted) = match operation.request {
-            ClientRequest::Get { r, .. } => {
-                (Kind::Get, GetRequest { address: operation.address, r, strictness }.to_body(), false)
+            ClientRequest::Get { .. } => {
+                (Kind::Get, GetRequest { address: operation.address, consistency }.to_body(), false)
             }
             ClientRequest::Put(put) => (Kind::Put, put.request.to_body(), put.is_repeat || put.minted.is_some()),
         };

@@ -45,9 +45,8 @@ use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 use super::operation::{ClientRequest, Operation};
 use super::replicate::Replicator;
 use super::write::{add_receipt, covers_context, live_version_count};
-use crate::env::{InjectedBug, Ticket};
+use crate::env::Ticket;
 use crate::local::{ShardContext, StoredItem};
-use crate::quorum::WriteQuorum;
 
 /// The classification of a put by the earlier uses of its write ID (idempotency key), which distinguishes a new write
 /// from a retry.
@@ -129,8 +128,7 @@ pub(super) fn try_handle_retry(
     // the first attempt, which the client has not seen.
     let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
     put.minted = Some((dot, token, live_version_count(item, cx.now().wall_time)));
-    let quorums = cx.env().quorums(&operation.owners, put.w, Some(InjectedBug::WriteCurrentSetOnly));
-    operation.write = Some(WriteQuorum::new(quorums, operation.strictness));
+    operation.start_write_quorum(cx.env());
     let record = replicator.replicate(cx, id, item, &[]);
     if changed {
         cx.store(partition, &key, existing, StoredItem::new(item.clone(), record));

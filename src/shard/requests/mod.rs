@@ -153,7 +153,7 @@ pub(super) use write::{checksum_mismatch, validate_times, validate_value_size};
 
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{ConflictPolicy, PartitionId, Strictness};
+use quorate_protocol::types::{ConflictPolicy, Consistency, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest};
@@ -203,12 +203,12 @@ impl RequestCoordinator {
         match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
-                self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
+                self.forward(cx, source, Frame::new(header, body), partition, request.consistency)
             }
             Destination::Local(partition, hash, header) => {
                 self.start_get(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
             }
-            Destination::Remote(partition, frame) => self.forward(cx, source, frame, (partition, request.strictness)),
+            Destination::Remote(partition, frame) => self.forward(cx, source, frame, partition, request.consistency),
             Destination::Handled => Ok(()),
         }
     }
@@ -229,12 +229,12 @@ impl RequestCoordinator {
         match cx.env_mut().route(source, &request.address, frame)? {
             // H7 (joining owners defer).
             Destination::Local(partition, _, header) if cx.env().should_forward(partition) => {
-                self.forward(cx, source, Frame::new(header, body), (partition, request.strictness))
+                self.forward(cx, source, Frame::new(header, body), partition, request.consistency)
             }
             Destination::Local(partition, hash, header) => {
                 self.start_put(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
             }
-            Destination::Remote(partition, frame) => self.forward(cx, source, frame, (partition, request.strictness)),
+            Destination::Remote(partition, frame) => self.forward(cx, source, frame, partition, request.consistency),
             Destination::Handled => Ok(()),
         }
     }
@@ -250,13 +250,13 @@ impl RequestCoordinator {
         hash: KeyHash,
     ) -> Result<(), Failure> {
         // Zero selects the default. A get needs W only for a write-back.
-        let quorum = cx.env().quorum(request.r, 0)?;
-        let get = ClientRequest::Get { r: quorum.r(), w: quorum.w() };
-        let GetRequest { address, strictness, .. } = request;
-        let operation = Operation::new(cx.env(), source, header, address, placement, hash, strictness, get);
+        let quorum = cx.env().quorum(request.consistency.required, 0)?;
+        let get = ClientRequest::Get { write_back: Consistency::strict(quorum.w()) };
+        let consistency = Consistency { required: quorum.r(), ..request.consistency };
+        let operation = Operation::new(cx.env(), source, header, request.address, placement, hash, consistency, get);
         let id = self.replicator.register(cx, operation)?;
         cx.env_mut().counters.gets += 1;
-        let next = self.reads.start_read(&mut self.replicator, cx, id, quorum.r(), ReadPurpose::ClientRead);
+        let next = self.reads.start_read(&mut self.replicator, cx, id, consistency, ReadPurpose::ClientRead);
         self.advance(cx, next);
         Ok(())
     }
@@ -276,15 +276,15 @@ impl RequestCoordinator {
             cx.check_space_for_new("new values")?;
         }
         // Zero selects the default. A put needs R only for a pre-read.
-        let quorum = cx.env().quorum(0, request.w)?;
+        let quorum = cx.env().quorum(0, request.consistency.required)?;
         let context = validate_put(cx, &request)?;
-        let (address, strictness) = (request.address.clone(), request.strictness);
+        let address = request.address.clone();
+        let consistency = Consistency { required: quorum.w(), ..request.consistency };
         let put = PutState {
             request,
             client_context: context.clone(),
             context,
-            r: quorum.r(),
-            w: quorum.w(),
+            pre_read: Consistency { required: quorum.r(), ..consistency },
             remote_item: None,
             prior_writes: Vec::new(),
             pre_read_vectors: Vec::new(),
@@ -296,7 +296,7 @@ impl RequestCoordinator {
             minted: None,
         };
         let put = ClientRequest::Put(Box::new(put));
-        let operation = Operation::new(cx.env(), source, header, address, placement, hash, strictness, put);
+        let operation = Operation::new(cx.env(), source, header, address, placement, hash, consistency, put);
         let id = self.replicator.register(cx, operation)?;
         cx.env_mut().counters.puts += 1;
         self.prepare_put(cx, id);
@@ -318,11 +318,14 @@ impl RequestCoordinator {
             || put.is_repeat
             || put.client_context.has_open_receipt;
         put.pre_read_epoch = cx.env().purge.epoch;
-        let r = if cx.env().has_bug(InjectedBug::OverwriteWithoutQuorum) { 1 } else { put.r };
+        let mut pre_read = put.pre_read;
+        if cx.env().has_bug(InjectedBug::OverwriteWithoutQuorum) {
+            pre_read.required = 1;
+        }
         if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
             self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
         } else if needs_pre_read {
-            let next = self.reads.start_read(&mut self.replicator, cx, id, r, ReadPurpose::PreRead);
+            let next = self.reads.start_read(&mut self.replicator, cx, id, pre_read, ReadPurpose::PreRead);
             set_pre_read_deadline(&mut self.replicator, cx, id);
             self.advance(cx, next);
         } else {
@@ -396,9 +399,10 @@ impl RequestCoordinator {
         // (`u8::MAX` is capped at their number). A last-writer-wins put replaces them by its timestamp.
         if lacks_context && policy == ConflictPolicy::Siblings && !std::mem::replace(&mut put.fetched_context, true) {
             cx.env_mut().counters.fetches += 1;
+            let all_owners = Consistency { required: u8::MAX, ..put.pre_read };
             // Use a new operation ID so that a late reply to the pre-read cannot be mistaken for a reply to the fetch.
             let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
-            let next = self.reads.start_read(replicator, cx, id, u8::MAX, ReadPurpose::FetchContext);
+            let next = self.reads.start_read(replicator, cx, id, all_owners, ReadPurpose::FetchContext);
             return self.advance(cx, next);
         }
         // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes
@@ -430,9 +434,10 @@ impl RequestCoordinator {
         cx: &mut ShardContext<'_>,
         source: Source,
         frame: Frame,
-        placement: (PartitionId, Strictness),
+        partition: PartitionId,
+        consistency: Consistency,
     ) -> Result<(), Failure> {
-        self.forwarder.forward(&mut self.replicator, cx, source, frame, placement)
+        self.forwarder.forward(&mut self.replicator, cx, source, frame, partition, consistency)
     }
 
     /// Coordinates the forwarded requests that no owner answered.

@@ -15,7 +15,7 @@ use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::REPLICAS_MAX;
-use quorate_protocol::types::{Address, Instant, PartitionId, Strictness};
+use quorate_protocol::types::{Address, Consistency, Instant, PartitionId, Strictness};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest};
@@ -46,7 +46,8 @@ pub(crate) struct Operation {
     /// the item under this position.
     pub(crate) local_slot: Slot,
     pub(crate) role: CoordinatorRole,
-    pub(crate) strictness: Strictness,
+    /// The read quorum of a get or the write quorum of a put, with the node's default filled in.
+    pub(crate) consistency: Consistency,
     /// Whether another node forwarded this request. A request is never forwarded a second time.
     pub(super) forwarded: bool,
     /// The purge epoch in which the request started, lowered whenever the request reads data from an older epoch. The
@@ -87,7 +88,7 @@ impl Operation {
         address: Address,
         (partition, role): (PartitionId, CoordinatorRole),
         hash: KeyHash,
-        strictness: Strictness,
+        consistency: Consistency,
         request: ClientRequest,
     ) -> Self {
         let purge_epoch = request_epoch(env, &header);
@@ -102,7 +103,7 @@ impl Operation {
             owners: *env.owners(partition),
             local_slot,
             role,
-            strictness,
+            consistency,
             forwarded: header.forwarded(),
             purge_epoch,
             arrived_at: source.arrived,
@@ -148,6 +149,12 @@ impl Operation {
             local_item.versions_of(write_id).next().is_some() || local_item.receipts().of(write_id).next().is_some();
         let is_superseded = |version: &Version| version.tombstone || put.context.covers(version.dot);
         put.remote_item.is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
+    }
+
+    /// Starts counting the acknowledgments of a put toward its quorum.
+    pub(super) fn start_write_quorum(&mut self, env: &ShardEnv) {
+        let quorums = env.quorums(&self.owners, self.consistency.required, Some(InjectedBug::WriteCurrentSetOnly));
+        self.write = Some(WriteQuorum::new(quorums, self.consistency.strictness));
     }
 
     /// Returns the positions in the partition's owner list, except the one that the coordinator fills.
@@ -202,8 +209,8 @@ pub(crate) enum OperationStage {
 /// The kind of client request that a coordinator is executing, with the state specific to a get or a put.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    /// A read from `r` replicas. If it needs blocking read repair, `w` replicas must store the merged result.
-    Get { r: u8, w: u8 },
+    /// A read, with the quorum of its write-back in case it needs one.
+    Get { write_back: Consistency },
     /// A write or a delete.
     Put(Box<PutState>),
 }
@@ -227,9 +234,8 @@ pub(crate) struct PutState {
     /// The causal context that covers the versions to replace. It comes from the client, unless the client asked to
     /// overwrite or delete the current value. The coordinator then obtains it by a quorum read.
     pub(crate) context: CausalContext,
-    /// The number of replicas that must answer the read that precedes the write.
-    pub(crate) r: u8,
-    pub(crate) w: u8,
+    /// The quorum of the pre-read.
+    pub(crate) pre_read: Consistency,
     /// The merge of the item's copies that the put read from replicas before writing. `None` until such a read has
     /// finished.
     pub(super) remote_item: Option<Siblings>,

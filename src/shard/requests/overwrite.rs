@@ -70,7 +70,6 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::Strictness;
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
@@ -137,7 +136,7 @@ pub(super) fn encode_read_request(
 /// Returns whether the operation is a put that may continue if its preceding read of the versions to replace does not
 /// reach a quorum.
 pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
-    operation.strictness == Strictness::Sloppy
+    operation.consistency.is_sloppy()
         && matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 

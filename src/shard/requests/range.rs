@@ -199,7 +199,7 @@ impl RangeCoordinator {
     ) -> Result<(), Failure> {
         let r = match request.first.table().is_linearizable() {
             true => cx.env().majority(),
-            false => cx.env().quorum(request.r, 0)?.r(),
+            false => cx.env().quorum(request.consistency.required, 0)?.r(),
         };
         let owners = *cx.env().owners(partition);
         let local_slot = owners.slot_of(cx.env().view.my_index());

@@ -36,7 +36,7 @@ use core::time::Duration;
 
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::Strictness;
+use quorate_protocol::types::Consistency;
 use quorate_protocol::version::{CausalContext, Siblings};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
@@ -85,7 +85,7 @@ pub(super) enum NextStep {
 }
 
 impl ReadCoordinator {
-    /// Starts a quorum read of `r` replicas, or of all replicas if there are fewer than `r`.
+    /// Starts a quorum read of as many replicas as `consistency` requires, or of all replicas if there are fewer.
     ///
     /// The local copy is always one of them. A fallback coordinator uses its hints for the item as its local copy.
     pub(super) fn start_read(
@@ -93,17 +93,14 @@ impl ReadCoordinator {
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
         id: u64,
-        r: u8,
+        consistency: Consistency,
         purpose: ReadPurpose,
     ) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let initial_policy = cx.env().initial_policy(operation.address.table());
+        let quorums = cx.env().quorums(&operation.owners, consistency.required, Some(InjectedBug::ReadCurrentSetOnly));
         // While a partition moves, a sloppy read may count an owner from one replica set as a fallback in another.
-        let quorum = ReadQuorum::new(
-            cx.env().quorums(&operation.owners, r, Some(InjectedBug::ReadCurrentSetOnly)),
-            initial_policy,
-        )
-        .with_lending(operation.strictness == Strictness::Sloppy);
+        let quorum = ReadQuorum::new(quorums, initial_policy).with_lending(consistency.is_sloppy());
         let local_slot = operation.local_slot;
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
         operation.sent_at = cx.now().instant;
@@ -559,20 +556,21 @@ impl ReadCoordinator {
     /// monotonic).
     fn complete_read(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = replicator.in_flight.get_mut(id) else { return };
-        let (ClientRequest::Get { w, .. }, Some(read)) = (&operation.request, &operation.read) else { return };
+        let (ClientRequest::Get { write_back }, Some(read)) = (&operation.request, &operation.read) else { return };
         replicator.monitor.stats.record_quorum(Verb::Get, cx.now().instant.since(operation.sent_at));
         let up_to_date = match read.quorum.response() {
             GetResponse::Reply => return replicator.finish_get(cx, id),
             GetResponse::Fail { .. } => return replicator.fail(cx, id),
-            GetResponse::Store { .. } if operation.strictness == Strictness::Sloppy => {
+            GetResponse::Store { .. } if operation.consistency.is_sloppy() => {
                 self.read_repair(cx, operation, read);
                 return replicator.finish_get(cx, id);
             }
             GetResponse::Store { holders: up_to_date } => up_to_date,
         };
         cx.env_mut().counters.write_backs += 1;
-        let quorums = cx.env().quorums(&operation.owners, *w, Some(InjectedBug::WriteBackCurrentSetOnly));
-        let mut write = WriteQuorum::new(quorums, Strictness::Strict);
+        let quorums =
+            cx.env().quorums(&operation.owners, write_back.required, Some(InjectedBug::WriteBackCurrentSetOnly));
+        let mut write = WriteQuorum::new(quorums, write_back.strictness);
         // A write-back goes to owners only. A hint would add little, because its target will soon get the same versions
         // from the other owners.
         operation.owners.slots().for_each(|slot| write.mark_fallbacks_exhausted(slot));

@@ -93,20 +93,20 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         let stored_on: Vec<String> = stored.iter().map(|copy| cx.env().view.roster.name_of(copy.node)).collect();
         let stored_on = stored_on.join(", ");
         return match &operation.request {
-            ClientRequest::Put(put) => {
+            ClientRequest::Put(_) => {
                 let outcome = match acks.len() {
                     0 => "no copy was acknowledged, but the write may still take effect".to_owned(),
                     _ => format!("the write is stored on {stored_on} and may still take effect"),
                 };
-                let required = plural(put.w, "copy");
+                let required = plural(operation.consistency.required, "copy");
                 let message = format!(
                     "write quorum not met: {ack_count} of {required} in {elapsed_ms} ms ({missing} did not \
                      acknowledge); {outcome}; retry with the same write ID"
                 );
                 Failure { stored, ..Failure::new(FailureCode::QuorumNotMet, message) }
             }
-            ClientRequest::Get { w, .. } => {
-                let required = plural(w, "owner");
+            ClientRequest::Get { write_back } => {
+                let required = plural(write_back.required, "owner");
                 let message = format!(
                     "read quorum not met: the replicas differ, and the merged item was written back to only \
                      {ack_count} of {required} in {elapsed_ms} ms ({missing} did not acknowledge); retry the read"
@@ -127,13 +127,13 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         return Failure::new(FailureCode::TimedOut, message);
     };
     // A put that was still in its pre-read or fetching the versions in its context.
-    let ClientRequest::Get { r, .. } = &operation.request else {
+    if matches!(operation.request, ClientRequest::Put(_)) {
         let message = format!(
             "read quorum not met: failed to read the item's current versions in {elapsed_ms} ms before \
                  writing; {outcome}"
         );
         return Failure::new(FailureCode::QuorumNotMet, message);
-    };
+    }
     // A get that did not complete its quorum read.
     let reply_count = read.quorum.counted();
     let unusable = |slot: &Slot| read.quorum.has_replied(*slot) && !read.quorum.is_counted(*slot);
@@ -153,7 +153,7 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         reasons.push(format!("failed to fetch a value found only on {missing_values}"));
     }
     let reasons = reasons.join("; ");
-    let required = plural(r, "reply");
+    let required = plural(operation.consistency.required, "reply");
     let message = format!("read quorum not met: {reply_count} of {required} in {elapsed_ms} ms ({reasons})");
     Failure::new(FailureCode::QuorumNotMet, message)
 }

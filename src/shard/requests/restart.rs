@@ -19,9 +19,7 @@ use quorate_protocol::types::PartitionId;
 use super::RequestCoordinator;
 use super::forward::forward_candidates;
 use super::operation::{ClientRequest, CoordinatorRole, OperationStage, ReadPurpose};
-use crate::env::InjectedBug;
 use crate::local::ShardContext;
-use crate::quorum::WriteQuorum;
 
 /// A wrapper around the request coordinator that restarts in-flight gets and puts when their partition's owners change.
 pub(crate) struct RequestRestarter<'a>(pub(crate) &'a mut RequestCoordinator);
@@ -68,14 +66,13 @@ impl RequestRestarter<'_> {
         (operation.read, operation.write) = (None, None);
         operation.fallbacks.clear();
         match &mut operation.request {
-            ClientRequest::Get { r, .. } => {
-                let r = *r;
-                let next = reads.start_read(replicator, cx, id, r, ReadPurpose::ClientRead);
+            ClientRequest::Get { .. } => {
+                let consistency = operation.consistency;
+                let next = reads.start_read(replicator, cx, id, consistency, ReadPurpose::ClientRead);
                 self.0.advance(cx, next);
             }
             ClientRequest::Put(put) if put.minted.is_some() => {
-                let quorums = cx.env().quorums(&operation.owners, put.w, Some(InjectedBug::WriteCurrentSetOnly));
-                operation.write = Some(WriteQuorum::new(quorums, operation.strictness));
+                operation.start_write_quorum(cx.env());
                 self.resend_write(cx, id);
             }
             ClientRequest::Put(put) => {

@@ -23,7 +23,6 @@ use super::replicate::Replicator;
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use crate::env::{InjectedBug, Now, Ticket};
 use crate::local::{ShardContext, StoredItem};
-use crate::quorum::WriteQuorum;
 
 /// Runs the checks on a put that do not need the stored item, and returns the client's decoded context.
 ///
@@ -171,8 +170,7 @@ pub(super) fn apply_write(
     add_receipt(cx, put, dot, put.fingerprint(), &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);
     put.minted = Some((dot, token, live_version_count(&item, cx.now().wall_time)));
-    let quorums = cx.env().quorums(&operation.owners, put.w, Some(InjectedBug::WriteCurrentSetOnly));
-    operation.write = Some(WriteQuorum::new(quorums, operation.strictness));
+    operation.start_write_quorum(cx.env());
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, &item, &[]);
     // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.

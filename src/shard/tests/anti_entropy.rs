@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Durability, PartitionId};
+use quorate_protocol::types::{Address, Consistency, Durability, PartitionId};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{HEADER_BYTES, Kind, PutRequest};
 
@@ -281,10 +281,14 @@ fn write_lost_by_one_disk_survives_on_other_owners() {
     for scrubs in [false, true] {
         let mut cluster = three_nodes(Durability::Os);
         let k = address("k");
-        let first = cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v1", &Bytes::new()) }).unwrap_put();
+        let first = cluster
+            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v1", &Bytes::new()) })
+            .unwrap_put();
         let location = locate(&cluster, &k);
         let before = cluster.nodes[2].disk.items[&location].clone();
-        cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 2, "v2", &first.token) }).unwrap_put();
+        cluster
+            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, "v2", &first.token) })
+            .unwrap_put();
         run_exchanges(&mut cluster);
         cluster.nodes[2].disk.items.insert(location, before);
         if scrubs {

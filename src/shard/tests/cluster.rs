@@ -16,7 +16,7 @@ use quorate_protocol::replica::{ItemKey, LOG_BYTES_MAX};
 use quorate_protocol::ring::{KeyHash, Member, RingParameters, Roster, partition_of};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{
-    Address, ClusterId, Durability, Expiry, Instant, NodeId, PartitionId, Strictness, WallTime, WriteId,
+    Address, ClusterId, Consistency, Durability, Expiry, Instant, NodeId, PartitionId, WallTime, WriteId,
 };
 use quorate_protocol::version::{ConflictPolicy, Siblings, checksum};
 use quorate_protocol::view::{PeerIndex, View};
@@ -511,7 +511,7 @@ impl TestCluster {
     /// Sends a strict get as if it had been queued in the node's inbox since `arrived`.
     pub(super) fn send_late_get(&mut self, at: usize, arrived: Instant, address: &Address) -> u64 {
         let mut body = Vec::new();
-        GetRequest { address: address.clone(), r: 2, strictness: Strictness::Strict }.encode(&mut body);
+        GetRequest { address: address.clone(), consistency: Consistency::strict(2) }.encode(&mut body);
         self.send_late_request(at, arrived, Kind::Get, body)
     }
 
@@ -523,7 +523,7 @@ impl TestCluster {
 
     pub(super) fn send_get(&mut self, at: usize, address: &Address, r: u8) -> u64 {
         let mut body = Vec::new();
-        GetRequest { address: address.clone(), r, strictness: Strictness::Strict }.encode(&mut body);
+        GetRequest { address: address.clone(), consistency: Consistency::strict(r) }.encode(&mut body);
         self.send_request(at, Kind::Get, body)
     }
 
@@ -612,8 +612,7 @@ pub(crate) fn put_request(address: &Address, id: u128, value: &str, token: &Byte
         address: address.clone(),
         write_id,
         mode: WriteMode::Put,
-        w: 0,
-        strictness: Strictness::Strict,
+        consistency: Consistency::strict(0),
         token: token.clone(),
         checksum: checksum(address, write_id, false, &value),
         value,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Durability, Expiry, NodeId, WallTime};
+use quorate_protocol::types::{Consistency, Durability, Expiry, NodeId, WallTime};
 use quorate_protocol::wire::PutRequest;
 
 use super::anti_entropy::shard;
@@ -17,7 +17,7 @@ const HOUR_MS: i64 = 3_600_000;
 
 fn expiring_put(id: u64) -> PutRequest {
     let put = put_request(&address(&id.to_string()), id.into(), "v", &Bytes::new());
-    PutRequest { expires_at: Expiry::relative(TTL).unwrap(), w: 1, ..put }
+    PutRequest { expires_at: Expiry::relative(TTL).unwrap(), consistency: Consistency::strict(1), ..put }
 }
 
 /// Gives the first node one clock sample per peer, each ahead of its own clock by the given number of milliseconds.

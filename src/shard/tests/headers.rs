@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::item_hash;
-use quorate_protocol::types::{Address, Durability, Strictness};
+use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::wire::{Body, GetRequest, Kind, MergeReplies, MergeReply, PutRequest};
 
 use super::anti_entropy::{locate, run_exchanges};
@@ -105,7 +105,7 @@ fn sloppy_read_with_headers_repairs_every_stale_replica() {
     cluster.drop_filter = Box::new(|_| false);
     assert_eq!((cluster.stored_item(0, &k).versions().len(), cluster.stored_item(2, &k).versions().len()), (1, 1));
     let mut body = Vec::new();
-    GetRequest { address: k.clone(), r: 3, strictness: Strictness::Sloppy }.encode(&mut body);
+    GetRequest { address: k.clone(), consistency: Consistency::sloppy(3) }.encode(&mut body);
     let id = cluster.send_request(0, Kind::Get, body);
     cluster.deliver_all();
     assert_eq!(values(&cluster.wait_response(id).unwrap_get()), [large("a"), large("b")]);
@@ -321,7 +321,9 @@ fn complete_all_disk_reads(cluster: &mut TestCluster) {
 #[test]
 fn write_replacing_all_values_updates_trees_without_disk_read() {
     let (mut cluster, k, token) = three_nodes_with_cached_headers();
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 2, &large("b"), &token) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, &large("b"), &token) })
+        .unwrap_put();
     assert_eq!(pending_lookups(&cluster), [0, 0, 0]);
     let (partition, key) = locate(&cluster, &k);
     for node in &cluster.nodes {
@@ -341,7 +343,9 @@ fn i5_write_that_keeps_a_sibling_reads_its_value() {
     for node in &mut cluster.nodes {
         node.disk.caches_headers = true;
     }
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 3, &large("c"), &token) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 3, &large("c"), &token) })
+        .unwrap_put();
     for at in 0..3 {
         assert_eq!(values(&cluster.get(at, &k, 1).unwrap_get()), [large("b"), large("c")], "at n{}", at + 1);
     }
@@ -350,7 +354,7 @@ fn i5_write_that_keeps_a_sibling_reads_its_value() {
 #[test]
 fn i3_retry_reads_values_before_replicating_them() {
     let (mut cluster, k, token) = three_nodes_with_cached_headers();
-    let first = PutRequest { w: 3, ..put_request(&k, 2, &large("b"), &token) };
+    let first = PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, &large("b"), &token) };
     let response = cluster.put(0, &first).unwrap_put();
     let retry = cluster.send_put(0, &first);
     assert_eq!(pending_lookups(&cluster), [1, 0, 0]);

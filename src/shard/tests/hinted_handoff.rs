@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::{KeyHash, PreferenceList, partition_of};
-use quorate_protocol::types::{Address, Durability, Strictness};
+use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Body, FailureCode, GetRequest, Kind, PutRequest};
 
@@ -35,12 +35,12 @@ fn five_nodes_with(durability: Durability) -> KeyFixture {
 }
 
 pub(super) fn sloppy_put(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
-    PutRequest { strictness: Strictness::Sloppy, ..put_request(address, id, value, token) }
+    PutRequest { consistency: Consistency::sloppy(0), ..put_request(address, id, value, token) }
 }
 
 pub(super) fn sloppy_get(cluster: &mut TestCluster, at: usize, address: &Address) -> Response {
     let mut body = Vec::new();
-    GetRequest { address: address.clone(), r: 2, strictness: Strictness::Sloppy }.encode(&mut body);
+    GetRequest { address: address.clone(), consistency: Consistency::sloppy(2) }.encode(&mut body);
     let id = cluster.send_request(at, Kind::Get, body);
     cluster.deliver_all();
     cluster.wait_response(id)

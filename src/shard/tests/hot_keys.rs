@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{Address, Durability, Strictness};
+use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Kind, PutRequest, WriteMode};
 
@@ -147,7 +147,9 @@ fn overwrite_without_a_read_quorum_is_not_replaceable() {
         let (mut cluster, k) = (three_nodes(), address("k"));
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PreRead));
-        cluster.put(0, &PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 1, "v") }).unwrap_put();
+        cluster
+            .put(0, &PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 1, "v") })
+            .unwrap_put();
         assert_eq!(cluster.stored_item(1, &k).versions()[0].replaceable, bug.is_some());
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, PreferenceList, partition_of};
-use quorate_protocol::types::{Address, Durability};
+use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::version::ItemHeader;
 use quorate_protocol::wire::{InspectReply, InspectResult};
 
@@ -102,8 +102,7 @@ fn inspect_on_fallback_returns_its_hints() {
     assert_eq!(inspect(&mut cluster, fallback, &k), nothing);
     cluster.crash(down);
     let put = quorate_protocol::wire::PutRequest {
-        strictness: quorate_protocol::types::Strictness::Sloppy,
-        w: 3,
+        consistency: Consistency::sloppy(3),
         ..put_request(&k, 1, "kept", &Bytes::new())
     };
     cluster.put(owner, &put).unwrap_put();

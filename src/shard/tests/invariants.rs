@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::membership::{ClockBounds, ClockSkew};
-use quorate_protocol::types::{Address, Durability, NodeId, WallTime, WriteId};
+use quorate_protocol::types::{Address, Consistency, Durability, NodeId, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Body, FailureCode, Kind, PutRequest, WriteMode};
 
@@ -211,7 +211,9 @@ fn i3_late_retry_of_delete_without_context_keeps_newer_value() {
 fn i3_token_of_retried_delete_excludes_later_writes() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "old", &no_context()) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "old", &no_context()) })
+        .unwrap_put();
     let delete = delete_request(&k, 2, WriteMode::DeleteCurrent, &no_context());
     cluster.put(0, &delete).unwrap_put();
     cluster.put(1, &put_request(&k, 3, "of another client", &no_context())).unwrap_put();
@@ -229,7 +231,9 @@ fn i3_id_of_failed_delete_is_rejected_with_new_context() {
     for mode in [WriteMode::Delete, WriteMode::DeleteCurrent] {
         let mut cluster = three_nodes();
         let k = address("k");
-        let first = cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v1", &no_context()) }).unwrap_put();
+        let first = cluster
+            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v1", &no_context()) })
+            .unwrap_put();
         let token = if mode == WriteMode::Delete { first.token.clone() } else { no_context() };
         cluster.drop_filter =
             Box::new(|packet| (packet.to == 0 || packet.from == 0) && packet.frame.kind() == Some(Kind::Merge));
@@ -409,7 +413,7 @@ fn i7_failed_write_reports_stored_copies() {
     let mut cluster = three_nodes();
     let k = address("k");
     cluster.crash(2);
-    let put = PutRequest { w: 3, ..put_request(&k, 1, "v", &no_context()) };
+    let put = PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &no_context()) };
     let failure = cluster.put(0, &put).unwrap_failure();
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(failure.message.starts_with("write quorum not met: "), "{failure}");
@@ -558,8 +562,11 @@ fn node_with_wrong_clock_forwards_lww_writes() {
     );
     cluster.crash(1);
     cluster.crash(2);
-    let failure =
-        request_first(&mut cluster, &PutRequest { w: 1, ..put_request(&k, 3, "w", &no_context()) }).unwrap_failure();
+    let failure = request_first(
+        &mut cluster,
+        &PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 3, "w", &no_context()) },
+    )
+    .unwrap_failure();
     assert_eq!(failure.code, FailureCode::Unreadable);
     assert!(failure.message.contains("clock of n1 is 86400 s ahead of those of most members"), "{failure}");
 }

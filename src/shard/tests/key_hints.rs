@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Durability};
+use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::version::checksum;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Kind, PutRequest, WriteMode};
@@ -108,7 +108,9 @@ fn key_hints_are_deduplicated_across_restarts_and_never_count_toward_w() {
     let keys = miss_writes(&mut cluster, 3);
     cluster.crash(0);
     cluster.boot(0, false);
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&keys[0], 9, "again", &Bytes::new()) }).unwrap_failure();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&keys[0], 9, "again", &Bytes::new()) })
+        .unwrap_failure();
     assert_eq!((pending(&cluster), shard(&cluster, 0).hint_usage()), (3, (0, 0)));
     cluster.boot(2, false);
     run_exchanges(&mut cluster);

@@ -90,7 +90,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Durability, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Consistency, Durability, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
@@ -122,7 +122,10 @@ fn concurrent_writes_all_survive_unless_table_is_lww() {
         for at in 0..3_usize {
             let id = 1 + round * 6 + at as u128 * 2;
             for (key, id) in [(&kept, id), (&latest, id + 1)] {
-                let put = PutRequest { w: 3, ..put_request(key, id, &format!("v{id}"), &no_context()) };
+                let put = PutRequest {
+                    consistency: Consistency::strict(3),
+                    ..put_request(key, id, &format!("v{id}"), &no_context())
+                };
                 request_ids.push(cluster.send_put(at, &put));
             }
         }
@@ -299,7 +302,7 @@ fn replicated_tombstone_keeps_its_dot_and_traffic_stops() {
     let write_id = WriteId::new(2);
     let delete = PutRequest {
         mode: WriteMode::Delete,
-        strictness: Strictness::Sloppy,
+        consistency: Consistency::sloppy(0),
         checksum: checksum(&k, write_id, true, b""),
         value: no_context(),
         ..put_request(&k, 2, "", &seen)

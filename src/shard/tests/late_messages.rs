@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::replica::ReadError;
-use quorate_protocol::types::{Address, Durability, WriteId};
+use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
 use quorate_protocol::version::{CausalContext, checksum};
 use quorate_protocol::wire::{Body, FailureCode, Kind, PutRequest, WriteMode};
 
@@ -75,7 +75,9 @@ fn slow_read_does_not_return_value_deleted_before_it_started() {
         let mut cluster = TestCluster::new(3, 3, Durability::Os);
         cluster.inject_bug(bug);
         let k = address("k");
-        cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "deleted", &no_context()) }).unwrap_put();
+        cluster
+            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "deleted", &no_context()) })
+            .unwrap_put();
         cluster.drop_filter = Box::new(|packet| packet.to == 2 || packet.from == 2);
         cluster.put(0, &delete_request(&k, 2)).unwrap_put();
         assert_eq!(cluster.stored_item(2, &k).versions().len(), 1, "n3 must have missed the delete");
@@ -114,7 +116,10 @@ fn copy_lost_before_write_reaches_quorum_is_not_counted() {
             let is_request = matches!(packet.frame.kind(), Some(Kind::Put | Kind::Merge));
             packet.frame.kind() == Some(Kind::Hint) || packet.from == fallback && is_request && !merge_to_lost
         });
-        let written = cluster.send_put(fallback, &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &no_context()) });
+        let written = cluster.send_put(
+            fallback,
+            &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &no_context()) },
+        );
         let merge = run_until_packet(&mut cluster, Kind::Merge, late);
         cluster.deliver_all();
         assert_eq!(cluster.stored_item(lost, &k).versions().len(), 1, "one owner must have stored the write");
@@ -141,7 +146,9 @@ fn copy_lost_before_write_reaches_quorum_is_not_counted() {
 fn delete_coordinated_by_two_owners_in_turn_gets_one_dot() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &no_context()) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &no_context()) })
+        .unwrap_put();
     let delete = delete_request(&k, 2);
     // The first owner's tombstone reaches only the third owner, and the acknowledgment is lost.
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.frame.kind() == Some(Kind::MergeReply));
@@ -240,7 +247,9 @@ fn delayed_duplicate_lww_write_does_not_beat_later_write() {
 fn delayed_duplicate_delete_without_context_keeps_later_write() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "old", &no_context()) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "old", &no_context()) })
+        .unwrap_put();
     cluster.drop_filter = Box::new(|packet| packet.to == 2);
     let delete = delete_request(&k, 2);
     let response = cluster.put(0, &delete).unwrap_put();

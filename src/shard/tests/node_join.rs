@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::{ClusterMetadata, LayoutNode, TableSettings};
-use quorate_protocol::types::{Address, Durability, NodeId};
+use quorate_protocol::types::{Address, Consistency, Durability, NodeId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{Body, Kind, PutRequest, ScanRequest};
 
@@ -262,7 +262,9 @@ fn fallback_write_after_move_does_not_cover_its_earlier_write() {
     let k = address("k");
     let alone = |cluster: &mut TestCluster, id, value| {
         (0..6).for_each(|other| cluster.set_peer_up(6, other, false));
-        let written = cluster.put(6, &PutRequest { w: 1, ..sloppy_put(&k, id, value, &Bytes::new()) }).unwrap_put();
+        let written = cluster
+            .put(6, &PutRequest { consistency: Consistency::sloppy(1), ..sloppy_put(&k, id, value, &Bytes::new()) })
+            .unwrap_put();
         (0..6).for_each(|other| cluster.set_peer_up(6, other, true));
         written
     };
@@ -316,7 +318,9 @@ fn owner_with_full_disk_still_sends_its_unique_versions() {
     let mut cluster = three_owners_of(4);
     let (k, large) = (address("k"), "y".repeat(5_000));
     cluster.drop_filter = Box::new(|packet| packet.from == 2 || packet.to == 2);
-    cluster.put(2, &PutRequest { w: 1, ..put_request(&k, 1, "x", &Bytes::new()) }).unwrap_put();
+    cluster
+        .put(2, &PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 1, "x", &Bytes::new()) })
+        .unwrap_put();
     cluster.put(0, &put_request(&k, 2, &large, &Bytes::new())).unwrap_put();
     let disks: Vec<_> = cluster.nodes.iter().map(|node| node.disk.clone()).collect();
     for is_down in [true, false] {
@@ -390,7 +394,9 @@ fn in_flight_hint_for_former_owner_is_counted_once() {
     let mut cluster = three_owners_of(4);
     let k = address("k");
     cluster.crash(2);
-    cluster.put(0, &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &Bytes::new()) })
+        .unwrap_put();
     cluster.boot(2, false);
     cluster.advance(Duration::from_millis(1));
     let mut delivered = None;
@@ -428,7 +434,9 @@ fn joining_owner_does_not_serve_clients_from_incomplete_copy() {
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::ReplicaConfig));
         change_layout(&mut cluster, &[0, 1, 3]);
         run_handoff(&mut cluster);
-        cluster.put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+        cluster
+            .put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &Bytes::new()) })
+            .unwrap_put();
         cluster.drop_filter = Box::new(move |packet| stalls(packet) || packet.frame.kind() == Some(Kind::Diff));
         run_handoff(&mut cluster);
         let partition = locate(&cluster, &k).0;

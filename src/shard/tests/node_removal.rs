@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, LayoutNode, MemberRegistry, Removal, RemovedBy, Roster};
-use quorate_protocol::types::{Address, Durability, NodeId};
+use quorate_protocol::types::{Address, Consistency, Durability, NodeId};
 use quorate_protocol::wire::{Kind, PutRequest};
 
 use super::anti_entropy::{corrupt_record, locate, shard};
@@ -172,7 +172,9 @@ fn hint_for_removed_joining_owner_is_redirected_to_owners() {
     assert_eq!(owners(&cluster, 0, partition), [0, 1, 2, 3, 4]);
     cluster.crash(3);
     cluster.drop_filter = Box::new(|_| false);
-    cluster.put(0, &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &Bytes::new()) })
+        .unwrap_put();
     assert_eq!(cluster.nodes[5].disk.hints().len(), 1);
     remove_nodes(&mut cluster, &[3], &RemovedBy::Admin("ann".to_owned()));
     change_layout(&mut cluster, &[0, 1, 2]);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::replica::{HintId, ItemKey, KeyKind};
-use quorate_protocol::types::{Address, NodeId};
+use quorate_protocol::types::{Address, Consistency, NodeId};
 use quorate_protocol::wire::{Body, Frame, Header, Kind, PutRequest, ReplicaConfigRequest};
 
 use super::anti_entropy::{locate, run_exchanges, shard};
@@ -152,7 +152,12 @@ fn stale_page_of_orphaned_hints_does_not_remove_newer_hint() {
         for at in [target, fallbacks[1]] {
             cluster.crash(at);
         }
-        cluster.put(owners[0], &PutRequest { w: 3, ..sloppy_put(&k, id, "v", &Bytes::new()) }).unwrap_put();
+        cluster
+            .put(
+                owners[0],
+                &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, id, "v", &Bytes::new()) },
+            )
+            .unwrap_put();
         for at in [target, fallbacks[1]] {
             cluster.boot(at, false);
         }
@@ -216,7 +221,10 @@ fn tombstone_is_not_purged_while_an_older_hint_for_another_item_is_pending() {
         cluster.wait_response(id).unwrap_put()
     };
     cluster.crash(2);
-    put(&mut cluster, PutRequest { w: 3, ..sloppy_put(&at("other"), 1, "v", &Bytes::new()) });
+    put(
+        &mut cluster,
+        PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&at("other"), 1, "v", &Bytes::new()) },
+    );
     cluster.drop_filter = Box::new(|packet| packet.from == 3 && packet.frame.kind() == Some(Kind::Merge));
     cluster.boot(2, false);
     let record = put(&mut cluster, sloppy_put(&at("record"), 2, "v", &Bytes::new()));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Durability, Instant, Strictness};
+use quorate_protocol::types::{Address, Consistency, Durability, Instant};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, PageRequest, PutRequest, WriteMode};
 
@@ -30,7 +30,7 @@ fn put_body(put: &PutRequest) -> Vec<u8> {
 
 fn get_body(address: &Address) -> Vec<u8> {
     let mut body = Vec::new();
-    GetRequest { address: address.clone(), r: 2, strictness: Strictness::Strict }.encode(&mut body);
+    GetRequest { address: address.clone(), consistency: Consistency::strict(2) }.encode(&mut body);
     body
 }
 
@@ -316,7 +316,7 @@ fn nearly_full_fallback_rejects_hint_and_next_fallback_stores_it() {
     let fallbacks: Vec<usize> = list.fallbacks.iter().map(at).collect();
     set_disk_level(&mut cluster, fallbacks[0], DiskLevel::Reserve);
     cluster.crash(owners[2]);
-    let put = PutRequest { w: 3, strictness: Strictness::Sloppy, ..put_request(&k, 1, "v", &Bytes::new()) };
+    let put = PutRequest { consistency: Consistency::sloppy(3), ..put_request(&k, 1, "v", &Bytes::new()) };
     let reply = cluster.put(owners[0], &put).unwrap_put();
     assert_eq!(reply.stored.fallbacks(), 1);
     assert!(cluster.nodes[fallbacks[0]].disk.hints().is_empty());

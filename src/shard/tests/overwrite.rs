@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Durability, Strictness, WriteId};
+use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
 use quorate_protocol::wire::{FailureCode, Kind, PutReply, PutRequest, WriteMode};
 
 use super::cluster::{Packet, TestCluster, address, put_request, table_address, values};
@@ -251,7 +251,7 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
     }
     let k = table_address("latest", "k");
     (0..3).for_each(|at| cluster.boot(at, at == 2));
-    cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, "old") }).unwrap_put();
+    cluster.put(0, &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "old") }).unwrap_put();
     let retried = overwrite_request(&k, 2, "new");
     cluster.drop_filter = Box::new(|packet| packet.from == 0);
     cluster.put(0, &retried).unwrap_failure();
@@ -283,8 +283,8 @@ fn late_pre_read_reply_does_not_misreport_stored_copies() {
 fn first_attempt_with_unfetchable_value_is_not_reported_as_stored() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, "old") }).unwrap_put();
-    let retried = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 2, &"x".repeat(9_000)) };
+    cluster.put(0, &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "old") }).unwrap_put();
+    let retried = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 2, &"x".repeat(9_000)) };
     cluster.drop_filter = Box::new(|packet| packet.from == 0);
     cluster.put(0, &retried).unwrap_failure();
     let is_value = |packet: &Packet| packet.frame.kind() == Some(Kind::ReadReply);
@@ -315,7 +315,7 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
     }
     (0..3).for_each(|at| cluster.boot(at, false));
     cluster.nodes[0].disk.slow = true;
-    let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&address("k"), 1, "v") };
+    let put = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&address("k"), 1, "v") };
     let request_id = cluster.send_put(0, &put);
     let now = cluster.now.instant;
     assert!(
@@ -330,8 +330,10 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
 #[test]
 fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    let sloppy = |id, value| PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, id, value) };
-    cluster.put(owners[0], &PutRequest { w: 3, ..overwrite_request(&k, 1, "seen") }).unwrap_put();
+    let sloppy = |id, value| PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, id, value) };
+    cluster
+        .put(owners[0], &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "seen") })
+        .unwrap_put();
     let cut = owners[0];
     cluster.drop_filter = Box::new(move |packet| packet.to == cut || packet.from == cut);
     cluster.put(owners[1], &overwrite_request(&k, 2, "unseen")).unwrap_put();
@@ -357,7 +359,7 @@ fn sloppy_overwrite_stops_waiting_for_unresponsive_owners_before_deadline() {
     cluster.budget_ms = 400;
     let (one, other) = (owners[1], owners[2]);
     cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
-    let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 1, "v") };
+    let put = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 1, "v") };
     let stored = cluster.put(owners[0], &put).unwrap_put().stored;
     assert_eq!((stored.primaries(), stored.fallbacks()), (1, 1));
     let counters = cluster.nodes[owners[0]].shard.as_ref().unwrap().counters().clone();
@@ -371,15 +373,17 @@ fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
     cluster.budget_ms = 1_000;
     for id in 1..=3 {
-        let request_id =
-            cluster.send_put(owners[0], &PutRequest { w: 3, ..put_request(&k, id, "slow", &no_context()) });
+        let request_id = cluster.send_put(
+            owners[0],
+            &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, id, "slow", &no_context()) },
+        );
         cluster.advance(Duration::from_millis(300));
         cluster.deliver_all();
         cluster.wait_response(request_id).unwrap_put();
     }
     let (one, other) = (owners[1], owners[2]);
     cluster.drop_filter = Box::new(move |packet| [one, other].iter().any(|at| packet.to == *at || packet.from == *at));
-    let put = PutRequest { strictness: Strictness::Sloppy, ..overwrite_request(&k, 9, "v") };
+    let put = PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 9, "v") };
     assert_eq!(cluster.put(owners[0], &put).unwrap_put().stored.fallbacks(), 1);
 }
 
@@ -388,7 +392,9 @@ fn sloppy_overwrite_leaves_time_for_fallbacks_of_slow_owners() {
 fn large_value_is_replaced_without_being_transferred() {
     let mut cluster = three_nodes();
     let k = address("k");
-    cluster.put(0, &PutRequest { w: 3, ..overwrite_request(&k, 1, &"x".repeat(9_000)) }).unwrap_put();
+    cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, &"x".repeat(9_000)) })
+        .unwrap_put();
     let request = cluster.send_put(0, &overwrite_request(&k, 2, "small"));
     let mut bytes = 0;
     while let Some(packet) = cluster.network.pop_front() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeBlocker;
 use quorate_protocol::replica::KeyKind;
-use quorate_protocol::types::{Address, Durability, Hlc, WriteId};
+use quorate_protocol::types::{Address, Consistency, Durability, Hlc, WriteId};
 use quorate_protocol::version::{Siblings, checksum};
 use quorate_protocol::wire::{FailureCode, Kind, MergeRequest, PutReply, PutRequest, WriteMode};
 
@@ -223,7 +223,12 @@ fn hint_age_is_kept_when_a_hint_is_copied() {
         while cluster.next_epoch() && cluster.purge_state().horizon <= deleted_at {
             let now = Hlc::at(cluster.now.wall_time);
             set_links(&mut cluster, fallback, false);
-            cluster.repeat(fallback, &PutRequest { w: 1, ..sloppy_put(&k, 1, "old", &Bytes::new()) }).unwrap_put();
+            cluster
+                .repeat(
+                    fallback,
+                    &PutRequest { consistency: Consistency::sloppy(1), ..sloppy_put(&k, 1, "old", &Bytes::new()) },
+                )
+                .unwrap_put();
             drop_deliveries(&mut cluster, fallback, move |item| {
                 item.receipts().entries().iter().any(|it| it.stamp >= now)
             });
@@ -491,7 +496,7 @@ fn fallback_rejects_an_old_context_that_it_cannot_check() {
     put(&mut cluster, owners[0], &k, 1, "unseen");
     let token = cluster.put(owners[0], &put_request(&k, 2, "mine", &Bytes::new())).unwrap_put().token;
     cluster.purge();
-    let request = PutRequest { w: 1, ..sloppy_put(&k, 3, "new", &token) };
+    let request = PutRequest { consistency: Consistency::sloppy(1), ..sloppy_put(&k, 3, "new", &token) };
     set_links(&mut cluster, fallbacks[0], false);
     assert_eq!(cluster.put(fallbacks[0], &request).unwrap_failure().code, FailureCode::QuorumNotMet);
     set_links(&mut cluster, fallbacks[0], true);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Address, Durability, Expiry, Grouping, WriteId};
+use quorate_protocol::types::{Address, Consistency, Durability, Expiry, Grouping, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Body, Cursor, FailureCode, Kind, PutRequest, RangeReply, RangeRequest, WriteMode};
 
@@ -159,7 +159,10 @@ fn range_without_quorum_fails_and_names_unresponsive_owners() {
     };
     assert_eq!(failure.code, FailureCode::QuorumNotMet);
     assert!(["n2", "n3", "1 of 2", "same cursor"].iter().all(|word| failure.message.contains(word)), "{failure}");
-    assert_eq!(all_sort_keys(&mut cluster, 0, &RangeRequest { r: 1, ..range_from("") }), ["a"]);
+    assert_eq!(
+        all_sort_keys(&mut cluster, 0, &RangeRequest { consistency: Consistency::sloppy(1), ..range_from("") }),
+        ["a"]
+    );
     cluster.advance(Duration::from_secs(1));
     assert_eq!(cluster.nodes[0].shard.as_ref().unwrap().in_flight(), 0, "no request may remain in flight");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::{Layout, LayoutNode, ReplicaConfig, ReplicaRole};
-use quorate_protocol::types::{Address, Durability, NodeId, PartitionId};
+use quorate_protocol::types::{Address, Consistency, Durability, NodeId, PartitionId};
 use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest};
 
 use super::anti_entropy::{locate, shard};
@@ -203,7 +203,8 @@ fn write_that_spans_a_move_gets_one_dot() {
     let k = address("k");
     cluster.budget_ms = 60_000;
     cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-    let write = cluster.send_put(0, &PutRequest { w: 3, ..put_request(&k, 1, "v", &Bytes::new()) });
+    let write = cluster
+        .send_put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 1, "v", &Bytes::new()) });
     cluster.deliver_all();
     let dot = cluster.stored_item(0, &k).versions()[0].dot;
     cluster.drop_filter = Box::new(|_| false);
@@ -224,7 +225,9 @@ fn returning_owner_hands_over_unique_writes_before_leaving() {
         let mut cluster = three_owners_of(4);
         let k = address("k");
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
-        cluster.put(2, &PutRequest { w: 1, ..put_request(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+        cluster
+            .put(2, &PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 1, "v", &Bytes::new()) })
+            .unwrap_put();
         cluster.crash(2);
         cluster.drop_filter = Box::new(|_| false);
         change_layout(&mut cluster, &[0, 1, 3]);
@@ -278,7 +281,9 @@ fn hint_for_former_owner_is_redirected_to_current_owners() {
     let KeyFixture { mut cluster, k, owners: before, .. } = five_nodes();
     let lost = before[2];
     cluster.crash(lost);
-    cluster.put(before[0], &PutRequest { w: 3, ..sloppy_put(&k, 1, "v", &Bytes::new()) }).unwrap_put();
+    cluster
+        .put(before[0], &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "v", &Bytes::new()) })
+        .unwrap_put();
     assert_eq!(hint_count(&cluster), 1);
     let left: Vec<u16> = (0..5).filter(|at| usize::from(*at) != lost).collect();
     change_layout(&mut cluster, &left);
@@ -429,7 +434,12 @@ fn i8_owner_with_undelivered_hint_does_not_purge() {
         let KeyFixture { mut cluster, k, owners: before, fallbacks } = five_nodes();
         let (target, fallback) = (before[2], fallbacks[0]);
         cluster.crash(target);
-        cluster.put(before[0], &PutRequest { w: 3, ..sloppy_put(&k, 1, "old", &Bytes::new()) }).unwrap_put();
+        cluster
+            .put(
+                before[0],
+                &PutRequest { consistency: Consistency::sloppy(3), ..sloppy_put(&k, 1, "old", &Bytes::new()) },
+            )
+            .unwrap_put();
         assert_eq!(cluster.nodes[fallback].disk.hints().len(), 1);
         // Block the delivery of the hint.
         let (from, to) = (fallback, target);

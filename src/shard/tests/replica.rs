@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::Durability;
 use quorate_protocol::types::limits::VERSIONS_MAX;
+use quorate_protocol::types::{Consistency, Durability};
 use quorate_protocol::wire::{Body, FailureCode, Frame, Header, Kind, PutRequest};
 
 use super::cluster::{Packet, TestCluster, address, put_request, values};
@@ -47,7 +47,9 @@ fn oversized_value_is_rejected_and_error_names_limit() {
 fn out_of_range_quorums_are_rejected() {
     let mut cluster = three_nodes();
     let k = address("k");
-    let failure = cluster.put(0, &PutRequest { w: 4, ..put_request(&k, 1, "v", &no_context()) }).unwrap_failure();
+    let failure = cluster
+        .put(0, &PutRequest { consistency: Consistency::strict(4), ..put_request(&k, 1, "v", &no_context()) })
+        .unwrap_failure();
     assert_eq!((failure.code, failure.message.as_str()), {
         (FailureCode::BadInput, "write quorum w = 4 is out of range; use 1 to n = 3, the replication factor")
     });
@@ -196,7 +198,9 @@ fn stopping_shard_rejects_clients_and_still_serves_peers() {
     let k = address("k");
     cluster.nodes[0].shard.as_mut().unwrap().start_shutdown();
     assert_eq!(cluster.put(0, &put_request(&k, 1, "v", &no_context())).unwrap_failure().code, FailureCode::Stopping);
-    cluster.put(1, &PutRequest { w: 3, ..put_request(&k, 2, "v", &no_context()) }).unwrap_put();
+    cluster
+        .put(1, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 2, "v", &no_context()) })
+        .unwrap_put();
 }
 
 proptest! {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{Durability, WriteId};
+use quorate_protocol::types::{Consistency, Durability, WriteId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{FailureCode, Kind, PutRequest};
 
@@ -51,7 +51,8 @@ fn slow_put_logs_local_read_fsync_and_replica_times() {
     cluster.nodes[0].hold_fsync = true;
     cluster.nodes[0].disk.slow = true;
     let k = table_address("carts", "k");
-    let id = cluster.send_put(0, &PutRequest { w: 3, ..put_request(&k, 7, "v", &Bytes::new()) });
+    let id = cluster
+        .send_put(0, &PutRequest { consistency: Consistency::strict(3), ..put_request(&k, 7, "v", &Bytes::new()) });
     cluster.advance(ms(4));
     cluster.complete_disk_reads(0);
     cluster.advance(ms(8));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Durability, Strictness};
+use quorate_protocol::types::{Consistency, Durability};
 use quorate_protocol::wire::{Body, Kind, PutRequest, RangeRequest, WriteMode};
 
 use super::cluster::{Packet, Response, TestCluster, address, put_request};
@@ -45,8 +45,10 @@ impl LoadedCluster {
             Kind::Get => self.cluster.send_get(node, &item, 2),
             Kind::Put => {
                 let put = put_request(&item, self.step as u128, "v", &Bytes::new());
-                self.cluster
-                    .send_put(node, &PutRequest { mode: WriteMode::Replace, strictness: Strictness::Sloppy, ..put })
+                self.cluster.send_put(
+                    node,
+                    &PutRequest { mode: WriteMode::Replace, consistency: Consistency::sloppy(0), ..put },
+                )
             }
             _ => self.cluster.send_request(node, kind, RangeRequest::from(item).to_body().into()),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::types::limits::{HLC_AHEAD_MAX, TTL_MAX};
-use quorate_protocol::types::{Address, Durability, Expiry};
+use quorate_protocol::types::{Address, Consistency, Durability, Expiry};
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
@@ -20,7 +20,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Returns a put request with W = 3 for a value that expires after `ttl`.
 fn put_with_ttl(cluster: &TestCluster, address: &Address, id: u128, value: &str, ttl: Duration) -> PutRequest {
     let expires_at = Expiry::after(ttl, cluster.now.wall_time).unwrap();
-    PutRequest { expires_at, w: 3, ..put_request(address, id, value, &Bytes::new()) }
+    PutRequest { expires_at, consistency: Consistency::strict(3), ..put_request(address, id, value, &Bytes::new()) }
 }
 
 fn read_values(cluster: &mut TestCluster, at: usize, address: &Address) -> Vec<String> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VECTOR_ENTRIES_KEPT;
-use quorate_protocol::types::{Address, Durability};
+use quorate_protocol::types::{Address, Consistency, Durability};
 use quorate_protocol::wire::{Kind, PutRequest};
 
 use super::anti_entropy::{assert_converged, heal_network, put, run_exchanges, three_nodes};
@@ -168,7 +168,9 @@ fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
         lose_record(&mut cluster, 0, &k);
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|_| true);
-        cluster.put(0, &PutRequest { w: 1, ..delete_request(&k, 99, &token) }).unwrap_put();
+        cluster
+            .put(0, &PutRequest { consistency: Consistency::strict(1), ..delete_request(&k, 99, &token) })
+            .unwrap_put();
         heal_network(&mut cluster);
         run_exchanges(&mut cluster);
         assert_eq!(cluster.get(1, &k, 3).unwrap_get().versions.is_empty(), bug.is_none());

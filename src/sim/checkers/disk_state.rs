@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, decode_verified};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaRole};
-use quorate_protocol::types::{NodeId, PartitionId, Strictness, WriteId};
+use quorate_protocol::types::{NodeId, PartitionId, WriteId};
 use quorate_protocol::version::{Dot, VersionVector};
 use quorate_protocol::wire::{Frame, Kind, PutReply, PutRequest};
 
@@ -237,7 +237,7 @@ pub(crate) fn check_reported_copies(sim: &mut SimCluster, node_idx: u16, operati
 pub(crate) fn record_forward(sim: &mut SimCluster, from: u16, to: u16, frame: Frame) {
     if frame.kind() == Some(Kind::Put)
         && let Ok(put) = PutRequest::decode(frame.body)
-        && put.strictness == Strictness::Sloppy
+        && put.consistency.is_sloppy()
     {
         sim.oracle.sloppy_forwards.insert((put.write_id, from, to));
     }

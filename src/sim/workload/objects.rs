@@ -175,7 +175,7 @@ impl ItemStore for SimItemStore {
     async fn get(&self, mut request: GetRequest) -> Result<GetReply, RequestFailed> {
         // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
         let majority = self.replicas() / 2 + 1;
-        request.r = request.r.max(majority);
+        request.consistency.required = request.consistency.required.max(majority);
         match self.request(ItemRequest::Get(request)).await {
             ItemResponse::Get(reply) => Ok(reply),
             _ => Err(RequestFailed),
@@ -463,7 +463,9 @@ fn send_request(sim: &mut SimCluster, session_idx: usize, request: ItemRequest) 
         ItemRequest::Range(range) if range.first.table().is_linearizable() => {
             return send(RegisterRequest::Range(range));
         }
-        ItemRequest::Get(GetRequest { address, r, .. }) => OperationKind::Get { item: object_item(sim, &address), r },
+        ItemRequest::Get(GetRequest { address, consistency }) => {
+            OperationKind::Get { item: object_item(sim, &address), r: consistency.required }
+        }
         ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
             let item = object_item(sim, &address);
             // The checkers need the expiry time in advance, so the simulated client resolves the TTL of a read lease.

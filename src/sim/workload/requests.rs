@@ -4,7 +4,9 @@ use bytes::Bytes;
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Expiry, Grouping, Instant, PartitionId, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{
+    Address, Consistency, Expiry, Grouping, Instant, PartitionId, Strictness, WallTime, WriteId,
+};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, checksum};
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
@@ -299,7 +301,7 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
     let kind = match op_kind {
         OperationKind::Get { item, r } => {
             let address = sim.oracle.items[*item].address.clone();
-            GetRequest { address, r: *r, strictness }.encode(&mut body);
+            GetRequest { address, consistency: Consistency { required: *r, strictness } }.encode(&mut body);
             Kind::Get
         }
         OperationKind::Put { item, mode, write_id, token, value, checksum: sum, expires_at } => {
@@ -315,8 +317,7 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
                 address,
                 write_id,
                 mode,
-                w: 0,
-                strictness,
+                consistency: Consistency { required: 0, strictness },
                 token,
                 checksum: sum,
                 value,
@@ -332,7 +333,8 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
             Kind::Scan
         }
         OperationKind::Range { request, .. } => {
-            RangeRequest { strictness, ..request.clone() }.encode(&mut body);
+            let consistency = Consistency { strictness, ..request.consistency };
+            RangeRequest { consistency, ..request.clone() }.encode(&mut body);
             Kind::Range
         }
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::{OpenAttempts, WriteError};
-use quorate_protocol::types::{Address, Strictness};
+use quorate_protocol::types::{Address, Consistency};
 use quorate_protocol::wire::{
     Body, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, RangeReply, RangeRequest, ScanReply,
     ScanRequest, UpdateReply, UpdateRequest, decode_control,
@@ -103,8 +103,8 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     let (kind, body) = match &pending.request {
         RegisterRequest::Get(address) => {
             // The quorum options of a get must make no difference.
-            let (r, strictness) = rng.pick(&[(0, Strictness::Strict), (1, Strictness::Sloppy)]);
-            (Kind::Get, GetRequest { address: address.clone(), r, strictness }.to_body())
+            let consistency = rng.pick(&[Consistency::strict(0), Consistency::sloppy(1)]);
+            (Kind::Get, GetRequest { address: address.clone(), consistency }.to_body())
         }
         RegisterRequest::Update(update, _) => (Kind::Update, update.to_body()),
         RegisterRequest::Range(range) => (Kind::Range, range.to_body()),
