@@ -117,7 +117,7 @@ impl Forwarder {
             ClientRequest::Get { .. } => {
                 (Kind::Get, GetRequest { address: operation.address, consistency }.to_body(), false)
             }
-            ClientRequest::Put(put) => (Kind::Put, put.request.to_body(), put.is_repeat || put.minted.is_some()),
+            ClientRequest::Put(put) => (Kind::Put, put.request.to_body(), put.is_repeat || put.stage.is_minted()),
         };
         let candidates = forward_candidates(cx, partition);
         let mut forward =

@@ -42,7 +42,7 @@ use quorate_protocol::types::limits::RECEIPTS_MAX;
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
 
-use super::operation::{ClientRequest, Operation};
+use super::operation::{Operation, PutStage};
 use super::replicate::Replicator;
 use super::write::{add_receipt, covers_context, live_version_count};
 use crate::env::Ticket;
@@ -84,7 +84,7 @@ pub(super) fn try_handle_retry(
 ) -> bool {
     let Some(operation) = replicator.operation(id) else { return false };
     let status = write_id_status(cx, operation, item);
-    let ClientRequest::Put(put) = &mut operation.request else { return false };
+    let put = operation.request.put_mut();
     let write_id = put.request.write_id;
     let (dot, fingerprint) = match status {
         WriteIdStatus::Unused => return false,
@@ -127,7 +127,7 @@ pub(super) fn try_handle_retry(
     // Derive the token from the client's own context. A context from the pre-read also covers everything written since
     // the first attempt, which the client has not seen.
     let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
-    put.minted = Some((dot, token, live_version_count(item, cx.now().wall_time)));
+    put.stage = PutStage::Minted { dot, token, versions: live_version_count(item, cx.now().wall_time) };
     operation.start_write_quorum(cx.env());
     let record = replicator.replicate(cx, id, item, &[]);
     if changed {
@@ -142,13 +142,14 @@ pub(super) fn try_handle_retry(
 /// Determines whether a put is new or a retry by looking for its write ID. The search covers the item, the local
 /// recent-writes log, and the earlier attempts that other replicas reported.
 fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> WriteIdStatus {
-    let ClientRequest::Put(put) = &operation.request else { return WriteIdStatus::Unused };
+    let put = operation.request.put();
     let write_id = put.request.write_id;
     let versions = item.versions_of(write_id).map(|version| (version.dot, version.fingerprint()));
     let receipts = item.receipts().of(write_id).map(|receipt| (receipt.dot, receipt.fingerprint));
     // A log can name a write that the item does not know, because it was lost or its value never arrived. Taking that
     // for the first attempt would acknowledge a write that the replicated item does not contain.
-    let logged = cx.logged_writes(operation.item_ref(), write_id).chain(put.prior_writes.iter().copied());
+    let reported = put.stage.reads().into_iter().flat_map(|reads| &reads.prior_writes);
+    let logged = cx.logged_writes(operation.item_ref(), write_id).chain(reported.copied());
     let prior_writes: Vec<_> = versions.chain(receipts).chain(logged.filter(|(dot, _)| item.knows(*dot))).collect();
     if prior_writes.is_empty() && item.receipts().may_have_evicted(write_id) {
         return WriteIdStatus::Forgotten;

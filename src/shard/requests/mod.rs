@@ -163,7 +163,7 @@ use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
 use self::lww::{clock_skew_error, needs_clock};
 use self::operation::{
-    ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutState, ReadPurpose,
+    ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutStage, PutState, ReadPurpose,
 };
 use self::overwrite::{extend_context_if_full, is_pre_read_stale, recheck_if_delayed, set_pre_read_deadline};
 use self::read::{NextStep, ReadCoordinator};
@@ -285,15 +285,9 @@ impl RequestCoordinator {
             client_context: context.clone(),
             context,
             pre_read: Consistency { required: quorum.r(), ..consistency },
-            remote_item: None,
-            prior_writes: Vec::new(),
-            pre_read_vectors: Vec::new(),
             pre_read_epoch: cx.env().purge.epoch,
-            has_read_owners: false,
-            rechecked_after_delay: false,
-            fetched_context: false,
             is_repeat: header.is_repeat(),
-            minted: None,
+            stage: PutStage::Unread,
         };
         let put = ClientRequest::Put(Box::new(put));
         let operation = Operation::new(cx.env(), source, header, address, placement, hash, consistency, put);
@@ -309,7 +303,7 @@ impl RequestCoordinator {
     /// The put is forwarded to another owner instead if this node's clock is too skewed to timestamp it.
     fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.replicator.operation(id) else { return };
-        let ClientRequest::Put(put) = &mut operation.request else { return };
+        let put = operation.request.put_mut();
         // In a last-writer-wins table every put needs a pre-read. Otherwise a delayed attempt of a write that already
         // succeeded elsewhere would get the newest timestamp and replace everything that its client has written since.
         let policy = cx.env().view.policy(operation.address.table());
@@ -354,7 +348,7 @@ impl RequestCoordinator {
         }
         // A put that is not a retry and replaces every stored value needs only the item's metadata, which may be
         // cached.
-        let ClientRequest::Put(put) = &operation.request else { return };
+        let put = operation.request.put();
         let is_logged = cx.logged_writes(operation.item_ref(), put.request.write_id).next().is_some();
         let header_suffices = |local_item: &Siblings| !is_logged && operation.can_write_from_header(local_item);
         if let Some(item_header) = cx.read_cached_header(operation.item_ref(), header_suffices) {
@@ -392,12 +386,12 @@ impl RequestCoordinator {
         }
         let Some(operation) = replicator.operation(id) else { return };
         let policy = cx.env().view.policy(operation.address.table());
-        let ClientRequest::Put(put) = &operation.request else { return };
-        let lacks_context = !covers_context(cx, operation, &item, &put.context);
-        let ClientRequest::Put(put) = &mut operation.request else { return };
+        let lacks_context = !covers_context(cx, operation, &item, &operation.request.put().context);
+        let put = operation.request.put_mut();
         // The client has seen versions that this node has not received. Try once to fetch them from all other owners
         // (`u8::MAX` is capped at their number). A last-writer-wins put replaces them by its timestamp.
-        if lacks_context && policy == ConflictPolicy::Siblings && !std::mem::replace(&mut put.fetched_context, true) {
+        let has_fetched = put.stage.reads().is_some_and(|reads| reads.fetched_context);
+        if lacks_context && policy == ConflictPolicy::Siblings && !has_fetched {
             cx.env_mut().counters.fetches += 1;
             let all_owners = Consistency { required: u8::MAX, ..put.pre_read };
             // Use a new operation ID so that a late reply to the pre-read cannot be mistaken for a reply to the fetch.
@@ -411,8 +405,9 @@ impl RequestCoordinator {
         let age = cx.now().instant.since(operation.arrived_at);
         let is_stale = recheck_if_delayed(put, &item, age) || is_cut_raised || is_pre_read_stale(put, &item, policy);
         if extend_context_if_full(put, &item, policy) || is_stale && !cx.env().has_bug(InjectedBug::UseStalePreRead) {
-            put.pre_read_vectors.clear();
-            put.remote_item = Some(item);
+            let reads = put.stage.reads_mut();
+            reads.peer_vectors.clear();
+            reads.item = item;
             // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the
             // second.
             let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");

@@ -138,17 +138,17 @@ impl Operation {
         (self.local_slot, self.key) = local_slot_and_key(env, key, (self.partition, self.role), self.hint_epoch(env));
     }
 
-    /// Returns whether this is a put that can be applied using only the header of the local copy, without its values.
+    /// Returns whether this put can be applied using only the header of the local copy, without its values.
     ///
     /// The put must replace every stored value, and it must not be a retry, which replicates the item as it is. A put
     /// that has read from peers does not qualify, because it has already read the full local copy.
     pub(super) fn can_write_from_header(&self, local_item: &Siblings) -> bool {
-        let ClientRequest::Put(put) = &self.request else { return false };
+        let put = self.request.put();
         let write_id = put.request.write_id;
         let is_retry =
             local_item.versions_of(write_id).next().is_some() || local_item.receipts().of(write_id).next().is_some();
         let is_superseded = |version: &Version| version.tombstone || put.context.covers(version.dot);
-        put.remote_item.is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
+        put.stage.reads().is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
     }
 
     /// Starts counting the acknowledgments of a put toward its quorum.
@@ -222,11 +222,26 @@ impl ClientRequest {
             Self::Put(_) => Verb::Put,
         }
     }
+
+    /// Returns the state of a put, in a step that only puts reach.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the request is a get.
+    pub(super) fn put(&self) -> &PutState {
+        let Self::Put(put) = self else { unreachable!("only a put reaches this step") };
+        put
+    }
+
+    /// Returns the state of a put for updating. Panics like [`Self::put`].
+    pub(super) fn put_mut(&mut self) -> &mut PutState {
+        let Self::Put(put) = self else { unreachable!("only a put reaches this step") };
+        put
+    }
 }
 
 /// The state of a put that this node coordinates.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct PutState {
     pub(crate) request: PutRequest,
     /// The context that the client sent. Retry detection uses only this context.
@@ -236,30 +251,63 @@ pub(crate) struct PutState {
     pub(crate) context: CausalContext,
     /// The quorum of the pre-read.
     pub(crate) pre_read: Consistency,
-    /// The merge of the item's copies that the put read from replicas before writing. `None` until such a read has
-    /// finished.
-    pub(super) remote_item: Option<Siblings>,
+    /// The node's purge epoch when the put began its latest pre-read.
+    pub(super) pre_read_epoch: PurgeEpoch,
+    /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
+    pub(super) is_repeat: bool,
+    pub(super) stage: PutStage,
+}
+
+/// The progress of a put from its reads to its dot.
+#[derive(Debug)]
+pub(super) enum PutStage {
+    /// No read of other replicas has finished. Most puts with a context need none.
+    Unread,
+    /// A pre-read or a fetch of the context has finished. Further reads may follow.
+    Read(RemoteReads),
+    /// The write has a dot, either new or that of an earlier attempt. The fields go into the reply.
+    Minted { dot: Dot, token: Bytes, versions: u16 },
+}
+
+/// The results of a put's reads from other replicas.
+#[derive(Debug, Default)]
+pub(super) struct RemoteReads {
+    /// The join of the copies that were read.
+    pub(super) item: Siblings,
     /// The earlier uses of the write ID that peers reported.
-    pub(crate) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// One version vector for each peer that answered the latest quorum read before this put. Each covers the writes
-    /// known to precede that peer's reply.
+    pub(super) prior_writes: Vec<(Dot, RequestFingerprint)>,
+    /// One version vector for each peer that answered the latest pre-read. Each covers the writes known to precede that
+    /// peer's reply.
     ///
     /// `is_pre_read_stale` uses the vectors to decide whether to repeat the read. The list is empty if no check is
     /// needed.
-    pub(super) pre_read_vectors: Vec<VersionVector>,
-    /// The node's purge epoch when the put began its latest quorum read of the versions to replace.
-    pub(super) pre_read_epoch: PurgeEpoch,
-    /// Whether `remote_item` includes the replies of a quorum of owners to the latest pre-read.
+    pub(super) peer_vectors: Vec<VersionVector>,
+    /// Whether `item` includes the replies of a quorum of owners to the latest pre-read.
     pub(super) has_read_owners: bool,
     /// Whether the put has repeated its pre-read because it was delayed for long enough to be retried.
     pub(super) rechecked_after_delay: bool,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
-    /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
-    pub(super) is_repeat: bool,
-    /// The dot, context token and live version count for the reply. Set once the write has a dot, whether newly minted
-    /// or taken from an earlier attempt.
-    pub(super) minted: Option<(Dot, Bytes, u16)>,
+}
+
+impl PutStage {
+    /// Returns the results of the finished reads, unless there are none or the write has its dot.
+    pub(super) const fn reads(&self) -> Option<&RemoteReads> {
+        if let Self::Read(reads) = self { Some(reads) } else { None }
+    }
+
+    /// Enters the stage `Read` if necessary, and returns its results for updating.
+    pub(super) fn reads_mut(&mut self) -> &mut RemoteReads {
+        if matches!(self, Self::Unread) {
+            *self = Self::Read(RemoteReads::default());
+        }
+        let Self::Read(reads) = self else { unreachable!("a put reads only before it has a dot") };
+        reads
+    }
+
+    pub(super) const fn is_minted(&self) -> bool {
+        matches!(self, Self::Minted { .. })
+    }
 }
 
 impl PutState {

@@ -74,7 +74,7 @@ use quorate_protocol::version::{CausalContext, ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
 use super::forward::FORWARD_TIMEOUT_MIN;
-use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadState};
+use super::operation::{ClientRequest, Operation, PutStage, PutState, ReadPurpose, ReadState};
 use super::replicate::Replicator;
 use super::timers::TimerKind;
 use super::validate::validate_item_limits;
@@ -149,11 +149,12 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
 /// `item` is everything that the coordinator now knows about the item. A last-writer-wins put replaces all of it,
 /// whereas any other put replaces only what its causal context covers.
 pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: ConflictPolicy) -> bool {
+    let Some(reads) = put.stage.reads() else { return false };
     // A replaceable version that followed another attempt would have brought that attempt's receipt.
     if put.other_attempts_leave_receipts() && item.versions().iter().all(|version| version.replaceable) {
         return false;
     }
-    put.pre_read_vectors.iter().any(|vector| match policy {
+    reads.peer_vectors.iter().any(|vector| match policy {
         ConflictPolicy::LastWriterWins => !vector.descends(&item.context()),
         ConflictPolicy::Siblings => put.request.mode.reads_first() && !vector.descends(&put.context.vector),
     })
@@ -162,17 +163,19 @@ pub(super) fn is_pre_read_stale(put: &PutState, item: &Siblings, policy: Conflic
 /// Returns `true`, at most once per put, if the put must repeat its pre-read because its sender may have timed out and
 /// retried it, and `item` has changed since a replica replied. `age` is the time since the put arrived.
 pub(super) fn recheck_if_delayed(put: &mut PutState, item: &Siblings, age: Duration) -> bool {
+    let PutStage::Read(reads) = &mut put.stage else { return false };
     age >= FORWARD_TIMEOUT_MIN
         && item.versions().iter().any(|version| version.replaceable)
-        && put.pre_read_vectors.iter().any(|vector| !vector.descends(&item.context()))
-        && !std::mem::replace(&mut put.rechecked_after_delay, true)
+        && reads.peer_vectors.iter().any(|vector| !vector.descends(&item.context()))
+        && !std::mem::replace(&mut reads.rechecked_after_delay, true)
 }
 
 /// Returns whether concurrent overwrites may replace the version that `put` creates.
 pub(super) fn is_replaceable(cx: &ShardContext<'_>, put: &PutState, policy: ConflictPolicy) -> bool {
     let is_overwrite = put.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins;
     (is_overwrite || cx.env().has_bug(InjectedBug::ReplaceableWithContext))
-        && (put.has_read_owners || cx.env().has_bug(InjectedBug::ReplaceableWithoutQuorum))
+        && (put.stage.reads().is_some_and(|reads| reads.has_read_owners)
+            || cx.env().has_bug(InjectedBug::ReplaceableWithoutQuorum))
 }
 
 /// Extends an unconditional overwrite to replace every version in `item`, if concurrent writes would otherwise make it

@@ -640,23 +640,25 @@ fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
 
 /// Ends the read of other replicas that precedes a put, and saves the merged item in the put's state.
 fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
-    let (Some(mut read), ClientRequest::Put(put)) = (operation.read.take(), &mut operation.request) else {
-        return NextStep::Wait;
-    };
+    let Some(mut read) = operation.read.take() else { return NextStep::Wait };
+    let put = operation.request.put_mut();
+    let has_read_before = put.stage.reads().is_some();
+    let reads = put.stage.reads_mut();
     let mut merged = complete_item(&read, operation.local_slot);
     let quorum_missed = read.purpose == ReadPurpose::PreRead && read.quorum.status() != QuorumStatus::Met;
-    cx.env_mut().counters.overwrites_without_read_quorum += u64::from(quorum_missed && put.remote_item.is_none());
+    cx.env_mut().counters.overwrites_without_read_quorum += u64::from(quorum_missed && !has_read_before);
     if read.purpose == ReadPurpose::PreRead {
-        put.has_read_owners = read.quorum.is_met_by_owners() && read.quorum.is_complete();
+        reads.has_read_owners = read.quorum.is_met_by_owners() && read.quorum.is_complete();
     }
-    put.pre_read_vectors = std::mem::take(&mut read.peer_vectors);
-    if let Some(previous) = put.remote_item.take() {
+    reads.fetched_context |= read.purpose == ReadPurpose::FetchContext;
+    reads.peer_vectors = std::mem::take(&mut read.peer_vectors);
+    if has_read_before {
         // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same
         // write. Keep the context of the first pre-read, so that the put does not replace writes that raced with it.
-        merged.join(&previous, cx.env().initial_policy(operation.address.table()));
+        merged.join(&reads.item, cx.env().initial_policy(operation.address.table()));
         // Allow yet another pre-read only if this one was slow. On a hot key, the repeats would otherwise never end.
-        put.pre_read_vectors.retain(|_| read.is_slow);
-        put.pre_read_vectors.iter_mut().for_each(|vector| vector.join(&previous.context()));
+        reads.peer_vectors.retain(|_| read.is_slow);
+        reads.peer_vectors.iter_mut().for_each(|vector| vector.join(&reads.item.context()));
     } else if read.purpose == ReadPurpose::PreRead {
         // `Replace` and `DeleteCurrent` replace everything that was read. Other modes keep the client's context, even
         // an empty one, because their pre-read only looked for an earlier attempt.
@@ -664,8 +666,8 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
             put.context = CausalContext::of(&merged);
         }
     }
-    put.prior_writes.append(&mut read.prior_writes);
-    put.remote_item = Some(merged);
+    reads.prior_writes.append(&mut read.prior_writes);
+    reads.item = merged;
     // Fallbacks that served the read may be chosen again to store hints for the write.
     operation.fallbacks.clear();
     NextStep::Write(operation.id)

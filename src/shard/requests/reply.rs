@@ -7,11 +7,11 @@ use quorate_protocol::types::{Hlc, plural};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
-use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage};
+use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage, PutStage};
 use super::write::has_all_history;
 use crate::anti_entropy::ExchangePair;
 use crate::local::{ShardContext, ShardEvent};
-use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot};
+use crate::quorum::{AckedCopy, CopyHolder, PutResponse, QuorumStatus, Slot, WriteQuorum};
 
 /// Sends the live versions that a get has read, with a context token, and returns the number of those versions.
 ///
@@ -35,10 +35,9 @@ pub(super) fn send_get_reply(cx: &mut ShardContext<'_>, operation: &Operation) -
 ///
 /// Sends nothing unless the write quorum is met.
 pub(super) fn send_put_reply(cx: &mut ShardContext<'_>, operation: &Operation) {
-    let (ClientRequest::Put(put), Some(write)) = (&operation.request, &operation.write) else { return };
-    let (Some((dot, token, versions)), PutResponse::Reply { copies: acks }) = (&put.minted, write.response()) else {
-        return;
-    };
+    let put = operation.request.put();
+    let PutStage::Minted { dot, token, versions } = &put.stage else { return };
+    let Some(PutResponse::Reply { copies: acks }) = operation.write.as_ref().map(WriteQuorum::response) else { return };
     let reply = PutReply {
         dot: *dot,
         write_id: put.request.write_id,

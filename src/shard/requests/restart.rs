@@ -18,7 +18,7 @@ use quorate_protocol::types::PartitionId;
 
 use super::RequestCoordinator;
 use super::forward::forward_candidates;
-use super::operation::{ClientRequest, CoordinatorRole, OperationStage, ReadPurpose};
+use super::operation::{ClientRequest, CoordinatorRole, OperationStage, PutStage, ReadPurpose};
 use crate::local::ShardContext;
 
 /// A wrapper around the request coordinator that restarts in-flight gets and puts when their partition's owners change.
@@ -71,15 +71,13 @@ impl RequestRestarter<'_> {
                 let next = reads.start_read(replicator, cx, id, consistency, ReadPurpose::ClientRead);
                 self.0.advance(cx, next);
             }
-            ClientRequest::Put(put) if put.minted.is_some() => {
+            ClientRequest::Put(put) if put.stage.is_minted() => {
                 operation.start_write_quorum(cx.env());
                 self.resend_write(cx, id);
             }
             ClientRequest::Put(put) => {
-                (put.remote_item, put.context, put.fetched_context) = (None, put.client_context.clone(), false);
-                (put.has_read_owners, put.rechecked_after_delay) = (false, false);
-                put.prior_writes.clear();
-                put.pre_read_vectors.clear();
+                put.context = put.client_context.clone();
+                put.stage = PutStage::Unread;
                 self.0.prepare_put(cx, id);
             }
         }

@@ -17,7 +17,7 @@ use quorate_protocol::version::{
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
 use super::lww::next_timestamp;
-use super::operation::{ClientRequest, CoordinatorRole, Operation, PutState};
+use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
 use super::overwrite::is_replaceable;
 use super::replicate::Replicator;
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
@@ -89,10 +89,8 @@ pub(super) fn merge_remote_item(
     existing: Option<&StoredItem>,
 ) -> Siblings {
     let mut item = existing.map(|stored| stored.item.clone()).unwrap_or_default();
-    if let ClientRequest::Put(put) = &operation.request
-        && let Some(remote_item) = &put.remote_item
-    {
-        item.join(remote_item, cx.env().initial_policy(operation.address.table()));
+    if let Some(reads) = operation.request.put().stage.reads() {
+        item.join(&reads.item, cx.env().initial_policy(operation.address.table()));
     }
     item
 }
@@ -114,7 +112,7 @@ pub(super) fn apply_write(
 ) -> Result<(), Failure> {
     let operation = replicator.operation(id).expect("the caller checked that the operation is in flight");
     let is_complete = has_all_history(cx, operation);
-    let ClientRequest::Put(put) = &mut operation.request else { unreachable!("only puts apply a write") };
+    let put = operation.request.put_mut();
     let table = operation.address.table();
     let (initial_policy, policy) = (cx.env().initial_policy(table), cx.env().view.policy(table));
     let may_have_lww_versions = cx.env().view.may_have_lww_versions(table);
@@ -169,7 +167,7 @@ pub(super) fn apply_write(
     item.put(&context, version, initial_policy);
     add_receipt(cx, put, dot, put.fingerprint(), &mut item);
     let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);
-    put.minted = Some((dot, token, live_version_count(&item, cx.now().wall_time)));
+    put.stage = PutStage::Minted { dot, token, versions: live_version_count(&item, cx.now().wall_time) };
     operation.start_write_quorum(cx.env());
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, &item, &[]);
