@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_client::ClientError;
-use quorate_model::objects::ObjectError;
+use quorate_model::objects::{ObjectError, UnknownItem};
 use quorate_protocol::types::plural;
 
 use crate::repository::{BackupId, FORMAT};
@@ -25,6 +25,12 @@ pub enum BackupError {
          be used; upgrade Quorate"
     )]
     UnsupportedFormat { path: String, found: u64 },
+    /// The cluster has an item that the backup would omit without knowing what it is. No backup was committed.
+    #[error("the backup would be incomplete: {0}")]
+    UnknownItem(#[from] UnknownItem),
+    /// A backup has data that only a newer version can have saved. Nothing was restored.
+    #[error("backup {backup} has data in the internal table {table} that this version cannot restore; upgrade Quorate")]
+    UnsupportedTable { backup: BackupId, table: String },
     /// The key is not the one with which the repository was created. Nothing was changed.
     #[error("the key does not match {path}, so none of the backups can be read; use the key file of this repository")]
     WrongKey { path: String },

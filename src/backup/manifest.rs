@@ -6,10 +6,11 @@ use std::ops::AddAssign;
 
 use quorate_model::objects::BucketConfig;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::WallTime;
+use quorate_protocol::types::{TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;
+use crate::error::{BackupError, Result};
 use crate::repository::{BackupId, FileRef};
 
 /// The description of a finished backup. A backup exists once this file has been uploaded.
@@ -85,6 +86,14 @@ impl Sum for ItemCounts {
 }
 
 impl BackupManifest {
+    /// Checks that the backup lists only the tables of applications.
+    pub(crate) fn require_supported(&self) -> Result<()> {
+        match self.tables.keys().find(|name| TableOwner::of(name.as_bytes()) != TableOwner::Application) {
+            Some(table) => Err(BackupError::UnsupportedTable { backup: self.id, table: table.clone() }),
+            None => Ok(()),
+        }
+    }
+
     /// Iterates over the tables that have items or settings.
     #[must_use]
     pub fn tables(&self) -> impl ExactSizeIterator<Item = ItemCounts> {

@@ -13,12 +13,12 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, Bytes};
-use quorate_model::objects::{ObjectLabels, ObjectSnapshot};
+use quorate_model::objects::{ObjectLabels, ObjectSnapshot, object_at};
 use quorate_protocol::types::{Address, Hlc, WallTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::error::Result;
+use crate::error::{BackupError, Result};
 use crate::manifest::ItemCounts;
 use crate::repository::{BackupId, FileRef, PartitionDirectory};
 
@@ -134,6 +134,15 @@ pub(crate) struct Blobs {
 }
 
 impl IndexEntry {
+    /// Checks that this entry of `backup` is an application's item or an object.
+    pub(crate) fn require_supported(&self, backup: BackupId) -> Result<()> {
+        let table = self.address.table();
+        if table.is_model_table() && object_at(&self.address).is_none() {
+            return Err(BackupError::UnsupportedTable { backup, table: table.as_str().to_owned() });
+        }
+        Ok(())
+    }
+
     pub(crate) fn counts(&self) -> ItemCounts {
         ItemCounts { items: self.values.min(1), values: self.values, bytes: self.size.saturating_add(self.key_bytes()) }
     }

@@ -24,7 +24,7 @@ pub enum VerifyDepth {
 /// Verifies backups, and returns the unusable files. Data that several of them share is read once.
 ///
 /// # Errors
-/// Fails if the repository cannot be accessed.
+/// Fails if the repository cannot be accessed, or if a backup has data that this version cannot restore.
 pub async fn verify(
     repository: &Repository,
     backups: &[BackupId],
@@ -48,6 +48,7 @@ pub(crate) async fn verify_manifests(
     progress.set_total(manifests.iter().map(BackupManifest::total).sum::<ItemCounts>().bytes);
     let mut partitions = BTreeSet::new();
     for manifest in manifests {
+        manifest.require_supported()?;
         partitions
             .extend(manifest.partitions.iter().enumerate().filter_map(|(at, it)| it.and(Some((manifest.source, at)))));
     }
@@ -113,6 +114,7 @@ impl PartitionCheck<'_> {
         if segment.has_blobs || self.depth == VerifyDepth::Data {
             for entry in segment.read_index(self.inventory.directory).await? {
                 let (_, entry) = entry?;
+                entry.require_supported(backup)?;
                 if entry.blobs.is_some() && entry.blob_files().len() as u64 != entry.size.div_ceil(BLOB_BYTES as u64) {
                     return Err(self.inventory.directory.corrupt(&segment.index));
                 }

@@ -22,6 +22,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, Cursor, Scan, Versions};
+use quorate_model::objects::require_known;
 use quorate_protocol::types::{Address, BUCKETS_TABLE, TableName, TableOwner, plural};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -118,6 +119,12 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
 /// manifest and its chunks would be read at different times.
 fn is_object_table(table: &TableName) -> bool {
     TableOwner::of(table.as_bytes()) == TableOwner::ObjectStore
+}
+
+/// Returns whether an export need not read a listed item. The scan also lists deleted items, so bucket records and
+/// unknown items are read to find out whether they exist.
+fn is_skipped(address: &Address) -> bool {
+    is_object_table(address.table()) && address.table().as_str() != BUCKETS_TABLE && require_known(address).is_ok()
 }
 
 /// Creates a file that only its owner can read. An existing file is removed first, because it would keep its mode.
@@ -225,8 +232,7 @@ async fn scan_addresses(mut scan: Scan, tx: mpsc::Sender<(ExportRead, usize)>) -
     let mut batcher = ReadBatcher::default();
     loop {
         let next = scan.next().await?;
-        // Bucket records are read to count them, because the scan also lists deleted buckets.
-        if next.as_ref().is_some_and(|next| is_object_table(next.table()) && next.table().as_str() != BUCKETS_TABLE) {
+        if next.as_ref().is_some_and(is_skipped) {
             continue;
         }
         let is_last = next.is_none();
@@ -263,6 +269,9 @@ async fn export(
             let Some(read) = tasks.pop_front() else { break };
             let (items, rest) = read.await??;
             for (address, read) in items {
+                if table.is_none() && !read.is_absent() {
+                    require_known(&address).context("the export would be incomplete")?;
+                }
                 if address.table().as_str() == BUCKETS_TABLE {
                     stats.omitted_buckets += u64::from(!read.is_absent());
                     continue;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions, read_page};
-use quorate_protocol::types::{Address, Expiry, Strictness, WallTime};
+use quorate_protocol::types::{Address, BACKUPS_TABLE, Expiry, Strictness, WallTime};
 use quorate_protocol::wire::{BackupStatus, Failure, FailureCode, RangeRequest, RecordBackupRequest, WriteMode};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -20,7 +20,6 @@ use tokio::time::{sleep, timeout};
 use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
-const TABLE: &str = "quorate.backups";
 /// The key of all items. The sort key is the name of the repository.
 const KEY: &str = "latest";
 /// Maximum number of repositories, each of which is a time series on every node.
@@ -142,11 +141,11 @@ fn majority(store: &NodeItemStore) -> QuorumOptions {
 }
 
 fn address(repository: Bytes) -> Result<Address, Failure> {
-    Address::new(TABLE.into(), KEY.into(), repository).map_err(invalid_item)
+    Address::new(BACKUPS_TABLE.into(), KEY.into(), repository).map_err(invalid_item)
 }
 
 fn invalid_item(error: impl std::fmt::Display) -> Failure {
-    Failure::new(FailureCode::Unreadable, format!("invalid item in table {TABLE}: {error}"))
+    Failure::new(FailureCode::Unreadable, format!("invalid item in table {BACKUPS_TABLE}: {error}"))
 }
 
 fn subtract(time: WallTime, duration: Duration) -> WallTime {
@@ -156,7 +155,8 @@ fn subtract(time: WallTime, duration: Duration) -> WallTime {
 async fn with_timeout<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     timeout(TIMEOUT, work).await.map_err(|_| {
         let text = format!(
-            "table {TABLE} had no quorum for {TIMEOUT:?}; run `quorate status` to find unreachable nodes or full disks"
+            "table {BACKUPS_TABLE} had no quorum for {TIMEOUT:?}; run `quorate status` to find unreachable nodes or \
+             full disks"
         );
         Failure::new(FailureCode::TimedOut, text)
     })?

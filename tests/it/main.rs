@@ -24,6 +24,7 @@
 //! | `backup`, `backup_restore` | Creating and restoring backups |
 //! | `backup_repository` | Verifying and pruning backups, and corrupt repositories |
 //! | `release_artifacts` | The output of `make release` |
+//! | `backup_unknown` | Internal data that a backup cannot classify |
 //! | `release_fixtures` | The data directories, backups and exports of released versions |
 //! | `backup_real_data` | A backup of real data under faults, restored into another cluster |
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
@@ -80,6 +81,7 @@ mod backup_real_data;
 mod backup_repository;
 mod backup_restore;
 mod backup_status;
+mod backup_unknown;
 mod bad_peers;
 mod bad_requests;
 mod batch;

@@ -12,14 +12,15 @@
 use std::time::Duration;
 
 use quorate_client::{ScanEntry, ScanOrder};
-use quorate_model::objects::object_at;
-use quorate_protocol::types::{Address, ConflictPolicy, PartitionId, TableOwner};
+use quorate_model::objects::{object_at, require_known};
+use quorate_protocol::types::{Address, BackupRule, ConflictPolicy, PartitionId, TableClass};
 use tokio::time::Instant;
 
 use super::BackupJob;
 use super::base::{BaseCursor, BaseEntry};
 use super::fetch::{Fetcher, PendingEntry};
 use super::writer::{RunWriter, Uploader};
+use crate::cluster::Cluster;
 use crate::error::{Defects, Result};
 use crate::repository::{FileKind, FileRef, Inventory};
 use crate::segment::{PartitionManifest, append};
@@ -61,7 +62,7 @@ pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Resu
     };
     let mut scan = job.cluster.client.scan_partition(partition, None);
     while let Some(listed) = job.cluster.next_entry(&mut scan).await? {
-        if is_backed_up(&listed) {
+        if is_backed_up(job.cluster, &listed).await? {
             this.compare(listed).await?;
         }
         if this.pending_bytes >= BATCH_BYTES {
@@ -97,13 +98,20 @@ async fn find_base(job: &BackupJob<'_>, inventory: &Inventory<'_>) -> Result<Opt
 }
 
 /// Returns whether a listed item may need an entry. A linearizable one must be read to know whether it is deleted.
-fn is_backed_up(ScanEntry { address, live, .. }: &ScanEntry) -> bool {
-    match TableOwner::of(address.table().as_bytes()) {
-        TableOwner::Application => *live || address.table().is_linearizable(),
-        // Chunks and parts are read through the object that they belong to.
-        TableOwner::ObjectStore => object_at(address).is_some(),
-        TableOwner::Node => false,
+///
+/// Fails for an unknown item, unless it has no value: a mere read can leave the record of a linearizable item behind.
+async fn is_backed_up(cluster: &Cluster<'_>, listed: &ScanEntry) -> Result<bool> {
+    let ScanEntry { address, live, .. } = listed;
+    if let Err(unknown) = require_known(address)
+        && cluster.exists(listed).await.map_err(|error| error.for_item(address))?
+    {
+        return Err(unknown.into());
     }
+    Ok(match TableClass::of(address.table().as_bytes()).backup {
+        BackupRule::Items => *live || address.table().is_linearizable(),
+        BackupRule::Objects => object_at(address).is_some(),
+        BackupRule::Buckets | BackupRule::ObjectContent | BackupRule::Omit | BackupRule::Fail => false,
+    })
 }
 
 impl PartitionBackup<'_> {

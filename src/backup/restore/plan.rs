@@ -31,6 +31,7 @@ impl<'a> RestorePlan<'a> {
         manifest: BackupManifest,
         options: RestoreOptions,
     ) -> Result<Self> {
+        manifest.require_supported()?;
         let targets = select_targets(&manifest, &options)?;
         let (access_additions, defects, stats) = Default::default();
         let existing_sizes = RefCell::new(RecordSizes::new());
@@ -113,7 +114,9 @@ impl<'a> RestorePlan<'a> {
         inventory.require(&segment.index)?;
         for entry in segment.read_index(inventory.directory).await? {
             let (_, entry) = entry?;
-            if self.destination(&entry).is_some() {
+            entry.require_supported(self.manifest.id)?;
+            // A full restore counts every entry, so that the totals reveal one whose table is not in the manifest.
+            if self.options.selection.is_none() || self.destination(&entry).is_some() {
                 counts += entry.counts();
                 entry.blob_files().iter().try_for_each(|file| self.absorb(inventory.require(file)).map(drop))?;
             }
@@ -177,7 +180,7 @@ impl<'a> RestorePlan<'a> {
 /// Returns the selected tables and buckets of a backup, under the names that they get in the cluster.
 fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result<BTreeMap<Collection, RestoreTarget>> {
     let tables = manifest.tables.iter().map(|(name, table)| {
-        let name = TableName::new(name.clone().into()).ok().filter(|name| !name.is_model_table())?;
+        let name = TableName::new(name.clone().into()).ok()?;
         Some((
             Collection::Table(name),
             RestoreTarget { counts: table.counts, new_settings: table.settings, ..RestoreTarget::default() },

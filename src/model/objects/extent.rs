@@ -11,8 +11,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
+use quorate_protocol::types::{Address, CHUNKS_TABLE};
 use serde::{Deserialize, Serialize};
 
 /// The size in bytes of the chunks into which an object or uploaded part is split; only the last may be shorter. It
@@ -22,8 +22,6 @@ pub const CHUNK_BYTES: usize = VALUE_BYTES_MAX_DEFAULT;
 pub(super) const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
 /// The maximum object size in bytes: 5 TiB, as in Amazon S3.
 pub const OBJECT_BYTES_MAX: u64 = 5 << 40;
-/// The table that stores object chunks.
-pub(super) const CHUNKS_TABLE: &str = "quorate.object-chunks";
 
 /// Every chunk index must fit in a `u32`.
 const _: () = assert!(OBJECT_BYTES_MAX / CHUNK_BYTES_U64 <= u32::MAX as u64);

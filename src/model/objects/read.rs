@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use quorate_protocol::types::{Address, Consistency, Hlc, WallTime};
+use quorate_protocol::types::{Address, Consistency, Hlc, OBJECTS_TABLE, WallTime};
 use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
@@ -19,7 +19,7 @@ use super::read_lease::CHECKS_PER_GRACE_PERIOD;
 use super::record::FormatError;
 use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
-use super::upload::{OBJECTS_TABLE, part_list_address};
+use super::upload::part_list_address;
 use crate::registers::RegisterStore;
 
 /// The number of chunks that an object read fetches ahead of its consumer.

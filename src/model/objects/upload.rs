@@ -16,8 +16,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::types::Address;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::types::{Address, OBJECTS_TABLE, PARTS_TABLE};
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
@@ -26,11 +26,6 @@ use super::manifest::{ObjectLabels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
 
-/// The table that stores the metadata of objects and of uploads in progress.
-pub(super) const OBJECTS_TABLE: &str = "quorate.objects.cas";
-/// The table that stores the metadata of each part of a multipart upload, and the lists of parts selected for completed
-/// objects.
-pub(super) const PARTS_TABLE: &str = "quorate.object-parts.cas";
 /// The separator byte that surrounds the object name in the sort key of an upload's in-progress marker.
 const ZERO: u8 = 0;
 /// The lowest sort key under which a bucket can store an object's metadata. Uploads in progress sort before it.
@@ -140,6 +135,12 @@ pub(super) fn upload_address(bucket: &BucketName, name: &ObjectName, id: u128) -
     let sort = [upload_key_prefix(name.as_str()).as_slice(), &[ZERO], &id.to_be_bytes()].concat();
     Address::new(OBJECTS_TABLE.into(), bucket.to_key(), sort.into())
         .expect("the name was truncated to fit the sort key")
+}
+
+/// Returns whether `sort` has the form of the sort key in an [`upload_address`].
+pub(super) fn is_upload_key(sort: &[u8]) -> bool {
+    let without_id = sort.split_last_chunk::<{ size_of::<u128>() }>();
+    matches!(without_id, Some(([ZERO, name @ .., ZERO], _)) if !name.is_empty() && !name.contains(&ZERO))
 }
 
 /// Returns the address of the item that tracks one attempt to send a part of a multipart upload.

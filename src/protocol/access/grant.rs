@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{TableName, TableOwner};
+use crate::types::{TableClass, TableGrant, TableName, TableOwner};
 
 /// The principal that stands for all principals, and the suffix that makes a pattern match by prefix.
 pub(super) const WILDCARD: &str = "*";
@@ -222,7 +222,7 @@ impl<'a> Resource<'a> {
     /// Returns whether this is an internal table that only nodes write and only administrators read.
     #[must_use]
     pub fn is_node_table(self) -> bool {
-        matches!(self, Self::Table(name) if TableOwner::of(name) == TableOwner::Node)
+        matches!(self, Self::Table(name) if TableClass::of(name).grant == TableGrant::None)
     }
 
     /// Returns the error message for a `principal` that lacks `level`. It depends only on the request, so it reveals
@@ -232,13 +232,13 @@ impl<'a> Resource<'a> {
         // The message is logged, and the name may be arbitrary bytes from the network.
         let escape = |name: &[u8]| name.get(..NAME_BYTES_MAX).unwrap_or(name).escape_ascii().to_string();
         let (resource, patterns) = match self {
-            Self::Table(name) => match (TableOwner::of(name), escape(name)) {
-                (TableOwner::Application, name) => (format!("table {name}"), format!("table:{name}")),
-                (TableOwner::ObjectStore, name) => (
+            Self::Table(name) => match (TableClass::of(name).grant, escape(name)) {
+                (TableGrant::Table, name) => (format!("table {name}"), format!("table:{name}")),
+                (TableGrant::AllBuckets | TableGrant::AllBucketsAdmin, name) => (
                     format!("table {name}, which all buckets share (grants on single buckets work only through S3)"),
                     "'bucket:*'".to_owned(),
                 ),
-                (TableOwner::Node, name) => {
+                (TableGrant::None, name) => {
                     return format!(
                         "{principal} has no {level} access to table {name}: it is internal; only nodes write it, and \
                          only administrator certificates can read it"

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::grant::{AccessLevel, Resource, ResourceKind, WILDCARD};
 use super::policy::AccessPolicy;
-use crate::types::TableOwner;
+use crate::types::{TableClass, TableGrant};
 
 /// The grants of an [`AccessPolicy`], arranged for lookups that neither allocate nor visit revoked grants.
 #[derive(Debug, Default)]
@@ -60,11 +60,11 @@ impl GrantIndex {
         // Only the pattern `*` matches the empty name.
         let matches_all = |kind| matches(kind, b"");
         match resource {
-            Resource::Table(name) => match TableOwner::of(name) {
-                TableOwner::Application => matches(ResourceKind::Table, name),
+            Resource::Table(name) => match TableClass::of(name).grant {
+                TableGrant::Table => matches(ResourceKind::Table, name),
                 // The keys of chunks do not name their bucket.
-                TableOwner::ObjectStore => matches_all(ResourceKind::Bucket),
-                TableOwner::Node => false,
+                TableGrant::AllBuckets | TableGrant::AllBucketsAdmin => matches_all(ResourceKind::Bucket),
+                TableGrant::None => false,
             },
             Resource::Bucket(name) => matches(ResourceKind::Bucket, name.as_bytes()),
             Resource::Everything => matches_all(ResourceKind::Table) && matches_all(ResourceKind::Bucket),

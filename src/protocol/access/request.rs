@@ -6,7 +6,7 @@
 use bytes::Buf as _;
 
 use super::grant::{AccessLevel, Resource};
-use crate::types::{BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, TableOwner};
+use crate::types::{BUCKETS_TABLE, TableClass, TableGrant, TableOwner};
 
 /// An operation on the table that the body of a frame names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl TableOperation {
         let level = match self {
             Self::Scan if table.is_empty() => return Some((Resource::Everything, AccessLevel::Read)),
             Self::Read | Self::Scan => AccessLevel::Read,
-            _ if table == BUCKET_CONFIGS_TABLE.as_bytes() => AccessLevel::Admin,
+            _ if TableClass::of(table).grant == TableGrant::AllBucketsAdmin => AccessLevel::Admin,
             Self::Put if !is_restore(put_has_preserved_time(rest)) => AccessLevel::Write,
             Self::Update => match update_restore_fields(rest) {
                 Some(fields) if fields.has_revision_floor || is_restore(Some(fields.has_preserved_time)) => {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use super::TableOwner;
 use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 
 /// An invalid table name, key or sort key. Nothing was changed, and a retry cannot succeed.
@@ -46,44 +47,6 @@ pub enum TableKindError {
     ObjectTable(TableName),
 }
 
-/// The part of the system whose data a table holds. All tables whose names start with `quorate.` are internal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TableOwner {
-    /// An application's table.
-    Application,
-    /// An internal table of the object store, which spreads one object over several items.
-    ObjectStore,
-    /// Any other internal table, which only nodes write.
-    Node,
-}
-
-impl TableOwner {
-    /// Returns the owner of the table with this name.
-    #[must_use]
-    pub fn of(name: &[u8]) -> Self {
-        match name.strip_prefix(b"quorate.") {
-            None => Self::Application,
-            Some(
-                b"buckets.cas" | b"bucket-config.cas" | b"objects.cas" | b"object-parts.cas" | b"object-chunks"
-                | b"object-garbage",
-            ) => Self::ObjectStore,
-            Some(_) => Self::Node,
-        }
-    }
-}
-
-/// The table that stores the creation time of every bucket, under a single key.
-pub const BUCKETS_TABLE: &str = "quorate.buckets.cas";
-
-/// The table of bucket configurations. Writing it requires the admin level, because it can make objects public.
-pub const BUCKET_CONFIGS_TABLE: &str = "quorate.bucket-config.cas";
-
-/// The table of the object store's GC records and read leases. Nodes accept them even on a nearly full disk.
-pub const OBJECT_GC_TABLE: &str = "quorate.object-garbage";
-
-/// The table in which nodes record administrative actions.
-pub const AUDIT_TABLE: &str = "quorate.audit";
-
 /// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableName(Bytes);
@@ -122,7 +85,7 @@ impl TableName {
     pub fn require_directly_writable(&self) -> Result<(), TableKindError> {
         match TableOwner::of(&self.0) {
             TableOwner::ObjectStore => Err(TableKindError::ObjectTable(self.clone())),
-            TableOwner::Application | TableOwner::Node => Ok(()),
+            TableOwner::Application | TableOwner::Node | TableOwner::Unknown => Ok(()),
         }
     }
 

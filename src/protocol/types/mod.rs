@@ -11,12 +11,10 @@ pub mod limits;
 mod plural;
 mod policy;
 mod quorum;
+mod table_class;
 mod time;
 
-pub use address::{
-    AUDIT_TABLE, Address, AddressError, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, OBJECT_GC_TABLE, SortKey, TableKindError,
-    TableName, TableOwner,
-};
+pub use address::{Address, AddressError, SortKey, TableKindError, TableName};
 pub use durability::Durability;
 pub use expiry::{Expiry, ExpiryError};
 pub use grouping::{Grouping, end_of_prefix};
@@ -26,4 +24,8 @@ pub use id::{ActorId, BootGeneration, ClusterId, DiskId, IdError, NodeId, Partit
 pub use plural::plural;
 pub use policy::ConflictPolicy;
 pub use quorum::{Consistency, Quorum, QuorumError, Strictness};
+pub use table_class::{
+    AUDIT_TABLE, BACKUPS_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, BackupRule, CHUNKS_TABLE, OBJECT_GC_TABLE,
+    OBJECTS_TABLE, PARTS_TABLE, TableClass, TableGrant, TableOwner,
+};
 pub use time::{Hlc, Instant, WallTime, backoff};

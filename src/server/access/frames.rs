@@ -3,15 +3,31 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_model::objects::require_known;
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
+use quorate_protocol::register::Change;
 use quorate_protocol::ring::Tables;
-use quorate_protocol::wire::{AccessRule, Failure, FailureCode, Frame, Kind, WireError, decode_usage_reply};
+use quorate_protocol::types::TableOwner;
+use quorate_protocol::wire::{
+    AccessRule, Failure, FailureCode, Frame, Kind, UpdateRequest, WireError, decode_usage_reply,
+};
 use quorate_transport::{FrameSender, Peer};
 use tokio::sync::oneshot;
 
 use super::AccessControl;
 use crate::shard::driver::send_reply;
+
+/// Rejects an update that would store a value on which every later backup fails. A delete is allowed.
+fn reject_unknown_item(frame: &Frame) -> Result<(), Failure> {
+    match UpdateRequest::decode(frame.body.clone()) {
+        Ok(UpdateRequest { address, change: Change::Put { .. } | Change::Add { .. }, .. }) => {
+            require_known(&address).map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
+        }
+        // The shard rejects a malformed request.
+        _ => Ok(()),
+    }
+}
 
 impl AccessControl {
     /// Checks a request against the [`AccessRule`] of its kind.
@@ -29,7 +45,14 @@ impl AccessControl {
             Some(AccessRule::Table(operation)) => {
                 let truncated = || Failure::new(FailureCode::BadInput, WireError::Truncated("table").to_string());
                 let (resource, level) = operation.required_access(&frame.body).ok_or_else(truncated)?;
-                self.authorize(role, resource, level)
+                self.authorize(role, resource, level)?;
+                let is_object_table = |name| TableOwner::of(name) == TableOwner::ObjectStore;
+                match (operation, resource) {
+                    (TableOperation::Update, Resource::Table(name)) if is_object_table(name) => {
+                        reject_unknown_item(frame)
+                    }
+                    _ => Ok(()),
+                }
             }
             Some(AccessRule::ReadEverything) => self.authorize(role, Resource::Everything, AccessLevel::Read),
             // The transport has already rejected unknown kinds, and kinds that the sender's role does not permit.

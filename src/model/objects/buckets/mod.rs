@@ -22,7 +22,7 @@ use crate::registers::RegisterStore;
 pub(super) mod config;
 pub(super) mod lifecycle;
 
-const BUCKETS_KEY: &str = "all";
+pub(super) const BUCKETS_KEY: &str = "all";
 /// The key of the deleted buckets in the GC table. It is not a valid bucket name.
 const DELETED_KEY: &str = "_deleted";
 const BUCKET_RECORD: &str = "bucket record";

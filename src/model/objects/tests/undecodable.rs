@@ -1,7 +1,7 @@
 //! Tests of records that are malformed or have a newer format.
 
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, OBJECTS_TABLE};
 
 use super::*;
 
@@ -69,7 +69,7 @@ fn bucket_deletion_removes_malformed_manifests_but_names_a_newer_one() {
     assert_eq!(poll_once(fixture.objects.list(&fixture.bucket, &options)).unwrap().undecodable.len(), 3);
     let refused = poll_once(fixture.objects.delete_bucket(&fixture.bucket));
     assert!(matches!(refused, Err(ObjectError::BucketHasNewerObject(name)) if name == "a"));
-    assert_eq!(fixture.memory.count(upload::OBJECTS_TABLE), 3);
+    assert_eq!(fixture.memory.count(OBJECTS_TABLE), 3);
     delete(&fixture, ALWAYS).unwrap();
     poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
     poll_once(fixture.objects.collect_deleted_buckets()).unwrap();

@@ -93,10 +93,11 @@ fn long_keys_end_a_scrub_page() {
 }
 
 #[test]
-fn scan_of_all_tables_skips_only_the_audit_table() {
-    let keys = ["a", "quorate.audit", "quorate.buckets.cas", "z"].map(|table| key(table, 1, 1));
+fn scan_of_all_tables_skips_only_those_of_the_nodes() {
+    let keys = ["a", "quorate.audit", "quorate.backups", "quorate.buckets.cas", "quorate.future", "z"]
+        .map(|table| key(table, 1, 1));
     let mut rows = BTreeMap::new();
     write_rows(&mut rows, &keys.clone().map(|key| ListedItem::of(key, &[0])));
-    let page = ScanRange { table: Bytes::new(), after: None, limit: 3 }.read(&mut MapCursor::new(&rows));
-    assert_eq!(page.items, [0, 2, 3].map(|at| ListedItem::of(keys[at].clone(), &[0])));
+    let page = ScanRange { table: Bytes::new(), after: None, limit: 9 }.read(&mut MapCursor::new(&rows));
+    assert_eq!(page.items, [0, 3, 4, 5].map(|at| ListedItem::of(keys[at].clone(), &[0])));
 }

@@ -1,0 +1,69 @@
+//! Recognizes the items of internal tables that this version did not write.
+
+use quorate_protocol::types::{Address, BackupRule, TableClass};
+
+use super::buckets::BUCKETS_KEY;
+use super::names::BucketName;
+use super::read::object_at;
+use super::upload::is_upload_key;
+
+/// An item of an internal table whose address has no meaning in this version.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this version of Quorate does not know the item {:?} of the internal table {}; use the same version on nodes and \
+     clients", .0, .0.table().as_str()
+)]
+pub struct UnknownItem(Box<Address>);
+
+/// Checks that a backup knows whether and how to save the item at `address`.
+///
+/// # Errors
+/// Fails for an unknown internal table, and for an unknown kind of key among buckets or objects.
+pub fn require_known(address: &Address) -> Result<(), UnknownItem> {
+    let is_bucket = |name: &[u8]| str::from_utf8(name).is_ok_and(|name| BucketName::new(name).is_ok());
+    let is_known = match TableClass::of(address.table().as_bytes()).backup {
+        BackupRule::Items | BackupRule::ObjectContent | BackupRule::Omit => true,
+        BackupRule::Buckets => address.key() == BUCKETS_KEY && is_bucket(address.sort()),
+        BackupRule::Objects if is_upload_key(address.sort()) => is_bucket(address.key()),
+        BackupRule::Objects => object_at(address).is_some(),
+        BackupRule::Fail => false,
+    };
+    if is_known { Ok(()) } else { Err(UnknownItem(Box::new(address.clone()))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::ObjectName;
+    use crate::objects::upload::upload_address;
+
+    #[test]
+    fn upload_is_known_even_if_its_name_is_cut_within_a_character() {
+        for name in ["a".to_owned(), "\u{20ac}".repeat(341)] {
+            let address = upload_address(&BucketName::new("photos").unwrap(), &ObjectName::new(&name).unwrap(), 0);
+            assert_eq!(require_known(&address), Ok(()));
+        }
+    }
+
+    #[test]
+    fn only_the_keys_that_this_version_writes_are_known() {
+        for (table, key, sort, is_known) in [
+            ("quorate", "k", "\0", true),
+            ("quorate.audit", "k", "", true),
+            ("quorate.future", "k", "", false),
+            ("quorate.buckets.cas", "all", "photos", true),
+            ("quorate.buckets.cas", "other", "photos", false),
+            ("quorate.bucket-config.cas", "all", "photos\0versioning", false),
+            ("quorate.objects.cas", "photos", "cat", true),
+            ("quorate.objects.cas", "photos", "", false),
+            ("quorate.objects.cas", "photos/", "cat", false),
+            ("quorate.objects.cas", "photos", "cat\0sixteen byte ID.", false),
+            ("quorate.objects.cas", "photos", "\0cat\0sixteen byte ID.", true),
+            ("quorate.objects.cas", "photos", "\0\0cat\0sixteen byte ID.", false),
+            ("quorate.objects.cas", "photos", "\0cat\0short ID", false),
+        ] {
+            let address = Address::new(table.into(), key.into(), sort.into()).unwrap();
+            assert_eq!(require_known(&address).is_ok(), is_known, "{address:?}");
+        }
+    }
+}
