@@ -20,9 +20,10 @@ const NONDETERMINISTIC_PATHS: &str = "std::env std::fs std::net std::process std
 
 /// Words that standard terms have replaced (`src/docs/glossary.md`). A hyphen joins the words of a phrase.
 const RETIRED_WORDS: &str = "anybody asker astray beside charter crew damaged deed desk disappoint door doubt doubted \
-                             errand everybody founding glance greeted guest holdings homeless lane mend mended nobody \
-                             pinboard purse reap reaped reaping rot rotted rotten rumour somebody specimen stand-in \
-                             stands-in stood-in stranger tally teller tenure twin vouch vouched whoever";
+                             errand everybody founding gc-cutoff gc-round glance greeted guest holdings homeless lane \
+                             mend mended nobody pinboard purse reap reaped reaping rot rotted rotten rumour somebody \
+                             specimen stand-in stands-in stood-in stranger tally teller tenure tombstone-garbage \
+                             tombstone-gc twin vouch vouched whoever";
 
 /// Files that list the retired words, or that we did not write.
 const RETIRED_WORDS_EXEMPT: [&str; 3] = ["tests/tidy.rs", "Cargo.lock", "LICENSE"];
@@ -78,7 +79,11 @@ fn retired_words(text: &str) -> Vec<&'static str> {
         if previous.is_ascii_lowercase() && c.is_ascii_uppercase() {
             words.push('-');
         }
-        words.push(if c.is_ascii_alphabetic() { c.to_ascii_lowercase() } else { '-' });
+        if c.is_ascii_alphabetic() {
+            words.push(c.to_ascii_lowercase());
+        } else if !words.ends_with('-') {
+            words.push('-');
+        }
     }
     let is_used = |word: &&str| words.contains(&format!("-{word}-")) || words.contains(&format!("-{word}s-"));
     RETIRED_WORDS.split(' ').filter(is_used).collect()
@@ -256,7 +261,9 @@ fn no_file_uses_a_retired_word() {
         let end = text.find("\n## Retired terms").filter(|_| path == "src/docs/glossary.md").unwrap_or(text.len());
         // The label of a random stream is hashed, so renaming one would invalidate the simulator's regression seeds.
         let lines = text[..end].lines().filter(|line| !line.contains("SimRng::new(seed, \""));
-        let words = retired_words(&lines.chain([path.as_str()]).collect::<Vec<_>>().join(" "));
+        let text = lines.chain([path.as_str()]).collect::<Vec<_>>().join(" ");
+        // This is the name of a ScyllaDB setting.
+        let words = retired_words(&text.replace("`tombstone_gc = repair`", ""));
         violations.extend(words.iter().map(|word| format!("{path}: \"{word}\"; see src/docs/glossary.md")));
     }
     assert_none(&violations);
@@ -266,5 +273,6 @@ fn no_file_uses_a_retired_word() {
 fn retired_words_are_found_in_any_case_but_not_inside_other_words() {
     assert_eq!(retired_words("NodeDoor"), ["door"]);
     assert_eq!(retired_words("OPEN_CREWS_MAX, quorate_stand_ins_total"), ["crew", "stand-in"]);
+    assert_eq!(retired_words("/// in two GC\n/// rounds"), ["gc-round"]);
     assert!(retired_words("the protocol rotates keys on the control plane").is_empty());
 }

@@ -199,7 +199,7 @@ impl ShardEnv {
         let kind = Kind::from_u8(header.kind);
         if !self.admitted && !matches!(kind, Some(Kind::Ping | Kind::Inspect)) {
             let message = "cannot serve requests yet: this node has an empty or restored data directory and has not \
-                 yet learned the purge epoch (tombstone GC round) from another member; retry or use another node; in a \
+                 yet learned the cluster's current purge epoch from the other members; retry or use another node; in a \
                  single-node cluster, restart with --accept-loss";
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
@@ -210,7 +210,7 @@ impl ShardEnv {
         self.counters.frames_fenced += 1;
         let (theirs, ours) = (header.purge_epoch, self.purge.epoch);
         let message = format!(
-            "request is from outdated purge epoch {theirs} (current: {ours}), a tombstone GC round so old that it \
+            "request is from outdated purge epoch {theirs} (current: {ours}), an epoch so far in the past that it \
              could undo deletes; nothing was applied"
         );
         Err(Failure::new(FailureCode::Stale, message))

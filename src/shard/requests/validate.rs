@@ -45,7 +45,7 @@ pub(super) fn validate_vector_size(item: &Siblings) -> Result<(), Failure> {
     }
     let message = format!(
         "cannot write the item: its version vector has {entries} entries (limit: {VECTOR_ENTRIES_WRITABLE}); \
-         entries are pruned when the purge horizon advances (tombstone GC); run `quorate status` to see what is \
+         entries are pruned when the purge horizon advances; run `quorate status` to see what is \
          blocking it"
     );
     Err(Failure::new(FailureCode::TooLarge, message))
