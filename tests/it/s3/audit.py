@@ -2,7 +2,7 @@
 
 Usage: python3 audit.py ENDPOINT ACCESS_KEY SECRET_KEY
 
-An operation is supported if the compatibility table of deploy/s3.md lists it. A member (header, query parameter or XML
+An operation is supported if the compatibility table of src/docs/s3.md lists it. A member (header, query parameter or XML
 field) of such an operation is supported if `HONORED` or `REDUNDANT` lists it. Everything else must get status 501 with
 its name in the message, and change nothing. A newer botocore therefore also tests whatever AWS has added.
 """
@@ -198,7 +198,7 @@ def is_listed(operation, path):
     return any(matches(operations, operation) and matches(members, path[1:]) for operations, members in rows)
 
 
-manual = (pathlib.Path(__file__).parents[3] / "deploy/s3.md").read_text()
+manual = (pathlib.Path(__file__).parents[3] / "src/docs/s3.md").read_text()
 table = manual.split("\n## Operations\n")[1].split("\n#")[0]
 supported = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|(.*?)\|", table, re.MULTILINE)))
 problems, listed = [], []
