@@ -14,6 +14,9 @@ const TOP_LEVEL: &str = "CHANGELOG.md Cargo.lock Cargo.toml LICENSE Makefile REA
 const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrown postcard rand_core rand_xoshiro \
                                           serde siphasher slab thiserror xxhash-rust";
 
+/// The crates that each serve one API.
+const FRONT_ENDS: [&str; 2] = ["quorate-http", "quorate-s3"];
+
 /// Paths that deterministic code must not name. Clippy can disallow items, but not whole modules or crates.
 const NONDETERMINISTIC_PATHS: &str = "std::env std::fs std::net std::process std::thread anyhow:: clap:: getrandom:: \
                                       indicatif:: rustix:: tokio::";
@@ -168,6 +171,24 @@ fn process_tests_of_the_quick_tier_exist() {
 fn client_does_not_depend_on_the_server_stack() {
     let mut names = dependencies("quorate-client", "99");
     names.retain(|name| ["librocksdb-sys", "axum", "s3s", "prometheus"].contains(&name.as_str()));
+    assert_none(&Vec::from_iter(names));
+}
+
+#[test]
+fn front_ends_depend_on_neither_the_server_nor_each_other() {
+    let mut violations = Vec::new();
+    for package in FRONT_ENDS.into_iter().chain(["quorate-frontend"]) {
+        let names = dependencies(package, "99");
+        let forbidden = FRONT_ENDS.into_iter().chain(["quorate-server", "quorate-shard", "quorate-storage"]);
+        violations.extend(forbidden.filter(|name| names.contains(*name)).map(|name| format!("{package}: {name}")));
+    }
+    assert_none(&violations);
+}
+
+#[test]
+fn server_leaves_api_libraries_to_the_front_ends() {
+    let mut names = dependencies("quorate-server", "1");
+    names.retain(|name| ["axum", "hyper", "multer", "quick-xml", "s3s"].contains(&name.as_str()));
     assert_none(&Vec::from_iter(names));
 }
 

@@ -134,7 +134,9 @@ impl From<WriteError<Self>> for ClientError {
     fn from(error: WriteError<Self>) -> Self {
         match error {
             WriteError::NotApplied(error) => error,
-            WriteError::OutcomeUnknown { write_id, cause } => Self::OutcomeUnknown { write_id, cause: Box::new(cause) },
+            WriteError::OutcomeUnknown { write_id, cause, .. } => {
+                Self::OutcomeUnknown { write_id, cause: Box::new(cause) }
+            }
         }
     }
 }

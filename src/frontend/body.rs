@@ -1,13 +1,12 @@
-//! Buffers a request body completely, within a size limit and the time limits of [`crate::listener::body_budget`].
+//! Buffers a request body completely, within a size limit and the time limits of a [`BodyBudget`].
 
 use std::future::poll_fn;
 use std::pin::Pin;
 
 use axum::body::{Body, HttpBody};
 use bytes::{Bytes, BytesMut};
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::wire::{Failure, FailureCode};
 
-use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 use crate::listener::body_budget::{BodyBudget, Reservation};
 
@@ -17,21 +16,22 @@ const RESERVED_BYTES_MAX: usize = 64 * 1024;
 /// An HTTP request body that has been read completely. It counts toward the node's memory limit for bodies until it is
 /// dropped.
 #[derive(Debug)]
-pub(crate) struct BufferedBody {
-    pub(crate) value: Bytes,
+pub struct BufferedBody {
+    /// The bytes of the body.
+    pub value: Bytes,
     _reservation: Reservation,
 }
 
 /// Reads a request body of at most `limit` bytes.
 ///
 /// A larger `Content-Length` is rejected before anything is read. A chunked body is rejected as soon as it exceeds the
-/// limit, and reserves `limit` bytes until it is complete.
-pub(crate) async fn read(
+/// limit, and reserves `limit` bytes until it is complete. A body that arrives too slowly fails with `TimedOut`.
+pub async fn read(
     mut body: Body,
     limit: usize,
     body_budget: &BodyBudget,
     client: &ClientIdentity,
-) -> Result<BufferedBody, ApiError> {
+) -> Result<BufferedBody, Failure> {
     if let Some(content_length) = body.size_hint().exact()
         && usize::try_from(content_length).map_or(true, |content_length| content_length > limit)
     {
@@ -69,18 +69,19 @@ pub(crate) async fn read(
 }
 
 /// Returns the error for a value that exceeds the node's size limit. `found` describes the value's size.
-pub(crate) fn too_large(found: &str, limit: usize) -> ApiError {
+#[must_use]
+pub fn too_large(found: &str, limit: usize) -> Failure {
     let text = format!(
         "the value has {found}, but this node's limit is {limit} (value_bytes_max); split it across several \
              sort keys"
     );
-    ApiError::failed(FailureCode::TooLarge, text)
+    Failure::new(FailureCode::TooLarge, text)
 }
 
-fn body_error(error: &axum::Error) -> ApiError {
+fn body_error(error: &axum::Error) -> Failure {
     let text =
         format!("the request body is truncated or its chunked encoding is invalid ({error}); nothing was written");
-    ApiError::failed(FailureCode::BadInput, text)
+    Failure::new(FailureCode::BadInput, text)
 }
 
 #[cfg(test)]
@@ -90,7 +91,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::error::ErrorCode;
     use crate::listener::memory_budget::HttpMemoryBudget;
 
     #[tokio::test]
@@ -102,13 +102,13 @@ mod tests {
         let buffered = read(Body::from("sixsix"), 8, &body_budget, &client).await.unwrap();
         assert_eq!((buffered.value.as_ref(), body_budget.free()), (&b"sixsix"[..], 4));
         let error = read(Body::from("fives"), 8, &body_budget, &client).await.unwrap_err();
-        assert_eq!(error.code, ErrorCode::Failed(FailureCode::Overloaded));
+        assert_eq!(error.code, FailureCode::Overloaded);
         assert!(error.message.contains("6 of 10 bytes"), "{}", error.message);
         drop(buffered);
         assert_eq!(body_budget.free(), 10);
         assert_eq!(read(Body::from("fives"), 8, &body_budget, &client).await.unwrap().value, "fives");
         let error = read(Body::from("nine nine"), 8, &body_budget, &client).await.unwrap_err();
-        assert_eq!(error.code, ErrorCode::Failed(FailureCode::TooLarge));
+        assert_eq!(error.code, FailureCode::TooLarge);
         assert_eq!(body_budget.free(), 10);
     }
 

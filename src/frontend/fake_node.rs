@@ -1,33 +1,39 @@
 //! An in-memory node with real messages, contexts, siblings and checksums, but no replication or disk.
 
+#![expect(missing_docs, clippy::must_use_candidate, clippy::new_without_default, reason = "test support")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::evaluate;
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::register::RegisterState;
-use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
+use quorate_protocol::ring::{LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
-    ActorId, Address, BootGeneration, ClusterId, Consistency, Hlc, NodeId, Quorum, Strictness, WallTime,
+    ActorId, Address, ClusterId, Consistency, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
 };
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Body, ClusterSpec, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind, NodeStatus, PeerStatus,
-    PutReply, PutRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode, encode_control,
+    Body, ClusterSpec, EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind,
+    PutReply, PutRequest, RangeRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode, encode_control,
 };
+use tokio::sync::oneshot;
 
+use crate::audit::AuditEvent;
 use crate::system::wall_clock;
-use crate::{Backend, ClientIdentity, HttpCounters, MemberQuery};
+use crate::{Backend, ClientIdentity, HttpCounters, PendingReply, ShardRequest};
 
 /// An override for the fake node's next reply.
 #[derive(Debug, Clone)]
-pub(super) enum ScriptedReply {
-    /// Returns the given result.
+pub enum ScriptedReply {
+    /// Replies with the given frame, or refuses to admit the request.
     Reply(Result<Frame, Failure>),
     /// Executes the request, but reports a timeout.
     Lost,
@@ -47,11 +53,11 @@ pub(super) enum ScriptedReply {
 
 /// The options of a request that the fake node received.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RecordedRequest {
-    pub(super) quorum: u8,
-    pub(super) strictness: Strictness,
-    pub(super) mode: Option<WriteMode>,
-    pub(super) timeout: Duration,
+pub struct RecordedRequest {
+    pub quorum: u8,
+    pub strictness: Strictness,
+    pub mode: Option<WriteMode>,
+    pub timeout: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -62,26 +68,31 @@ struct State {
     clients: Vec<ClientIdentity>,
     last_attempt: Option<Attempt>,
     minted: u64,
-    member_queries: u64,
-    not_ready: Option<String>,
+    queued: usize,
+    is_revoked: bool,
+    audit_events: Vec<AuditEvent>,
+    time: Option<WallTime>,
 }
 
 /// An in-memory `Backend`. Clones share their state.
 #[derive(Debug, Clone)]
-pub(super) struct FakeBackend {
+pub struct FakeBackend {
     view: Option<Arc<View>>,
     state: Arc<Mutex<State>>,
     counters: Arc<HttpCounters>,
+    started: std::time::Instant,
 }
 
-pub(super) const VALUE_BYTES_MAX: usize = 64 * 1024;
-/// The only valid bearer token, which belongs to the principal `shop`. Every principal has every grant.
-pub(super) const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+pub const VALUE_BYTES_MAX: usize = 64 * 1024;
+/// The only valid bearer token and access key ID, of the principal `shop`. Every principal starts with every grant.
+pub const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+/// The secret of the access key.
+pub const SECRET: &str = "secret";
 const ACTOR: ActorId = ActorId::new(0xac);
 /// 2025-07-20T08:26:40Z
 const NOW: WallTime = WallTime::from_millis(1_753_000_000_000);
 
-pub(super) fn node(number: u128) -> NodeId {
+pub fn node(number: u128) -> NodeId {
     NodeId::new(number)
 }
 
@@ -100,61 +111,114 @@ fn view() -> View {
 }
 
 impl FakeBackend {
-    pub(super) fn new() -> Self {
-        Self { view: Some(Arc::new(view())), state: Arc::default(), counters: Arc::default() }
+    pub fn new() -> Self {
+        Self { view: Some(Arc::new(view())), ..Self::uninitialized() }
     }
 
-    pub(super) fn uninitialized() -> Self {
-        Self { view: None, state: Arc::default(), counters: Arc::default() }
+    pub fn uninitialized() -> Self {
+        Self { view: None, state: Arc::default(), counters: Arc::default(), started: std::time::Instant::now() }
     }
 
-    pub(super) fn script(&self, script: ScriptedReply) {
+    pub fn script(&self, script: ScriptedReply) {
         self.state.lock().unwrap().script = Some(script);
     }
 
-    pub(super) fn fail(&self, code: FailureCode, text: &str, stored: Vec<StoredCopy>) {
+    pub fn fail(&self, code: FailureCode, text: &str, stored: Vec<StoredCopy>) {
         let failure = Failure { stored, ..Failure::new(code, text) };
-        let header = Header::new(Kind::Error, 0, 0, self.view.as_ref().unwrap().layout.id());
-        self.script(ScriptedReply::Reply(Ok(Frame::new(header, encode_control(&failure)))));
+        self.script(ScriptedReply::Reply(Ok(error_frame(&failure))));
     }
 
     /// Returns whether a scripted reply is still unused.
-    pub(super) fn is_scripted(&self) -> bool {
+    pub fn is_scripted(&self) -> bool {
         self.state.lock().unwrap().script.is_some()
     }
 
-    pub(super) fn member_queries(&self) -> u64 {
-        self.state.lock().unwrap().member_queries
-    }
-
-    pub(super) fn last_request(&self) -> RecordedRequest {
+    pub fn last_request(&self) -> RecordedRequest {
         self.state.lock().unwrap().requests.last().expect("no request was sent").clone()
     }
 
     /// Returns the client that sent the latest request.
-    pub(super) fn last_client(&self) -> ClientIdentity {
+    pub fn last_client(&self) -> ClientIdentity {
         self.state.lock().unwrap().clients.last().expect("no request was sent").clone()
     }
 
-    pub(super) fn last_attempt(&self) -> Attempt {
+    pub fn last_attempt(&self) -> Attempt {
         self.state.lock().unwrap().last_attempt.expect("no request was sent")
     }
 
-    pub(super) fn request_count(&self) -> usize {
+    pub fn request_count(&self) -> usize {
         self.state.lock().unwrap().requests.len()
     }
 
-    pub(super) fn set_not_ready(&self, reason: &str) {
-        self.state.lock().unwrap().not_ready = Some(reason.to_owned());
+    /// Returns the number of requests that were submitted, including the scripted ones.
+    pub fn submitted(&self) -> usize {
+        self.state.lock().unwrap().clients.len()
+    }
+
+    /// Returns the number of requests that were willing to wait for admission.
+    pub fn queued(&self) -> usize {
+        self.state.lock().unwrap().queued
+    }
+
+    pub fn revoke_grants(&self) {
+        self.state.lock().unwrap().is_revoked = true;
+    }
+
+    pub fn audit_events(&self) -> Vec<AuditEvent> {
+        self.state.lock().unwrap().audit_events.clone()
+    }
+
+    /// Stops the corrected clock at `time`.
+    pub fn set_time(&self, time: WallTime) {
+        self.state.lock().unwrap().time = Some(time);
     }
 
     /// Returns the value of the first live version at `address`.
-    pub(super) fn value(&self, address: &Address) -> Option<Bytes> {
+    pub fn value(&self, address: &Address) -> Option<Bytes> {
         let state = self.state.lock().unwrap();
         state
             .items
             .get(address)
             .and_then(|item| item.visible(wall_clock()).live.first().map(|version| version.value.clone()))
+    }
+
+    async fn reply(
+        self,
+        script: Option<ScriptedReply>,
+        kind: Kind,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Frame, Failure> {
+        match script {
+            None => self.execute(kind, body, timeout),
+            Some(ScriptedReply::Reply(result)) => result,
+            Some(ScriptedReply::Lost) => {
+                self.execute(kind, body, timeout).and(Err(Failure::new(FailureCode::TimedOut, "lost")))
+            }
+            Some(ScriptedReply::Unavailable(code)) => {
+                self.script(ScriptedReply::Unavailable(code));
+                Err(Failure::new(code, "no majority"))
+            }
+            Some(ScriptedReply::FailThen(first, later)) => {
+                self.script(ScriptedReply::Unavailable(later));
+                Err(Failure::new(first, "first failure"))
+            }
+            Some(ScriptedReply::Overtaken(write)) => {
+                let reply = self.execute(kind, body, timeout);
+                self.execute(Kind::Update, write.to_body(), timeout).and(reply)
+            }
+            Some(ScriptedReply::Hang) => std::future::pending().await,
+            Some(ScriptedReply::Delay(delay)) => {
+                tokio::time::sleep(delay).await;
+                self.execute(kind, body, timeout)
+            }
+            Some(ScriptedReply::Corrupt) => {
+                let frame = self.execute(kind, body, timeout)?;
+                let mut body = frame.body.to_vec();
+                *body.last_mut().unwrap() ^= 1;
+                Ok(Frame::new(frame.header, body.into()))
+            }
+        }
     }
 
     fn execute(&self, kind: Kind, body: Bytes, timeout: Duration) -> Result<Frame, Failure> {
@@ -199,10 +263,33 @@ impl FakeBackend {
                     .encode(&mut out);
                 Kind::UpdateReply
             }
+            Kind::Range => {
+                let request = RangeRequest::decode(body).map_err(|error| bad(error.to_string()))?;
+                range(&state, &request).encode(&mut out);
+                Kind::RangeReply
+            }
             other => return Err(Failure::new(FailureCode::Unsupported, format!("{other:?}"))),
         };
         Ok(Frame::new(Header::new(reply, 0, 0, view.layout.id()), out.into()))
     }
+}
+
+/// Lists a whole range in one page, and leaves each item to a separate get.
+fn range(state: &State, request: &RangeRequest) -> EncodedPage {
+    let RangeRequest { first, until, .. } = request;
+    assert!(!request.reverse && !request.after_first && request.grouping.is_none(), "not supported: {request:?}");
+    let mut items = EncodedItems::default();
+    for (address, _) in state.items.range(first..) {
+        let has_same_key = address.table() == first.table() && address.key() == first.key();
+        if has_same_key && (until.is_empty() || address.sort() < until) {
+            items.push(address.sort(), None);
+        }
+    }
+    EncodedPage { end: true, last_sort_key: Bytes::new(), items }
+}
+
+fn error_frame(failure: &Failure) -> Frame {
+    Frame::new(Header::new(Kind::Error, 0, 0, LayoutId::default()), encode_control(failure))
 }
 
 fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) -> Result<PutReply, Failure> {
@@ -226,7 +313,7 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
     let version = Version {
         hlc: item.hlc().tick(NOW),
         tombstone,
-        expires_at: request.expires_at.resolve(crate::system::wall_clock()),
+        expires_at: request.expires_at.resolve(wall_clock()),
         checksum: request.checksum,
         value: request.value.clone(),
         ..Version::sample(dot, request.write_id)
@@ -243,46 +330,47 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
 }
 
 impl Backend for FakeBackend {
-    async fn request(
-        &self,
-        client: &ClientIdentity,
-        (kind, body): (Kind, Bytes),
-        attempt: Attempt,
-        timeout: Duration,
-    ) -> Result<Frame, Failure> {
-        self.state.lock().unwrap().clients.push(client.clone());
-        self.state.lock().unwrap().last_attempt = Some(attempt);
-        let script = self.state.lock().unwrap().script.take();
-        match script {
-            None => self.execute(kind, body, timeout),
-            Some(ScriptedReply::Reply(result)) => result,
-            Some(ScriptedReply::Lost) => {
-                self.execute(kind, body, timeout).and(Err(Failure::new(FailureCode::TimedOut, "lost")))
-            }
-            Some(ScriptedReply::Unavailable(code)) => {
-                self.script(ScriptedReply::Unavailable(code));
-                Err(Failure::new(code, "no majority"))
-            }
-            Some(ScriptedReply::FailThen(first, later)) => {
-                self.script(ScriptedReply::Unavailable(later));
-                Err(Failure::new(first, "first failure"))
-            }
-            Some(ScriptedReply::Overtaken(write)) => {
-                let reply = self.execute(kind, body, timeout);
-                self.execute(Kind::Update, write.to_body(), timeout).and(reply)
-            }
-            Some(ScriptedReply::Hang) => std::future::pending().await,
-            Some(ScriptedReply::Delay(delay)) => {
-                tokio::time::sleep(delay).await;
-                self.execute(kind, body, timeout)
-            }
-            Some(ScriptedReply::Corrupt) => {
-                let frame = self.execute(kind, body, timeout)?;
-                let mut body = frame.body.to_vec();
-                *body.last_mut().unwrap() ^= 1;
-                Ok(Frame::new(frame.header, body.into()))
-            }
+    fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
+        let mut state = self.state.lock().unwrap();
+        state.clients.push(request.client.clone());
+        state.last_attempt = Some(request.attempt);
+        let script = state.script.take();
+        if let Some(ScriptedReply::Reply(Err(failure))) = script {
+            return Err(failure);
         }
+        let (sender, receiver) = oneshot::channel();
+        let reply = self.clone().reply(script, request.kind, request.body.clone(), request.timeout);
+        tokio::spawn(async { sender.send(reply.await.unwrap_or_else(|failure| error_frame(&failure))) });
+        Ok(PendingReply::new(request, receiver, None))
+    }
+
+    fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>> {
+        self.state.lock().unwrap().queued += 1;
+        Box::pin(async { self.submit(request) })
+    }
+
+    fn node(&self) -> NodeId {
+        node(1)
+    }
+
+    fn now(&self) -> WallTime {
+        self.state.lock().unwrap().time.unwrap_or_else(wall_clock)
+    }
+
+    fn is_clock_confirmed(&self) -> bool {
+        self.state.lock().unwrap().time.is_none()
+    }
+
+    fn instant(&self) -> Instant {
+        Instant::default().after(self.started.elapsed())
+    }
+
+    fn audit(&self, _: WallTime, event: AuditEvent) {
+        self.state.lock().unwrap().audit_events.push(event);
+    }
+
+    fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
+        Ok((self.authenticate(id)?, AccessSecret::new(SECRET.to_owned())))
     }
 
     fn authenticate(&self, token: &str) -> Result<Role, Failure> {
@@ -295,59 +383,18 @@ impl Backend for FakeBackend {
     }
 
     fn authorize(&self, _: &Role, _: Resource<'_>, _: AccessLevel) -> Result<(), Failure> {
-        Ok(())
+        match self.state.lock().unwrap().is_revoked {
+            true => Err(Failure::new(FailureCode::NotAllowed, "no grant")),
+            false => Ok(()),
+        }
     }
 
     fn may_read(&self, _: &Role, resource: Resource<'_>) -> bool {
         resource == Resource::Bucket("photos")
     }
 
-    fn status(&self) -> NodeStatus {
-        let peer = |number: u16, error: Option<&str>| PeerStatus {
-            liveness: "alive".to_owned(),
-            node: node(u128::from(number)),
-            name: format!("n{number}"),
-            address: ([127, 0, 0, 1], 7400 + number).into(),
-            connected: error.is_none(),
-            error: error.map(str::to_owned),
-        };
-        NodeStatus {
-            node: node(1),
-            cluster: self.view.as_ref().map(|view| view.cluster),
-            layout: self.view.as_ref().map(|view| view.layout.id()),
-            role: if self.view.is_some() { "member" } else { "waiting" }.to_owned(),
-            partitions: 8,
-            partitions_total: 8,
-            hints: 4,
-            hint_bytes: 5_000,
-            generation: BootGeneration::new(3),
-            peers: vec![peer(2, None), peer(3, Some("connection refused"))],
-            ..NodeStatus::sample()
-        }
-    }
-
     fn view(&self) -> Option<Arc<View>> {
         self.view.clone()
-    }
-
-    fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
-        self.view.as_ref().map(|view| Arc::new(ClusterMetadata::initial(&view.roster, view.layout.clone()).unwrap()))
-    }
-
-    async fn query_member(&self, _: NodeId, _: MemberQuery) -> Result<Frame, String> {
-        self.state.lock().unwrap().member_queries += 1;
-        Err("timed out".to_owned())
-    }
-
-    fn readiness(&self) -> Result<(), String> {
-        self.state.lock().unwrap().not_ready.clone().map_or(Ok(()), Err)
-    }
-
-    fn metrics(&self) -> Bytes {
-        Bytes::from_static(
-            b"# TYPE quorate_puts_total counter\nquorate_puts_total 1\n\
-              bytes{bucket=\"photos\"} 1\nbytes{bucket=\"payroll\"} 1\nbytes{bucket=\"(other)\"} 1\n",
-        )
     }
 
     fn counters(&self) -> &HttpCounters {

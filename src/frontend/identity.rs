@@ -14,7 +14,7 @@ use quorate_pki::Role;
 
 use crate::listener::activity::ConnectionActivity;
 
-/// The remote end of a connection. The listener attaches it to each request as an extension.
+/// The remote end of a connection.
 #[derive(Debug, Clone)]
 pub struct HttpPeer {
     pub(crate) identity: ClientIdentity,
@@ -34,17 +34,33 @@ impl HttpPeer {
     }
 }
 
+#[cfg(feature = "test-util")]
+impl HttpPeer {
+    /// Creates the peer of a TCP connection that does not exist, so that a test can call a router directly.
+    #[must_use]
+    pub fn from_ip(address: IpAddr) -> Self {
+        let activity = Arc::new(ConnectionActivity::new(Arc::default(), Arc::default()));
+        Self { identity: ClientIdentity::from_ip(address), activity }
+    }
+
+    /// Returns whether [`Self::set_authenticated`] was called for the current request.
+    #[must_use]
+    pub fn is_authenticated(&self) -> bool {
+        self.activity.is_authenticated()
+    }
+}
+
 /// The identity of the client behind an HTTP connection or request, to which quotas apply.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientIdentity {
-    /// The principal of a certificate, bearer token or S3 access key, regardless of the source address. Tokens and keys
+    /// The principal of a certificate, bearer token or access key, regardless of the source address. Tokens and keys
     /// have the role of the client certificate with the same name.
     Principal(Role),
     /// The source IP address of a connection without a certificate.
     Address(IpAddr),
     /// The user ID of a process that connected to the Unix socket.
     UnixUser(u32),
-    /// All S3 requests without a verified signature. They share one quota, because an attacker can have many addresses
+    /// All public requests without credentials. They share one quota, because an attacker can have many addresses
     /// and the users behind a proxy have only one.
     Anonymous,
 }

@@ -1,118 +1,91 @@
-//! The node's implementation of [`ItemStore`], used by its APIs and background tasks.
+//! The [`ItemStore`] on which the data models run inside a node.
 
+use std::error::Error;
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate_http::ClientIdentity;
-use quorate_model::item_store::{Attempt, ItemStore, drop_corrupt_items};
-use quorate_model::registers::{OpenAttempts, RegisterSession, RegisterStore, WriteError};
+use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore};
+use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
 use quorate_pki::Role;
-use quorate_protocol::types::{self, Address, WallTime};
+use quorate_protocol::types::{Address, Instant, WallTime, WriteId};
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
-    UpdateReply, UpdateRequest, WireError, decode_control,
+    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
+    UpdateRequest,
 };
-use tokio::time::Instant;
 
-use crate::entropy::random;
-use crate::limits::transfers::BufferUse;
-use crate::state::NodeShared;
+use crate::system::random;
+use crate::{ClientIdentity, MemoryCharge, ShardClient, is_malformed_reply};
 
-/// Time limit of one item request including retries, as in the Rust client. It is generous because a single object
-/// takes many requests.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit of one attempt, so that a request to a failed owner can be retried on the other owners.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum delay before a failed item request is retried. The shard that rejected it can ask for a longer one.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// Maximum delay before a failed item request is retried, even if the shard that rejected it asks for a longer one.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// Requests above this size, mainly object chunks, queue for admission instead of being rejected under load.
-const SMALL_REQUEST_BYTES: usize = 64 * 1024;
-/// The longest wait for connections to the other members after startup. Earlier writes would become hints.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The memory budgets and counters of a front end, as far as a [`NodeItemStore`] updates them.
+pub trait StoreAccounting: Debug + Send + Sync {
+    /// Charges an item that was read to the memory quota of `client`. An error fails the read.
+    fn charge_reply(&self, _client: &ClientIdentity, _reply: &GetReply) -> Result<(), Failure> {
+        Ok(())
+    }
 
-/// An [`ItemStore`] that sends requests to this node's shards on behalf of one client.
+    /// Implements [`RegisterStore::try_reserve_write`]. By default, there is no memory for concurrent writes.
+    fn try_reserve_write(&self, _client: &ClientIdentity, _bytes: usize) -> Option<MemoryCharge> {
+        None
+    }
+
+    /// Implements [`ItemStore::report_undecodable`].
+    fn report_undecodable(&self, _address: &Address, _error: &dyn Error) {}
+}
+
+/// An [`ItemStore`] that sends requests through a [`ShardClient`] on behalf of one client.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeItemStore {
-    shared: Arc<NodeShared>,
+pub struct NodeItemStore {
+    shards: Arc<ShardClient>,
     client: ClientIdentity,
+    /// The time limit of each request, including its retries.
+    timeout: Duration,
+    /// The deadline of all requests together.
+    deadline: Option<Instant>,
+    accounting: Option<Arc<dyn StoreAccounting>>,
+    supplied_id: Option<WriteId>,
 }
 
 impl NodeItemStore {
-    /// Creates a store whose requests count against the quota of `client`.
-    pub(crate) const fn for_client(shared: Arc<NodeShared>, client: ClientIdentity) -> Self {
-        Self { shared, client }
+    /// The time limit of a request whose client cannot choose one. It is generous because one object takes many
+    /// requests, as in the Rust client.
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+    /// Creates a store whose requests count against the quota of `client`, and may each take `timeout`.
+    pub const fn new(shards: Arc<ShardClient>, client: ClientIdentity, timeout: Duration) -> Self {
+        Self { shards, client, timeout, deadline: None, accounting: None, supplied_id: None }
     }
 
     /// Creates a store for the node's own background tasks.
-    pub(crate) fn for_node(shared: Arc<NodeShared>) -> Self {
-        let client = ClientIdentity::Principal(Role::Node(shared.node));
-        Self::for_client(shared, client)
+    pub fn for_node(shards: Arc<ShardClient>) -> Self {
+        let client = ClientIdentity::Principal(Role::Node(shards.backend.node()));
+        Self::new(shards, client, Self::DEFAULT_TIMEOUT)
     }
 
-    /// Like [`Self::for_node`], but first waits until the node is a member and has had time to reach the others.
-    pub(crate) async fn for_node_when_connected(shared: Arc<NodeShared>) -> Self {
-        while shared.view().is_none() || !shared.is_admitted() {
-            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
-        }
-        let deadline = Instant::now() + CONNECT_TIMEOUT;
-        while shared.status().peers.iter().any(|peer| !peer.connected) && Instant::now() < deadline {
-            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
-        }
-        Self::for_node(shared)
+    /// Makes the timeout apply to all requests together, starting now.
+    #[must_use]
+    pub fn with_shared_timeout(self) -> Self {
+        Self { deadline: Some(self.instant().after(self.timeout)), ..self }
     }
 
-    /// Sends a request and decodes the reply, retrying transient failures until [`TIMEOUT`]. Retries of a write keep
-    /// the same write ID.
-    async fn call<T>(
-        &self,
-        (kind, expected): (Kind, Kind),
-        body: Bytes,
-        attempts: &mut OpenAttempts,
-        decode: impl Fn(Bytes) -> Result<T, WireError> + Send + Sync,
-    ) -> Result<T, Failure> {
-        let admission = self.shared.admission.for_http_client(&self.client);
-        let _slot = admission.anonymous_slot().await?;
-        // Time in the admission queue does not count against the deadline.
-        let mut permit = match body.len() {
-            ..=SMALL_REQUEST_BYTES => None,
-            large => Some(admission.admit_queued(large).await?),
-        };
-        let deadline = Instant::now() + TIMEOUT;
+    /// Reports the store's use of memory to `accounting`.
+    #[must_use]
+    pub fn with_accounting(self, accounting: Arc<dyn StoreAccounting>) -> Self {
+        Self { accounting: Some(accounting), ..self }
+    }
 
-        loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let failure = match permit.take().map_or_else(|| admission.admit(body.len()), Ok) {
-                Ok(permit) => {
-                    let attempt = if kind.is_write() { attempts.start() } else { Attempt::First };
-                    let timeout = remaining.min(ATTEMPT_TIMEOUT);
-                    let rejection =
-                        match self.shared.call_as_model(permit, (kind, body.clone()), attempt, timeout).await {
-                            Ok(frame) if frame.kind() == Some(expected) => match decode(frame.body) {
-                                Ok(reply) => return Ok(reply),
-                                Err(error) => Err(error),
-                            },
-                            Ok(frame) => decode_control::<Failure>(&frame.body, "error"),
-                            Err(failure) => Ok(failure),
-                        };
-                    if let (Kind::Update, Ok(failure)) = (kind, &rejection) {
-                        attempts.record_failure(failure.code);
-                    }
-                    rejection.unwrap_or_else(|error| malformed_reply(&error))
-                }
-                Err(failure) => failure,
-            };
-            let delay =
-                Duration::from_millis(u64::from(failure.retry_after_ms)).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-            let is_retryable = failure.code.is_retryable() && failure.code != FailureCode::Stopping;
-            if !is_retryable || Instant::now() + delay >= deadline {
-                return Err(failure);
-            }
-            tokio::time::sleep(delay).await;
-        }
+    /// Sets the write ID that the client supplied. A put with this ID may be a retry, so it is sent as a repeat.
+    #[must_use]
+    pub fn with_supplied_id(self, supplied_id: Option<WriteId>) -> Self {
+        Self { supplied_id, ..self }
+    }
+
+    fn next_timeout(&self) -> Duration {
+        self.deadline.map_or(self.timeout, |deadline| deadline.since(self.instant()).min(self.timeout))
+    }
+
+    fn charge_reply(&self, reply: &GetReply) -> Result<(), Failure> {
+        self.accounting.as_ref().map_or(Ok(()), |accounting| accounting.charge_reply(&self.client, reply))
     }
 }
 
@@ -120,49 +93,42 @@ impl ItemStore for NodeItemStore {
     type Error = Failure;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
-        let body = request.to_body();
-        let decode = |body| {
-            let reply = GetReply::decode(body)?;
-            if is_intact(&reply, &request.address) { Ok(reply) } else { Err(CHECKSUM_MISMATCH) }
-        };
-        self.call((Kind::Get, Kind::GetReply), body, &mut OpenAttempts::new(Attempt::First), decode).await
-    }
-
-    async fn put(&self, request: PutRequest) -> Result<PutReply, Failure> {
-        self.call(
-            (Kind::Put, Kind::PutReply),
-            encode_put(request),
-            &mut OpenAttempts::new(Attempt::First),
-            PutReply::decode,
-        )
-        .await
-    }
-
-    async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
-        let body = request.to_body();
-        let mut reply = self
-            .call((Kind::Range, Kind::RangeReply), body, &mut OpenAttempts::new(Attempt::First), RangeReply::decode)
-            .await?;
-        drop_corrupt_items(&request, &mut reply);
+        let reply = self.shards.get(&self.client, &request, self.next_timeout()).await?;
+        self.charge_reply(&reply)?;
         Ok(reply)
     }
 
-    fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
-        self.shared.objects.record_undecodable(address, error);
+    async fn put(&self, request: PutRequest) -> Result<PutReply, Failure> {
+        let attempt = if self.supplied_id == Some(request.write_id) { Attempt::Repeat } else { Attempt::First };
+        self.shards.put(&self.client, request, attempt, self.next_timeout()).await
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
+        let reply = self.shards.range(&self.client, &request, self.next_timeout()).await?;
+        reply.items.iter().filter_map(|(_, item)| item.as_ref()).try_for_each(|item| self.charge_reply(item))?;
+        Ok(reply)
+    }
+
+    fn report_undecodable(&self, address: &Address, error: &dyn Error) {
+        if let Some(accounting) = &self.accounting {
+            accounting.report_undecodable(address, error);
+        }
     }
 
     fn replicas(&self) -> u8 {
         // Without a cluster every request fails anyway.
-        self.shared.view().map_or(1, |view| view.layout.parameters().replicas)
+        self.shards.backend.view().map_or(1, |view| view.layout.parameters().replicas)
     }
 
     fn now(&self) -> WallTime {
-        // Other nodes collect uploads and chunks by the times that this node records.
-        self.shared.peer_clocks.corrected_wall_time(self.shared.clock.now())
+        if self.shards.owner == quorate_protocol::types::TableOwner::Application {
+            return crate::system::wall_clock();
+        }
+        self.shards.backend.now()
     }
 
-    fn instant(&self) -> types::Instant {
-        self.shared.clock.instant()
+    fn instant(&self) -> Instant {
+        self.shards.backend.instant()
     }
 
     async fn sleep(&self, duration: Duration) {
@@ -176,17 +142,15 @@ impl ItemStore for NodeItemStore {
 
 impl RegisterStore for NodeItemStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
-        let (mut attempts, decode) = (OpenAttempts::new(attempt), |body| UpdateReply::decode_for(request, body));
-        let reply = self.call((Kind::Update, Kind::UpdateReply), request.to_body(), &mut attempts, decode).await;
-        reply.map_err(|failure| attempts.classify(request.write_id, Some(failure.code), failure))
+        self.shards.update(&self.client, request, attempt, self.next_timeout()).await
     }
 
     fn session(&self) -> &RegisterSession {
-        &self.shared.register_session
+        &self.shards.session
     }
 
     fn try_reserve_write(&self, bytes: usize) -> Option<impl Send> {
-        self.shared.transfers.try_reserve(&self.client, bytes, BufferUse::Concurrency)
+        self.accounting.as_ref()?.try_reserve_write(&self.client, bytes)
     }
 
     fn local_error(failure: Failure) -> Failure {
@@ -194,47 +158,20 @@ impl RegisterStore for NodeItemStore {
     }
 }
 
-/// Encodes a put request and drops it, so that a large value is not in memory twice until the reply arrives.
-fn encode_put(request: PutRequest) -> Bytes {
-    let body = request.to_body();
-    // Otherwise, an object chunk would be in memory twice until the reply arrives.
-    drop(request);
-    body
-}
+impl TimedItemStore for NodeItemStore {
+    fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: timeout.min(self.timeout), ..self.clone() }
+    }
 
-/// The error for a reply in which a version fails its checksum.
-const CHECKSUM_MISMATCH: WireError = WireError::Field { what: "version checksum", found: 0 };
+    async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, Failure> {
+        self.shards.put(&self.client, request, attempt, self.next_timeout()).await
+    }
 
-fn is_intact(reply: &GetReply, address: &Address) -> bool {
-    reply.versions.iter().all(|version| version.has_valid_checksum(address))
-}
+    fn failure_code(failure: &Failure) -> Option<FailureCode> {
+        (!is_malformed_reply(failure)).then_some(failure.code)
+    }
 
-/// Logs a malformed reply and returns a retryable failure, because another owner may have an intact copy.
-fn malformed_reply(error: &WireError) -> Failure {
-    tracing::error!(%error, "received a malformed reply from a local shard");
-    Failure::new(FailureCode::Unreadable, format!("the reply was corrupted in transit ({error}); retry the request"))
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_model::item_store::QuorumOptions;
-    use quorate_protocol::types::{Expiry, Strictness, WriteId};
-    use quorate_protocol::wire::WriteMode;
-
-    use super::*;
-
-    #[test]
-    fn encoding_a_put_releases_the_original_value() {
-        let value = Bytes::from(vec![7; 1000]);
-        let address = Address::new("table".into(), "key".into(), Bytes::new()).unwrap();
-        let quorum = QuorumOptions { r: 2, w: 2, strictness: Strictness::Strict };
-        let body = encode_put(quorum.put(
-            (address, WriteId::new(1)),
-            WriteMode::Put,
-            (value.clone(), Expiry::NEVER),
-            Bytes::new(),
-        ));
-        assert!(value.is_unique());
-        assert_eq!(PutRequest::decode(body).unwrap().value, value);
+    fn is_unavailable(failure: &Failure) -> bool {
+        Self::failure_code(failure).is_some_and(FailureCode::is_retryable)
     }
 }

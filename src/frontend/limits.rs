@@ -1,4 +1,6 @@
-//! Limits on request headers, connections and listeners.
+//! Limits on request headers and connections.
+
+use std::time::Duration;
 
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 
@@ -22,11 +24,41 @@ const _: () = assert!(HEADER_BYTES_MAX < BUFFER_BYTES_MAX);
 pub(crate) const HEADERS_MAX: usize = 100;
 
 /// The maximum number of open connections per listener, if the process may open enough files
-/// ([`ListenerConfig::connections_max`]). Health and metrics have a separate listener whenever data is served to other
+/// ([`ListenerOptions::connections_max`]). Health and metrics have a separate listener whenever data is served to other
 /// machines.
 ///
-/// [`ListenerConfig::connections_max`]: crate::ListenerConfig::connections_max
+/// [`ListenerOptions::connections_max`]: crate::ListenerOptions::connections_max
 pub const CONNECTIONS_MAX: usize = 1024;
 
-/// The maximum number of listeners of a node: `http.listen`, the TLS listener, the Unix socket and the S3 listener.
-pub const LISTENERS_MAX: usize = 4;
+/// The time limits for each phase of an HTTP connection. A client that exceeds one is disconnected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HttpTimeouts {
+    /// The time from the start of a connection to the end of its first request's headers. A preceding TLS handshake has
+    /// a separate limit of the same length.
+    pub first_request: Duration,
+    /// The time from when the server starts waiting for a request to the end of its headers. Also the idle timeout.
+    pub header: Duration,
+    /// The time that a request body may take in addition to its transfer time at the minimum accepted rate.
+    pub body: Duration,
+    /// The longest time that a client may go without reading any of a pending response.
+    pub write_stall: Duration,
+    /// The time that requests in progress have to finish after shutdown begins.
+    pub shutdown: Duration,
+}
+
+impl Default for HttpTimeouts {
+    fn default() -> Self {
+        Self {
+            // A client connects in order to send a request, which takes a second or two even across the world.
+            first_request: Duration::from_secs(10),
+            // Clients that idle for longer reconnect. This also bounds how long a Slowloris attack holds a permit.
+            header: Duration::from_secs(30),
+            // A slower connection is broken or abandoned. With this value, 1 MiB may take 26 s in total.
+            body: Duration::from_secs(10),
+            // A reader reopens its TCP window in steps of about 100 KiB, so this allows for 3 KB/s.
+            write_stall: Duration::from_secs(60),
+            // Less than the 15 s that most supervisors wait before they kill a process.
+            shutdown: Duration::from_secs(10),
+        }
+    }
+}

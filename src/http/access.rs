@@ -11,16 +11,17 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use quorate_frontend::body::BufferedBody;
+use quorate_frontend::{ClientIdentity, HttpPeer};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::FailureCode;
 
-use crate::body::BufferedBody;
 use crate::error::{ApiError, ErrorCode};
+use crate::path;
 use crate::routes::Route;
 use crate::state::AppState;
-use crate::{Backend, ClientIdentity, HttpPeer, body, path};
 
 /// The `WWW-Authenticate` challenge for a request without credentials.
 const CHALLENGE: &str = "Bearer realm=\"quorate\"";
@@ -71,7 +72,7 @@ struct Authorization {
 }
 
 /// Checks a request against the [`AccessRule`] of its route, and attaches its principal for [`client_identity`].
-pub(crate) fn authorize<D: Backend>(state: &AppState<D>, route: Route, parts: &mut Parts) -> Result<(), ApiError> {
+pub(crate) fn authorize(state: &AppState, route: Route, parts: &mut Parts) -> Result<(), ApiError> {
     let has_table = match (AccessRule::for_route(route), &state.kind) {
         (AccessRule::Public, _) | (AccessRule::Monitoring, ListenerKind::Plain { .. }) => return Ok(()),
         (AccessRule::Monitoring, ListenerKind::Data) | (AccessRule::EachOperation, _) => false,
@@ -88,8 +89,8 @@ pub(crate) fn authorize<D: Backend>(state: &AppState<D>, route: Route, parts: &m
 }
 
 /// Checks that the principal `client` has at least `level` on `table`.
-pub(crate) fn check_table<D: Backend>(
-    state: &AppState<D>,
+pub(crate) fn check_table(
+    state: &AppState,
     client: &ClientIdentity,
     table: &TableName,
     level: AccessLevel,
@@ -104,14 +105,14 @@ pub(crate) fn client_identity(parts: &Parts) -> Result<&ClientIdentity, ApiError
 }
 
 /// Reads a request body of at most `limit` bytes, and then checks that the token and the grant are still valid.
-pub(crate) async fn read_body<D: Backend>(
-    state: &AppState<D>,
+pub(crate) async fn read_body(
+    state: &AppState,
     parts: &Parts,
     body: Body,
     limit: usize,
 ) -> Result<BufferedBody, ApiError> {
     let Authorization { client, grant } = parts.extensions.get().ok_or_else(missing_identity)?;
-    let buffered = body::read(body, limit, &state.body_budget, client).await?;
+    let buffered = state.read_body(body, limit, client).await?;
     authenticate(state, parts)?;
     if let Some((table, level)) = grant {
         check_table(state, client, table, *level)?;
@@ -120,8 +121,8 @@ pub(crate) async fn read_body<D: Backend>(
 }
 
 /// Returns the metrics page. Omits the series of the tables and buckets that the request's principal cannot read.
-pub(crate) fn visible_metrics<D: Backend>(state: &AppState<D>, parts: &Parts) -> Bytes {
-    let page = state.backend.metrics();
+pub(crate) fn visible_metrics(state: &AppState, parts: &Parts) -> Bytes {
+    let page = state.monitor.metrics();
     let Some(Authorization { client: ClientIdentity::Principal(principal), .. }) = parts.extensions.get() else {
         return page;
     };
@@ -135,18 +136,14 @@ pub(crate) fn visible_metrics<D: Backend>(state: &AppState<D>, parts: &Parts) ->
 }
 
 /// Returns the principal of a request. An invalid token fails even if the connection has a certificate.
-fn authenticate<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Role, ApiError> {
+fn authenticate(state: &AppState, parts: &Parts) -> Result<Role, ApiError> {
     resolve_principal(state, parts, bearer_token(&parts.headers)?)
 }
 
 /// Returns the principal of `token` or else of the connection, provided that the listener may serve data to the client.
-pub(crate) fn resolve_principal<D: Backend>(
-    state: &AppState<D>,
-    parts: &Parts,
-    token: Option<&str>,
-) -> Result<Role, ApiError> {
+pub(crate) fn resolve_principal(state: &AppState, parts: &Parts, token: Option<&str>) -> Result<Role, ApiError> {
     let peer: &HttpPeer = parts.extensions.get().ok_or_else(missing_identity)?;
-    let principal = match (&state.kind, &peer.identity, token) {
+    let principal = match (&state.kind, peer.identity(), token) {
         (ListenerKind::Plain { default_principal: Some(principal) }, _, None) => principal.clone(),
         (ListenerKind::Plain { .. }, ClientIdentity::Address(address), _) if !address.is_loopback() => {
             let text = "this listener is not encrypted and serves data only over loopback; use https:// with the \

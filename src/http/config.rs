@@ -1,4 +1,11 @@
-//! Startup configuration of the HTTP listeners: addresses and client timeouts.
+//! Configures and binds the listeners of the HTTP API.
+//!
+//! ```text
+//!   listener            credentials                      status and metrics
+//!   http.listen         token, only over loopback        need no credentials
+//!   http.data.listen    token or client certificate      need credentials
+//!   http.data.socket    token                            need credentials
+//! ```
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -6,13 +13,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::server::HttpConfig;
+use quorate_frontend::{
+    Backend, BindError, BodyBudget, BoundSocket, HttpMemoryBudget, HttpTimeouts, REPLY_BYTES_TOTAL_MAX, RetryPolicy,
+    Service, ShardClient, TlsSource, VALUE_BYTES_TOTAL_MAX,
+};
 use quorate_pki::{Credentials, Role, TlsError};
-use tokio::sync::watch;
+use quorate_protocol::types::TableOwner;
 
-use crate::limits::{CONNECTIONS_MAX, LISTENERS_MAX};
-
-/// A channel with the current TLS configuration. Sending a new one renews the certificate for later connections.
-pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
+use crate::access::ListenerKind;
+use crate::console::ConsoleState;
+use crate::origin::OriginCheck;
+use crate::state::{AppState, Monitor};
 
 /// Builds the HTTP API's TLS configuration from a node's credentials. It offers HTTP/1.1 and verifies the client
 /// certificate, if there is one.
@@ -23,7 +34,7 @@ pub fn tls_config(credentials: &Credentials) -> Result<Arc<rustls::ServerConfig>
     quorate_pki::tls::optional_client_auth_server_config(credentials).map(Arc::new)
 }
 
-/// The startup configuration of a node's HTTP and S3 listeners.
+/// The startup configuration of the HTTP API's listeners.
 #[derive(Debug, Clone)]
 pub struct ListenerConfig {
     /// The TCP address that serves health, status and metrics. It also serves data to clients on loopback.
@@ -40,11 +51,6 @@ pub struct ListenerConfig {
     pub request_timeout: Duration,
     /// The timeouts for slow or idle clients.
     pub timeouts: HttpTimeouts,
-    /// The address of the S3 API, if it is enabled, and its TLS configuration (`None` for plain HTTP).
-    pub s3: Option<(SocketAddr, Option<TlsSource>)>,
-    /// The maximum number of open connections across all listeners; each uses a file descriptor. A single listener is
-    /// also limited to [`CONNECTIONS_MAX`].
-    pub connections_max: usize,
 }
 
 impl ListenerConfig {
@@ -59,41 +65,40 @@ impl ListenerConfig {
             socket: http.data.socket.clone(),
             request_timeout,
             timeouts: HttpTimeouts::default(),
-            s3: None,
-            connections_max: LISTENERS_MAX * CONNECTIONS_MAX,
         }
     }
-}
 
-/// The time limits for each phase of an HTTP connection. A client that exceeds one is disconnected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HttpTimeouts {
-    /// The time from the start of a connection to the end of its first request's headers. A preceding TLS handshake has
-    /// a separate limit of the same length.
-    pub first_request: Duration,
-    /// The time from when the server starts waiting for a request to the end of its headers. Also the idle timeout.
-    pub header: Duration,
-    /// The time that a request body may take in addition to its transfer time at the minimum accepted rate.
-    pub body: Duration,
-    /// The longest time that a client may go without reading any of a pending response.
-    pub write_stall: Duration,
-    /// The time that requests in progress have to finish after shutdown begins.
-    pub shutdown: Duration,
-}
-
-impl Default for HttpTimeouts {
-    fn default() -> Self {
-        Self {
-            // A client connects in order to send a request, which takes a second or two even across the world.
-            first_request: Duration::from_secs(10),
-            // Clients that idle for longer reconnect. This also bounds how long a Slowloris attack holds a permit.
-            header: Duration::from_secs(30),
-            // A slower connection is broken or abandoned. With this value, 1 MiB may take 26 s in total.
-            body: Duration::from_secs(10),
-            // A reader reopens its TCP window in steps of about 100 KiB, so this allows for 3 KB/s.
-            write_stall: Duration::from_secs(60),
-            // Less than the 15 s that most supervisors wait before they kill a process.
-            shutdown: Duration::from_secs(10),
+    /// Binds the configured sockets, starting with `http.listen`. Needs no runtime and spawns no tasks.
+    ///
+    /// # Errors
+    /// Fails if an address or the socket path cannot be used.
+    pub fn bind(&self, backend: Arc<dyn Backend>, monitor: Arc<dyn Monitor>) -> Result<Vec<Service>, BindError> {
+        let budget = |bytes| HttpMemoryBudget::new(bytes, backend.counters().rejected().clone());
+        let body_budget = BodyBudget::new(budget(VALUE_BYTES_TOTAL_MAX), self.timeouts.body);
+        let reply_memory = budget(REPLY_BYTES_TOTAL_MAX);
+        let service = move |socket, scheme, kind| {
+            let state = AppState {
+                backend: backend.clone(),
+                monitor: monitor.clone(),
+                shards: ShardClient::new(backend.clone(), RetryPolicy::FailFast, TableOwner::Application),
+                origin: OriginCheck::new(&self.hosts, scheme),
+                kind,
+                request_timeout: self.request_timeout,
+                body_budget: body_budget.clone(),
+                reply_memory: reply_memory.clone(),
+                console: ConsoleState::default(),
+            };
+            Service { socket, router: Arc::new(state) }
+        };
+        let plain = ListenerKind::Plain { default_principal: self.default_principal.clone() };
+        let mut services = vec![service(BoundSocket::tcp(self.listen, None, "[http] listen")?, "http", plain)];
+        if let Some((listen, tls)) = &self.tls {
+            let socket = BoundSocket::tcp(*listen, Some(tls.clone()), "[http.data] listen")?;
+            services.push(service(socket, "https", ListenerKind::Data));
         }
+        if let Some(path) = &self.socket {
+            services.push(service(BoundSocket::unix(path, "http.data.socket")?, "http", ListenerKind::Data));
+        }
+        Ok(services)
     }
 }

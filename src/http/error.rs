@@ -14,12 +14,13 @@ use axum::http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
+use quorate_frontend::is_malformed_reply;
 use quorate_model::registers::{WriteError, describe_outcome, outcome_name};
 use quorate_protocol::register::{Outcome, Revision};
-use quorate_protocol::types::{ExpiryError, TableKindError, WriteId};
+use quorate_protocol::types::WriteId;
 use quorate_protocol::version::CausalContext;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{CursorError, Failure, FailureCode, GetReply, StoredCopy};
+use quorate_protocol::wire::{Failure, FailureCode, GetReply, StoredCopy};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -193,10 +194,28 @@ impl ApiError {
         Self { code: ErrorCode::Failed(FailureCode::NotApplied), message, ..self }
     }
 
-    /// Records that this request did not apply its write to a linearizable item, and never will.
-    pub(crate) fn without_effect(mut self) -> Self {
-        self.details.no_effect = true;
-        self
+    /// Converts the error of a write to a linearizable item.
+    pub(crate) fn from_write_error(error: WriteError<Failure>) -> Self {
+        match error {
+            WriteError::NotApplied(failure) => {
+                let mut error = Self::from(failure).into_not_applied();
+                error.details.no_effect = true;
+                error
+            }
+            WriteError::OutcomeUnknown { write_id, mut cause, no_effect } => {
+                if cause.code != FailureCode::OutcomeUnknown {
+                    let summary =
+                        if no_effect { "this request had no effect" } else { "the outcome of the write is unknown" };
+                    cause.code = FailureCode::OutcomeUnknown;
+                    cause.message = format!(
+                        "{summary}: {cause}; repeat it with the same write ID, or send POST ?resolve={write_id}"
+                    );
+                }
+                let mut error = Self::from(cause).with_write_id(write_id);
+                error.details.no_effect = no_effect;
+                error
+            }
+        }
     }
 
     /// Attaches the ID of the failed write to the error.
@@ -271,52 +290,14 @@ impl ApiError {
     }
 }
 
-impl From<Failure> for ApiError {
-    fn from(failure: Failure) -> Self {
-        let mut error = Self::failed(failure.code, failure.message);
+impl<E: Into<Failure>> From<E> for ApiError {
+    fn from(error: E) -> Self {
+        let failure = error.into();
+        let code = if is_malformed_reply(&failure) { ErrorCode::Internal } else { ErrorCode::Failed(failure.code) };
+        let mut error = Self::new(code, failure.message);
         error.details.stored = failure.stored;
         error.details.retry_after_ms = failure.retry_after_ms;
         error
-    }
-}
-
-impl From<WriteError<Self>> for ApiError {
-    fn from(error: WriteError<Self>) -> Self {
-        match error {
-            WriteError::NotApplied(error) => error.into_not_applied(),
-            WriteError::OutcomeUnknown { write_id, cause }
-                if cause.code == ErrorCode::Failed(FailureCode::OutcomeUnknown) =>
-            {
-                cause.with_write_id(write_id)
-            }
-            WriteError::OutcomeUnknown { write_id, cause } => {
-                let summary = match cause.details.no_effect {
-                    true => "this request had no effect",
-                    false => "the outcome of the write is unknown",
-                };
-                let message =
-                    format!("{summary}: {cause}; repeat it with the same write ID, or send POST ?resolve={write_id}");
-                Self { code: ErrorCode::Failed(FailureCode::OutcomeUnknown), message, ..cause }.with_write_id(write_id)
-            }
-        }
-    }
-}
-
-impl From<TableKindError> for ApiError {
-    fn from(error: TableKindError) -> Self {
-        Self::failed(FailureCode::BadInput, error.to_string())
-    }
-}
-
-impl From<CursorError> for ApiError {
-    fn from(error: CursorError) -> Self {
-        Self::failed(FailureCode::BadInput, error.to_string())
-    }
-}
-
-impl From<ExpiryError> for ApiError {
-    fn from(error: ExpiryError) -> Self {
-        Self::failed(FailureCode::BadInput, error.to_string())
     }
 }
 

@@ -17,10 +17,10 @@
 //! ```
 //!
 //! This crate does not depend on shards or storage. It converts an HTTP request into the message that a QUIC client
-//! would send, passes the message to a [`Backend`], and converts the result into an HTTP response:
+//! would send, passes it to a [`quorate_frontend::ShardClient`], and converts the result into an HTTP response:
 //!
 //! ```text
-//!   listener -> router -> origin -> access -> path, parameters, body -> routes -> Backend::request
+//!   listener -> router -> origin -> access -> path, parameters, body -> routes -> ShardClient
 //!                                                                         reply or error <-
 //! ```
 //!
@@ -47,31 +47,21 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `config`, `limits` | Listener configuration, and limits on headers, connections and listeners |
-//! | `listener` | Sockets, connections, and their memory budgets and timeouts |
+//! | `config` | Configuration and binding of the listeners |
 //! | `router`, `routes` | Request dispatch, the route table and the handlers |
 //! | `console` | The web console |
-//! | `state` | The [`Backend`] trait and the state that handlers share |
-//! | `origin`, `access`, `identity` | Host and origin checks, credentials and grants, and [`ClientIdentity`] |
-//! | `path`, `body` | Parsing of item addresses, and reading of bodies within size and time limits |
+//! | `state` | The [`Monitor`] trait and the state that handlers share |
+//! | `origin`, `access` | Host and origin checks, credentials and grants |
+//! | `path` | Parsing of item addresses |
 //! | `parameter_names`, `parameters` | Names and values of query parameters and custom headers |
 //! | `preconditions` | `If-Match` and `If-None-Match` |
 //! | `reply`, `error`, `response` | Success responses, error responses, and their common bodies and headers |
-//! | `item_store` | The `ItemStore` implementation that the data models use |
 //! | [`openapi`] | The `OpenAPI` 3.1 description |
-//! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
-//! | `system` | The wall clock and operating system entropy |
 
 mod access;
-mod body;
 mod config;
 mod console;
 mod error;
-mod identity;
-mod item_store;
-mod limits;
-mod listener;
-mod log_limit;
 pub mod openapi;
 mod origin;
 mod parameter_names;
@@ -83,20 +73,9 @@ mod response;
 mod router;
 mod routes;
 mod state;
-mod stats;
-mod system;
 
-pub use config::{HttpTimeouts, ListenerConfig, TlsSource, tls_config};
-pub use identity::{ClientIdentity, HttpPeer};
-pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, LISTENERS_MAX};
-pub use listener::bind_error::BindError;
-pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
-pub use listener::rejection::S3ErrorEncoder;
-pub use listener::unix_socket::SOCKET_MODE;
-pub use listener::{Listeners, bind};
-pub use log_limit::RateLimitedLog;
-pub use state::{Backend, MemberQuery};
-pub use stats::{HttpCounters, HttpStats, RouteStats};
+pub use config::{ListenerConfig, tls_config};
+pub use state::{MemberQuery, Monitor};
 
 #[cfg(test)]
 mod tests;

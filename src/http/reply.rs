@@ -4,20 +4,22 @@
 //! 300 (Multiple Choices), because a client that mistook the first one for the value would discard the others with its
 //! next write. A client that accepts `application/json` gets the JSON form and status 200 in both cases.
 
+use std::sync::{Mutex, PoisonError};
+
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAccounting};
 use quorate_model::json;
 use quorate_protocol::register::{Outcome, Revision};
 use quorate_protocol::version::{CausalContext, Version};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Decision, GetReply, PutReply};
+use quorate_protocol::wire::{Decision, Failure, GetReply, PutReply};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::listener::memory_budget::MemoryCharge;
 use crate::response::{
     JSON, StoredJson, WRITE_ID, encode_json, header_value, json, set_context_header, with_content_type,
 };
@@ -133,6 +135,36 @@ impl VersionJson {
 pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
     let values: usize = reply.versions.iter().map(|version| version.value.len()).sum();
     if as_json || reply.versions.len() > 1 { values + values.div_ceil(3) * 4 } else { values }
+}
+
+/// The memory of the items from which one JSON response is built. Each is charged to the client as it arrives.
+#[derive(Debug)]
+pub(crate) struct ReplyCharges {
+    memory: HttpMemoryBudget,
+    total: Mutex<Option<MemoryCharge>>,
+}
+
+impl ReplyCharges {
+    pub(crate) fn new(memory: HttpMemoryBudget) -> Self {
+        Self { memory, total: Mutex::default() }
+    }
+
+    /// Takes the charge for all items so far, which the response should hold.
+    pub(crate) fn take(&self, client: &ClientIdentity) -> Result<MemoryCharge, Failure> {
+        let total = self.total.lock().unwrap_or_else(PoisonError::into_inner).take();
+        total.map_or_else(|| self.memory.charge(client, 0), Ok)
+    }
+}
+
+impl StoreAccounting for ReplyCharges {
+    fn charge_reply(&self, client: &ClientIdentity, reply: &GetReply) -> Result<(), Failure> {
+        let charge = self.memory.charge(client, response_bytes(reply, true))?;
+        match &mut *self.total.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(total) => total.merge(charge),
+            empty => *empty = Some(charge),
+        }
+        Ok(())
+    }
 }
 
 /// Builds the response to a read that found at least one version.

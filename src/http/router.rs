@@ -8,22 +8,38 @@ use axum::http::header::{CONNECTION, CONTENT_LENGTH};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, StatusCode};
 use axum::response::Response;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_frontend::{HEADER_BYTES_MAX, HttpPeer, Router};
+use quorate_protocol::wire::Failure;
 
 use crate::error::{ApiError, ErrorCode};
-use crate::limits::HEADER_BYTES_MAX;
 use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
 use crate::routes::{Route, batch, keys, kv, range, record, row, set};
 use crate::state::AppState;
-use crate::{Backend, access, console, openapi, response};
+use crate::{access, console, openapi, response};
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of the Prometheus text format.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+impl Router for AppState {
+    fn route(self: Arc<Self>, peer: HttpPeer, mut request: Request<Body>) -> BoxFuture<'static, Response> {
+        request.extensions_mut().insert(peer);
+        Box::pin(handle(self, request))
+    }
+
+    fn encode_error(&self, failure: Failure) -> Response<Bytes> {
+        let error = ApiError::from(failure);
+        let body = error.to_body();
+        error.into_response(None).map(|_| body)
+    }
+}
+
 /// Serves one request: checks the size and origin of its headers, calls the route's handler, adds the common response
 /// headers and records stats.
-pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request<Body>) -> Response {
+async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     let (route, started) = (Route::from_path(parts.uri.path()), Instant::now());
     let is_head = parts.method == Method::HEAD;
@@ -50,10 +66,8 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
         response.headers_mut().insert(CONTENT_LENGTH, length.into());
     }
     response::set_common_headers(response.headers_mut());
-    match is_console {
-        true => state.backend.counters().record_route(console::ROOT, response.status(), started.elapsed()),
-        false => state.backend.counters().record(route, response.status(), started.elapsed()),
-    }
+    let name = if is_console { console::ROOT } else { route.map_or("(other)", Route::name) };
+    state.backend.counters().record_route(name, response.status(), started.elapsed());
     response
 }
 
@@ -61,7 +75,7 @@ pub(crate) async fn handle<D: Backend>(state: Arc<AppState<D>>, request: Request
 ///
 /// A `match` needs none of the allocations that `axum::Router` makes for each request.
 /// The less frequent handlers are boxed, so that their large futures are not copied for every get and put.
-async fn dispatch<D: Backend>(state: Arc<AppState<D>>, route: Option<Route>, mut parts: Parts, body: Body) -> Response {
+async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, body: Body) -> Response {
     let Some(route) = route else {
         let text = format!("unknown path; valid paths are {}, {}", Route::all_paths(), console::ROOT);
         return ApiError::new(ErrorCode::NoSuchPath, text).into_response(None);
@@ -82,11 +96,11 @@ async fn dispatch<D: Backend>(state: Arc<AppState<D>>, route: Option<Route>, mut
         Route::Cell => Box::pin(row::serve_cell(state, parts, body)).await,
         Route::Batch => Box::pin(batch::serve(state, parts, body)).await,
         Route::Status => {
-            response::json(StatusCode::OK, &StatusJson::new(state.backend.status(), state.backend.view().as_deref()))
+            response::json(StatusCode::OK, &StatusJson::new(state.monitor.status(), state.backend.view().as_deref()))
         }
         Route::OpenApi => response::text(response::JSON, openapi::document()),
         Route::Health => response::text(PLAIN_TEXT, "ok\n"),
-        Route::Readiness => match state.backend.readiness() {
+        Route::Readiness => match state.monitor.readiness() {
             Ok(()) => response::text(PLAIN_TEXT, "ready\n"),
             Err(reason) => {
                 ApiError::new(ErrorCode::NotReady, format!("this node is not ready: {reason}")).into_response(None)

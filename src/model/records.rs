@@ -51,6 +51,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes};
 use quorate_protocol::types::{ActorId, Hlc, WallTime};
 use quorate_protocol::version::{Dot, VectorEntry, VersionVector};
+use quorate_protocol::wire::{Failure, FailureCode};
 use serde::{Serialize, Serializer};
 
 pub use self::value::{AttributeValue, AttributeValueError, DEPTH_MAX};
@@ -97,6 +98,18 @@ pub enum RecordError {
          store records under other keys"
     )]
     NotARecord(Dot),
+}
+
+impl From<RecordError> for Failure {
+    fn from(error: RecordError) -> Self {
+        let code = match error {
+            RecordError::InvalidName(0) => FailureCode::BadInput,
+            RecordError::InvalidName(_) | RecordError::TooManyAttributes(_) => FailureCode::TooLarge,
+            RecordError::NotARecord(_) => FailureCode::Conflict,
+            RecordError::Contended(_) => FailureCode::TimedOut,
+        };
+        Self::new(code, error.to_string())
+    }
 }
 
 /// A map of named, independently updatable attributes, read from one item by merging all of its sibling versions.

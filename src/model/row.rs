@@ -32,7 +32,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::{BufMut, Bytes};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
-use quorate_protocol::wire::RANGE_ITEMS_MAX;
+use quorate_protocol::wire::{Failure, FailureCode, RANGE_ITEMS_MAX};
 use serde_json::{Value, json};
 
 use crate::json;
@@ -68,6 +68,19 @@ pub enum CellError {
     /// The text cannot be parsed as a timestamp.
     #[error("invalid timestamp {0:?}; use microseconds since 1970, or a time such as 2026-11-25T10:00:04Z")]
     InvalidTimestamp(String),
+}
+
+impl From<CellError> for Failure {
+    fn from(error: CellError) -> Self {
+        let code = match error {
+            CellError::KeyTooLong(_) => FailureCode::TooLarge,
+            CellError::InvalidFamily(_)
+            | CellError::InvalidVersions(_)
+            | CellError::TimestampNotAllowed
+            | CellError::InvalidTimestamp(_) => FailureCode::BadInput,
+        };
+        Self::new(code, error.to_string())
+    }
 }
 
 /// The timestamp of a cell in microseconds since the Unix epoch, as in Bigtable.

@@ -15,9 +15,9 @@ use axum::http::uri::Authority;
 use quorate_model::objects::{BucketName, NameError, ObjectError, ObjectName};
 use s3s::{S3Result, s3_error};
 
-use super::error::to_s3_error;
-use super::query::percent_decode;
-use super::request::S3Request;
+use crate::error::to_s3_error;
+use crate::query::percent_decode;
+use crate::request::S3Request;
 
 /// The remedy for a request that appears to be virtual-hosted, although its host name is not below `s3.domain`.
 pub(super) const ADDRESSING_HINT: &str =

@@ -17,8 +17,8 @@ use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::{S3Error, S3ErrorCode, S3Result, TrailingHeaders, dto, s3_error};
 
-use super::request::{BodyStream, header_text};
-use super::response::set_header;
+use crate::request::{BodyStream, header_text};
+use crate::response::set_header;
 
 pub(super) const ALGORITHM_HEADER: &str = "x-amz-checksum-algorithm";
 pub(super) const TYPE_HEADER: &str = "x-amz-checksum-type";

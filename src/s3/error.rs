@@ -6,7 +6,7 @@ use quorate_model::objects::{LabelError, NameError, ObjectCondition, ObjectError
 use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
 
-use super::error_xml;
+use crate::error_xml;
 
 /// Converts an object store error to the corresponding S3 error code and message.
 pub(super) fn to_s3_error(error: ObjectError<Failure>) -> S3Error {

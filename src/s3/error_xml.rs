@@ -8,10 +8,12 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
+use bytes::Bytes;
 use quick_xml::escape::partial_escape;
+use quorate_protocol::wire::{Failure, FailureCode};
 use s3s::{S3Error, S3ErrorCode};
 
-use super::xml::needs_reference;
+use crate::xml::needs_reference;
 
 /// The maximum number of characters in an element. Messages quote the request, and errors reserve no memory.
 const TEXT_CHARS_MAX: usize = 1200;
@@ -46,9 +48,14 @@ pub(super) fn error_response(error: &S3Error, path: &str, request_id: &str) -> R
     response
 }
 
-/// Builds the XML body for an error of the listener, which occurs before a request is parsed.
-pub(crate) fn encode_error(code: &str, message: &str) -> String {
-    encode(&[("Code", code), ("Message", message)])
+/// Builds the response for an error of the listener, which occurs before a request is parsed.
+pub(super) fn listener_error(failure: &Failure) -> Response<Bytes> {
+    let response = Response::builder().header(CONTENT_TYPE, "application/xml");
+    let (response, code) = match failure.code {
+        FailureCode::Overloaded => (response.status(StatusCode::TOO_MANY_REQUESTS).header(RETRY_AFTER, 1), "SlowDown"),
+        _ => (response.status(StatusCode::BAD_REQUEST), "InvalidRequest"),
+    };
+    response.body(encode(&[("Code", code), ("Message", &failure.message)]).into()).expect("the headers are valid")
 }
 
 fn encode(elements: &[(&str, &str)]) -> String {

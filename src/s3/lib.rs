@@ -11,6 +11,8 @@
 //! | `transfer` | Reserve memory for the bodies. |
 //! | `buckets`, `objects`, `lists`, `multipart` | Run the operation on `quorate_model::objects`. |
 //!
+//! `tasks` holds object GC and the other background tasks. They share [`S3Shared`] with the requests.
+//!
 //! The `s3s` crate verifies version 4 signatures, decodes signed bodies and defines the response documents. Its router
 //! and request parsers are not used, because they skip unknown subresources, XML elements and CDATA, and reject header
 //! values that AWS accepts. Its log output is always discarded, because it can contain valid signatures.
@@ -33,11 +35,16 @@ mod query;
 mod request;
 mod response;
 mod service;
+mod state;
+mod stats;
+mod tasks;
 mod tls;
 mod transfer;
 mod xml;
 
-pub(crate) use buckets::BucketConfigCache;
-pub(crate) use error_xml::encode_error;
-pub(crate) use service::router;
-pub(crate) use tls::listener;
+pub use state::S3Shared;
+pub use stats::ObjectStats;
+pub use tls::tls_source;
+
+#[cfg(test)]
+mod tests;

@@ -10,13 +10,13 @@ use s3s::dto::{
     ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
 };
 
-use super::buckets::owner;
-use super::checksum::Checksum;
-use super::error::{invalid_argument, to_s3_error};
-use super::objects::{NULL_VERSION, check_version_id};
-use super::query::{Query, parse_integer};
-use super::request::S3Request;
-use super::response::{self, to_i64, to_timestamp, url_encode};
+use crate::buckets::owner;
+use crate::checksum::Checksum;
+use crate::error::{invalid_argument, to_s3_error};
+use crate::objects::{NULL_VERSION, check_version_id};
+use crate::query::{Query, parse_integer};
+use crate::request::S3Request;
+use crate::response::{self, to_i64, to_timestamp, url_encode};
 
 /// The default and maximum number of entries in one page of a listing.
 const PAGE_SIZE_MAX: i32 = 1000;

@@ -9,14 +9,14 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use s3s::{S3Error, S3Result, s3_error};
 
-use super::address::{ADDRESSING_HINT, S3Address};
-use super::buckets::{acl, cors, lifecycle, policy, unconfigured};
-use super::checksum::validate_checksum_headers;
-use super::error::invalid_argument;
-use super::objects::COPY_SOURCE;
-use super::query::Query;
-use super::request::S3Request;
-use super::{buckets, lists, multipart, objects};
+use crate::address::{ADDRESSING_HINT, S3Address};
+use crate::buckets::{acl, cors, lifecycle, policy, unconfigured};
+use crate::checksum::validate_checksum_headers;
+use crate::error::invalid_argument;
+use crate::objects::COPY_SOURCE;
+use crate::query::Query;
+use crate::request::S3Request;
+use crate::{buckets, lists, multipart, objects};
 
 /// The grant that an S3 operation needs. A copy also needs `read` on the bucket of its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

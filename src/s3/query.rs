@@ -6,7 +6,7 @@ use std::str::FromStr;
 use percent_encoding::percent_decode_str;
 use s3s::{S3Result, s3_error};
 
-use super::error::invalid_argument;
+use crate::error::invalid_argument;
 
 /// The maximum number of parameters. A presigned URL has one for each metadata entry, and about ten others.
 const PARAMETERS_MAX: usize = 256;

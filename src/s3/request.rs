@@ -9,18 +9,18 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use quorate_config::server::S3Tls;
+use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{BucketName, ObjectName, ObjectStore};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 
-use super::address::{AddressingStyle, S3Address};
-use super::auth::S3Caller;
-use super::checksum::{BodyHasher, ExpectedChecksums};
-use super::error::{body_error, invalid_argument};
-use super::query::Query;
-use super::response::url_encode;
-use super::xml::XmlElement;
-use crate::api::item_store::NodeItemStore;
-use crate::state::NodeShared;
+use crate::address::{AddressingStyle, S3Address};
+use crate::auth::S3Caller;
+use crate::checksum::{BodyHasher, ExpectedChecksums};
+use crate::error::{body_error, invalid_argument};
+use crate::query::Query;
+use crate::response::url_encode;
+use crate::state::S3Shared;
+use crate::xml::XmlElement;
 
 /// The maximum size of an XML or JSON request body in bytes, enough to list 10,000 parts with checksums.
 pub(super) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
@@ -30,7 +30,7 @@ pub(super) type BodyStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// A request whose sender is authorized, and whose operation accepts all of its headers and parameters.
 pub(super) struct S3Request {
-    pub(super) shared: Arc<NodeShared>,
+    pub(super) shared: Arc<S3Shared>,
     pub(super) caller: S3Caller,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
     pub(super) presigned: Option<u128>,
@@ -52,7 +52,7 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
 impl S3Request {
     /// Returns an object store whose requests count against the quota of the caller.
     pub(super) fn objects(&self) -> ObjectStore<NodeItemStore> {
-        ObjectStore::new(NodeItemStore::for_client(self.shared.clone(), self.caller.identity()))
+        ObjectStore::new(self.shared.store(self.caller.identity()))
     }
 
     pub(super) fn bucket(&self) -> &BucketName {
@@ -80,12 +80,8 @@ impl S3Request {
 
     /// Returns the URL of the request's object, in the addressing style of the request.
     pub(super) fn object_url(&self) -> String {
-        let has_tls = self
-            .shared
-            .config
-            .s3
-            .as_ref()
-            .is_some_and(|config| matches!(config.tls, S3Tls::Node | S3Tls::Files { .. }));
+        let has_tls =
+            self.shared.config.as_ref().is_some_and(|config| matches!(config.tls, S3Tls::Node | S3Tls::Files { .. }));
         let scheme = if has_tls || self.header("x-forwarded-proto") == Some("https") { "https" } else { "http" };
         let (host, key) = (self.header(HOST).unwrap_or_default(), url_encode(self.key().as_str()));
         match self.address.style {

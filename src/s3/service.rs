@@ -5,30 +5,34 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use axum::body::HttpBody as _;
-use axum::extract::{Request, State};
+use axum::extract::Request;
+use axum::http::header::CONTENT_LENGTH;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
-use axum::{Extension, Router};
-use quorate_http::HttpPeer;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_frontend::system::wall_clock;
+use quorate_frontend::{HttpPeer, Router};
+use quorate_protocol::wire::Failure;
 use s3s::{S3Result, s3_error};
 
-use super::address::{HostNameGuard, S3Address};
-use super::auth::{self, S3Caller, SignatureVerifier};
-use super::buckets::cors::{self, CorsRequest};
-use super::error_xml::error_response;
-use super::operations::Operation;
-use super::query::Query;
-use super::request::S3Request;
-use super::response::{self, set_header};
-use super::transfer;
-use crate::state::NodeShared;
+use crate::address::{HostNameGuard, S3Address};
+use crate::auth::{self, S3Caller, SignatureVerifier};
+use crate::buckets::cors::{self, CorsRequest};
+use crate::error_xml::{error_response, listener_error};
+use crate::operations::Operation;
+use crate::query::Query;
+use crate::request::S3Request;
+use crate::response::{self, set_header};
+use crate::state::S3Shared;
+use crate::transfer;
 
 /// The path of the readiness check for load balancers. No bucket can have this name.
 const HEALTH_PATH: &str = "/_health";
 
 /// The state that all S3 requests of a node share.
 struct S3Service {
-    shared: Arc<NodeShared>,
+    shared: Arc<S3Shared>,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     verifier: SignatureVerifier,
     host_names: HostNameGuard,
@@ -43,23 +47,33 @@ struct RequestContext {
     cors: Option<CorsRequest>,
 }
 
-/// Returns the HTTP router that serves the S3 API. `is_ready` decides the status of the health path.
-pub(crate) fn router(shared: &Arc<NodeShared>, is_ready: impl Fn() -> bool + Send + Sync + 'static) -> Router {
-    Router::new().fallback(serve).with_state(Arc::new(S3Service {
-        shared: shared.clone(),
-        is_ready: Box::new(is_ready),
-        verifier: SignatureVerifier::new(shared),
-        host_names: HostNameGuard::default(),
-        next_request_id: AtomicU64::new(shared.clock.now().wall_time.as_millis() << 20),
-    }))
+impl S3Shared {
+    /// Returns the router that serves the S3 API. `is_ready` decides the status of the health path.
+    pub fn router(self: &Arc<Self>, is_ready: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<dyn Router> {
+        Arc::new(S3Service {
+            shared: self.clone(),
+            is_ready,
+            verifier: SignatureVerifier::new(self),
+            host_names: HostNameGuard::default(),
+            next_request_id: AtomicU64::new(wall_clock().as_millis() << 20),
+        })
+    }
 }
 
-async fn serve(
-    State(service): State<Arc<S3Service>>,
-    Extension(peer): Extension<HttpPeer>,
-    request: Request,
-) -> Response {
-    let (started, uri) = (Instant::now(), request.uri().clone());
+impl Router for S3Service {
+    fn route(self: Arc<Self>, peer: HttpPeer, request: Request) -> BoxFuture<'static, Response> {
+        Box::pin(serve(self, peer, request))
+    }
+
+    fn encode_error(&self, failure: Failure) -> Response<Bytes> {
+        listener_error(&failure)
+    }
+}
+
+async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Response {
+    let is_head = request.method() == Method::HEAD;
+    let started = Instant::now();
+    let uri = request.uri().clone();
     // SDKs log the request ID, which lets operators find the failure in the server log.
     let id = format!("{:016X}", service.next_request_id.fetch_add(1, Ordering::Relaxed));
     let mut context = RequestContext { route: "s3 (other)", cors: None };
@@ -75,7 +89,11 @@ async fn serve(
     }
     cors::add_vary(response.headers_mut());
     set_header(response.headers_mut(), "x-amz-request-id", id);
-    service.shared.http.record_route(context.route, response.status(), started.elapsed());
+    // In a response to HEAD, hyper omits the body, and would also omit a length of 0.
+    if is_head && let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    service.shared.backend.counters().record_route(context.route, response.status(), started.elapsed());
     response
 }
 
@@ -83,7 +101,7 @@ impl S3Service {
     async fn handle(&self, peer: &HttpPeer, mut request: Request, context: &mut RequestContext) -> S3Result<Response> {
         let method = request.method().clone();
         auth::join_repeated_headers(request.headers_mut());
-        let domain = self.shared.config.s3.as_ref().and_then(|config| config.domain.as_deref());
+        let domain = self.shared.config.as_ref().and_then(|config| config.domain.as_deref());
         let mut address = match S3Address::parse(domain, request.headers(), request.uri().path()) {
             Err(_) if request.uri().path() == HEALTH_PATH && matches!(method, Method::GET | Method::HEAD) => {
                 context.route = HEALTH_PATH;

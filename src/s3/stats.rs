@@ -4,11 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use quorate_http::RateLimitedLog;
+use quorate_frontend::RateLimitedLog;
 use quorate_model::objects::{BucketName, BucketUsage, GcStats, LifecycleStats};
 use quorate_protocol::types::Address;
 
-use crate::metrics::ObjectStats;
+/// A snapshot of the counters for S3 traffic and object garbage collection.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
+pub struct ObjectStats {
+    pub received_bytes: u64,
+    pub sent_bytes: u64,
+    pub transfer_bytes: u64,
+    pub gc_chunks: u64,
+    pub abandoned_uploads: u64,
+    pub expired: u64,
+    pub gc_failures: u64,
+    pub undecodable: u64,
+    pub usage: BTreeMap<BucketName, BucketUsage>,
+}
 
 /// Counters of S3 traffic and object garbage collection since the node started.
 #[derive(Debug, Default)]

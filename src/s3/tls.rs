@@ -1,12 +1,11 @@
 //! TLS for the S3 listener. Client certificates are not required, because requests are signed.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::server::{S3Config, S3Tls};
-use quorate_http::TlsSource;
+use quorate_frontend::TlsSource;
 use quorate_pki::tls::{no_client_auth_server_config, public_server_config};
 use quorate_pki::{ReloadableCredentials, TlsError};
 use tokio::sync::watch;
@@ -14,20 +13,13 @@ use tokio::sync::watch;
 /// The interval at which `s3.certificate` and `s3.key` are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the address and TLS configuration of the S3 listener, or `None` if it is disabled. Requires a Tokio runtime.
-pub(crate) fn listener(
-    config: Option<&S3Config>,
-    credentials: &ReloadableCredentials,
-) -> Result<Option<(SocketAddr, Option<TlsSource>)>, TlsError> {
-    if let Some(S3Config { listen, .. }) = config.filter(|config| config.exposes_plain_http()) {
+/// Returns a TLS configuration that follows certificate renewals, or `None` if TLS is off. Requires a Tokio runtime.
+pub fn tls_source(config: &S3Config, credentials: &ReloadableCredentials) -> Result<Option<TlsSource>, TlsError> {
+    if config.exposes_plain_http() {
+        let listen = config.listen;
         tracing::warn!(%listen, "serving the S3 API without TLS; the network can read and replay requests");
     }
-    config.map(|config| Ok((config.listen, tls(&config.tls, credentials)?))).transpose()
-}
-
-/// Returns a TLS configuration that follows certificate renewals, or `None` if TLS is off. Requires a Tokio runtime.
-fn tls(mode: &S3Tls, credentials: &ReloadableCredentials) -> Result<Option<TlsSource>, TlsError> {
-    match mode {
+    match &config.tls {
         S3Tls::Off => Ok(None),
         S3Tls::Node => {
             let (tls_tx, tls) = watch::channel(Arc::new(no_client_auth_server_config(&credentials.current())?));

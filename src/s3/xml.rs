@@ -11,7 +11,7 @@ use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
-use super::error_xml;
+use crate::error_xml;
 
 /// The maximum number of elements in a document: 10,000 parts with a number, an ETag and five checksums each.
 const ELEMENTS_MAX: usize = 80_001;
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn markup_in_an_etag_is_escaped() {
-        let result = s3s::dto::CopyPartResult { e_tag: Some(crate::s3::response::to_etag("<&")), ..Default::default() };
+        let result = s3s::dto::CopyPartResult { e_tag: Some(crate::response::to_etag("<&")), ..Default::default() };
         assert!(serialize(&result).contains(r#"<ETag>"&lt;&amp;"</ETag>"#));
     }
 

@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions, read_page};
 use quorate_protocol::types::{Address, BACKUPS_TABLE, Expiry, Strictness, WallTime};
 use quorate_protocol::wire::{BackupStatus, Failure, FailureCode, RangeRequest, RecordBackupRequest, WriteMode};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
 /// The key of all items. The sort key is the name of the repository.
@@ -75,7 +75,7 @@ impl BackupCache {
 
 /// Refreshes the node's cache until the node stops.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
-    let store = NodeItemStore::for_node_when_connected(shared.clone()).await;
+    let store = shared.item_store_when_connected().await;
     let mut delay = STARTUP_RETRY_DELAY;
     loop {
         match with_timeout(shared.backups.refresh(&store)).await {
@@ -90,7 +90,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
 pub(crate) async fn record(shared: &Arc<NodeShared>, request: RecordBackupRequest) -> Result<(), Failure> {
     request.validate()?;
     shared.require_view()?;
-    let store = NodeItemStore::for_node(shared.clone());
+    let store = shared.item_store();
     let RecordBackupRequest { repository, id, age } = request;
     let item = BackupItem { repository, id, started: subtract(store.now(), age), token: Bytes::new() };
     let value = serde_json::to_vec(&item).expect("a backup item is serializable");

@@ -68,7 +68,7 @@ pub enum NodeError {
     Bind(#[from] BindError),
     /// An HTTP or S3 listener cannot be started.
     #[error(transparent)]
-    Http(#[from] quorate_http::BindError),
+    Http(#[from] quorate_frontend::BindError),
     /// A thread or an async runtime cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),

@@ -16,10 +16,9 @@
 //! | `cluster` | Control RPCs, authorization, gossip, disk epochs and clock skew |
 //! | `access` | Enforcement of the access policy |
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
-//! | `api` | The backend of the HTTP and S3 APIs, their thread, and object garbage collection |
+//! | `api` | The backend of the front ends, and their thread |
 //! | [`audit`] | The audit log of administrative actions |
 //! | `backups` | The last verified backup of each repository |
-//! | `s3` | The S3 API |
 //! | [`metrics`] | Prometheus metrics |
 //! | `systemd` | `sd_notify` messages, health checks and the watchdog |
 //! | `state` | State that the threads of a node share |
@@ -38,7 +37,6 @@ mod limits;
 pub mod metrics;
 pub mod node;
 mod readiness;
-mod s3;
 mod shard;
 mod state;
 mod systemd;

@@ -6,25 +6,21 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_config::ServerConfig;
 use quorate_config::server::S3Config;
-use quorate_http::{ClientIdentity, HttpCounters};
-use quorate_model::item_store::Attempt;
-use quorate_model::objects::BucketName;
-use quorate_model::registers::RegisterSession;
+use quorate_frontend::HttpCounters;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::{ClusterMetadata, KeyHash, ReplicaRole, partition_of};
-use quorate_protocol::types::{Address, BootGeneration, ClusterId, DiskId, NodeId, TableKindError, TableName};
+use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
+use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Frame, GetRequest, Header, Hello, Kind, NodeDetails, NodeMoves, NodeStatsReply, NodeStatus,
-    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
+    Failure, FailureCode, Hello, NodeDetails, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy,
+    PeerStatus, PurgeSummary,
 };
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::access::AccessControl;
 use crate::audit::AuditLog;
@@ -33,15 +29,12 @@ use crate::clock::Clock;
 use crate::cluster::member_queries::MemberQueries;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
-use crate::limits::admission::{Admission, AdmissionPermit, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
-use crate::limits::transfers::TransferBudget;
-use crate::metrics::objects::ObjectCounters;
+use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::DiskSpaceMonitor;
 use crate::readiness::Readiness;
-use crate::s3::BucketConfigCache;
-use crate::shard::inbox::{Inbox, ReplyTo, ShardInput};
+use crate::shard::inbox::{Inbox, ShardInput};
 use crate::shard::reachability::Reachability;
 use crate::shard::status::ShardReport;
 
@@ -93,8 +86,6 @@ pub(crate) struct NodeShared {
     pub(crate) readiness: Readiness,
     /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
-    /// The memory budget of S3 transfers.
-    pub(crate) transfers: TransferBudget,
     /// The access policy in effect.
     pub(crate) access: Arc<AccessControl>,
     /// The number of other members whose access policy this node has merged, counted until it is synchronized.
@@ -103,8 +94,6 @@ pub(crate) struct NodeShared {
     pub(crate) peer_clocks: PeerClocks,
     /// The unanswered requests of the web console to other members.
     pub(crate) member_queries: MemberQueries,
-    /// The write IDs for this node's own writes to linearizable items.
-    pub(crate) register_session: RegisterSession,
     /// Memory budgets for client streams, which cover unread replies and partially received frames.
     pub(crate) budgets: SessionBudgets,
     /// The monitor of free space on the data directory's file system.
@@ -121,14 +110,8 @@ pub(crate) struct NodeShared {
     pub(crate) backups: BackupCache,
     /// The sampler of the process's resource usage.
     pub(crate) process: ProcessSampler,
-    /// Request counters of the HTTP API.
+    /// Request counters of the front ends.
     pub(crate) http: HttpCounters,
-    /// Counters of object transfers and object garbage collection.
-    pub(crate) objects: ObjectCounters,
-    /// The bucket configurations that the S3 API has used recently.
-    pub(crate) bucket_configs: BucketConfigCache,
-    /// The bucket whose lifecycle rules were last changed through this node.
-    pub(crate) lifecycle_changed: watch::Sender<Option<BucketName>>,
     view: RwLock<Option<Arc<View>>>,
     /// The full cluster metadata from which `view` is derived.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
@@ -152,8 +135,6 @@ impl NodeShared {
     ) -> Self {
         let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
-        let http = HttpCounters::default();
-        let transfer_bytes = config.s3.as_ref().map_or(0, |s3| s3.transfer_memory.as_bytes());
         Self {
             commit,
             config,
@@ -172,7 +153,6 @@ impl NodeShared {
             merged_policies: AtomicUsize::new(0),
             peer_clocks: PeerClocks::default(),
             member_queries: MemberQueries::default(),
-            register_session: RegisterSession::default(),
             budgets: SessionBudgets {
                 replies: MemoryBudget::new(REPLY_BYTES_MAX),
                 partial_frames: MemoryBudget::new(PARTIAL_FRAME_BYTES_MAX),
@@ -184,14 +164,7 @@ impl NodeShared {
             audit: AuditLog::default(),
             backups: BackupCache::default(),
             process: ProcessSampler::default(),
-            transfers: TransferBudget::new(
-                usize::try_from(transfer_bytes).unwrap_or(usize::MAX),
-                http.rejected().clone(),
-            ),
-            http,
-            objects: ObjectCounters::default(),
-            bucket_configs: BucketConfigCache::default(),
-            lifecycle_changed: watch::Sender::new(None),
+            http: HttpCounters::default(),
             view: RwLock::new(None),
             metadata: RwLock::new(None),
             verification: Mutex::new(Verification::Verified),
@@ -372,74 +345,6 @@ impl NodeShared {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
             Failure::new(FailureCode::Uninitialized, text)
         })
-    }
-
-    /// Admits a client request, passes it to a local shard as if it had arrived over QUIC, and returns the reply.
-    pub(crate) async fn call(
-        &self,
-        client: &ClientIdentity,
-        request: (Kind, Bytes),
-        attempt: Attempt,
-        timeout: Duration,
-    ) -> Result<Frame, Failure> {
-        let permit = self.admission.for_http_client(client).admit(request.1.len())?;
-        self.call_with(permit, request, attempt, timeout, TableName::require_directly_writable).await
-    }
-
-    /// Passes a request that has already cleared admission control to a local shard, with permission to write to the
-    /// internal tables of data models such as the object store.
-    pub(crate) async fn call_as_model(
-        &self,
-        permit: AdmissionPermit,
-        request: (Kind, Bytes),
-        attempt: Attempt,
-        timeout: Duration,
-    ) -> Result<Frame, Failure> {
-        self.call_with(permit, request, attempt, timeout, |_| Ok(())).await
-    }
-
-    async fn call_with(
-        &self,
-        permit: AdmissionPermit,
-        (kind, body): (Kind, Bytes),
-        attempt: Attempt,
-        timeout: Duration,
-        validate_write: fn(&TableName) -> Result<(), TableKindError>,
-    ) -> Result<Frame, Failure> {
-        let view = self.require_view()?;
-        let address = address_of(kind, &body);
-        if kind.is_write()
-            && let Some(address) = &address
-        {
-            validate_write(address.table()).map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
-        }
-        // Shards forward misrouted requests and reject malformed ones.
-        let partition = match address {
-            Some(address) => Some(partition_of(
-                KeyHash::of(&address, view.layout.parameters().hash_seed),
-                view.layout.partition_bits(),
-            )),
-            None if kind == Kind::Scan => ScanRequest::decode(body.clone()).ok().map(|scan| scan.partition),
-            None => None,
-        };
-        let shard = partition.map_or(0, |partition| partition.as_index() % self.inboxes.len());
-        let inbox = self.inboxes.get(shard).or(self.inboxes.first()).expect("a node has at least one shard");
-        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        let frame = Frame::new(attempt.mark(Header::new(kind, 0, timeout_ms, view.layout.id()).as_unrouted()), body);
-        let (tx, rx) = oneshot::channel();
-        let (reply_to, arrived) = (ReplyTo::Local(tx, permit), self.clock.now().instant);
-        inbox.push_batched(ShardInput::Request { reply_to, frame, arrived }).await;
-        match tokio::time::timeout(timeout + TIMEOUT_SLACK, rx).await {
-            Ok(Ok(frame)) => Ok(frame),
-            Ok(Err(_)) if kind == Kind::Update => {
-                Err(Failure::new(FailureCode::OutcomeUnknown, "this node shut down while the write was in progress"))
-            }
-            Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node")),
-            Err(_) => Err(Failure::new(
-                FailureCode::TimedOut,
-                format!("the shard did not reply within {} ms; a write may still take effect", timeout.as_millis()),
-            )),
-        }
     }
 
     /// Returns the total number of requests and replies rejected because of overload.
@@ -631,20 +536,5 @@ pub(crate) const fn role_name(role: ReplicaRole) -> &'static str {
         ReplicaRole::Learner => "learner",
         ReplicaRole::Leaving => "leaving",
         ReplicaRole::NotOwner => "not_owner",
-    }
-}
-
-/// Extra time to wait for a shard after a request's deadline. Shards enforce deadlines themselves, so this only matters
-/// if a shard is stuck.
-const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
-
-/// Returns the address in a request, or `None` if the request has none or is malformed.
-fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
-    match kind {
-        Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
-        Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
-        _ => None,
     }
 }

@@ -22,23 +22,23 @@ pub enum BindError {
     Listen { address: SocketAddr, field: &'static str, source: io::Error },
     /// Another process is listening on the Unix socket.
     #[error(
-        "cannot start the HTTP listener: socket {0} is in use; stop the other process or change http.data.socket",
+        "cannot start the HTTP listener: socket {0} is in use; stop the other process or change {field}",
         path.display()
     )]
-    SocketInUse { path: PathBuf },
+    SocketInUse { path: PathBuf, field: &'static str },
     /// The socket path is occupied by a file that is not a socket.
     #[error(
-        "cannot start the HTTP listener: {0} already exists and is not a socket; move it or change http.data.socket",
+        "cannot start the HTTP listener: {0} already exists and is not a socket; move it or change {field}",
         path.display()
     )]
-    NotASocket { path: PathBuf },
+    NotASocket { path: PathBuf, field: &'static str },
     /// The path is too long for a Unix socket.
     #[error(
         "cannot start the HTTP listener: the socket path {} has {bytes} bytes; the limit is {limit}; choose a \
-         shorter http.data.socket",
+         shorter {field}",
         path.display()
     )]
-    SocketPathTooLong { path: PathBuf, bytes: usize, limit: usize },
+    SocketPathTooLong { path: PathBuf, bytes: usize, limit: usize, field: &'static str },
     /// Creating the Unix socket failed with an I/O error.
     #[error(
         "cannot start the HTTP listener: failed to create the socket {}: {source}; its directory must exist and be \

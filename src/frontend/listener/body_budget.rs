@@ -18,12 +18,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_protocol::wire::{Failure, FailureCode};
 use tokio::select;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
-use crate::error::{ApiError, ErrorCode};
 use crate::identity::ClientIdentity;
 
 /// The minimum rate at which a client must send an HTTP request body: half the upstream bandwidth of the slowest
@@ -41,7 +41,7 @@ const _: () = assert!(STALL_GRACE.as_millis() * 2 < ADMISSION_TIMEOUT.as_millis(
 
 /// The node-wide memory budget and admission queue for HTTP request bodies. Clones share their state.
 #[derive(Debug, Clone)]
-pub(crate) struct BodyBudget {
+pub struct BodyBudget {
     memory: HttpMemoryBudget,
     queue: Arc<Mutex<UploadQueue>>,
     timeout: Duration,
@@ -147,12 +147,13 @@ pub(crate) struct Reservation {
 impl BodyBudget {
     /// Creates the limiter that grants `memory` to HTTP request bodies. A body may take `body_timeout` longer than its
     /// transfer time at the minimum upload rate.
-    pub(crate) fn new(memory: HttpMemoryBudget, body_timeout: Duration) -> Self {
+    #[must_use]
+    pub fn new(memory: HttpMemoryBudget, body_timeout: Duration) -> Self {
         Self { memory, queue: Arc::default(), timeout: body_timeout }
     }
 
     /// Waits until `bytes` of memory are reserved for a body. Fails with `Overloaded` after `ADMISSION_TIMEOUT`.
-    pub(crate) async fn admit(&self, client: &ClientIdentity, bytes: usize) -> Result<Upload, ApiError> {
+    pub(crate) async fn admit(&self, client: &ClientIdentity, bytes: usize) -> Result<Upload, Failure> {
         let reservation = self.enqueue(client, bytes);
         let deadline = Instant::now() + ADMISSION_TIMEOUT;
         while !self.try_admit(reservation.id) {
@@ -193,11 +194,11 @@ impl BodyBudget {
 }
 
 impl Upload {
-    /// Awaits `future`, or fails with `BodyTimedOut` if the upload is evicted or reaches its deadline first.
-    pub(crate) async fn run<T>(&self, future: impl Future<Output = T>) -> Result<T, ApiError> {
+    /// Awaits `future`, or fails with `TimedOut` if the upload is evicted or reaches its deadline first.
+    pub(crate) async fn run<T>(&self, future: impl Future<Output = T>) -> Result<T, Failure> {
         let timed_out = |what: String| {
             let text = format!("the request body {what}; nothing was written; retry with a faster upload");
-            Err(ApiError::new(ErrorCode::BodyTimedOut, text))
+            Err(Failure::new(FailureCode::TimedOut, text))
         };
         select! {
             biased;
@@ -252,8 +253,6 @@ pub(super) fn transfer_time(bytes: usize) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::wire::FailureCode;
-
     use super::*;
 
     const LONG: Duration = Duration::from_secs(60);
@@ -272,7 +271,7 @@ mod tests {
         let task = tokio::spawn(async move { stopped.run(std::future::pending::<()>()).await });
         let other = body_budget.admit(&CLIENT_A, 50).await.unwrap();
         let error = task.await.unwrap().unwrap_err();
-        assert!(error.code == ErrorCode::BodyTimedOut && error.message.contains("other requests waited"), "{error:?}");
+        assert!(error.code == FailureCode::TimedOut && error.message.contains("other requests waited"), "{error:?}");
         drop(other.finish(50));
         assert_eq!(body_budget.free(), 100);
     }
@@ -290,7 +289,7 @@ mod tests {
         });
         let started = Instant::now();
         let error = body_budget.admit(&CLIENT_A, 600_000).await.unwrap_err();
-        assert_eq!(error.code, ErrorCode::Failed(FailureCode::Overloaded));
+        assert_eq!(error.code, FailureCode::Overloaded);
         assert!(started.elapsed() < ADMISSION_TIMEOUT * 2, "{:?}", started.elapsed());
         assert!(!task.is_finished(), "the progressing upload was evicted");
         // Another client is within its quota. Admitting it must not evict the larger upload, which is on time.
@@ -312,7 +311,7 @@ mod tests {
                 Err(error) => break error,
             }
         };
-        assert!(error.code == ErrorCode::BodyTimedOut && error.message.contains("within 100ms"), "{error:?}");
+        assert!(error.code == FailureCode::TimedOut && error.message.contains("within 100ms"), "{error:?}");
     }
 
     #[tokio::test]
@@ -327,7 +326,7 @@ mod tests {
         tokio::time::sleep(POLL_INTERVAL).await;
         drop(reservation);
         let small = small.await.unwrap().unwrap().finish(60);
-        assert_eq!(large.await.unwrap().unwrap_err().code, ErrorCode::Failed(FailureCode::Overloaded));
+        assert_eq!(large.await.unwrap().unwrap_err().code, FailureCode::Overloaded);
         drop(small);
         assert_eq!((body_budget.free(), body_budget.lock().waiting.values().flatten().count()), (100, 0));
     }

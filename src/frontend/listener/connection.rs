@@ -30,120 +30,80 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{CONNECTION, HeaderValue};
 use axum::response::Response;
+use bytes::Bytes;
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use quorate_model::registers::RegisterSession;
 use quorate_pki::{CertTime, Validity, chain_identity};
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_transport::session_lifetime::SESSION_AGE_MAX;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::select;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tower::{Service, ServiceExt};
 
 use super::activity::{ConnectionActivity, TrackedRequestBody};
-use super::body_budget::{BodyBudget, transfer_time};
+use super::body_budget::transfer_time;
 use super::connection_limit::ConnectionLimit;
 use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
-use super::memory_budget::{HttpMemoryBudget, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
-use super::rejection::{ErrorFormat, encode_error_response};
+use super::memory_budget::HttpMemoryBudget;
 use super::unix_socket::SocketFile;
 use super::write_timeout::WriteTimeoutStream;
-use super::{BoundListener, BoundSocket, Listeners};
-use crate::console::ConsoleState;
-use crate::error::ApiError;
+use super::{BoundSocket, ListenerOptions, Router, Service, SocketKind, TlsSource};
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
-use crate::log_limit::RateLimitedLog;
-use crate::router;
-use crate::state::AppState;
-use crate::{Backend, ClientIdentity, HttpPeer, HttpTimeouts, TlsSource};
+use crate::{ClientIdentity, HttpPeer, HttpTimeouts, RateLimitedLog};
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest time for which a closing connection waits for more data to discard.
-pub(crate) const LINGER: Duration = Duration::from_secs(2);
-/// The most data that a closing connection discards: the 5 GiB that S3 clients send in one request, and their framing.
+pub const LINGER: Duration = Duration::from_secs(2);
+/// The most data that a closing connection discards: the largest upload, which has 5 GiB, and its framing.
 const LINGER_BYTES_MAX: u64 = 6 << 30;
 /// The most unsent data in a socket; data in flight does not count. By default, Linux accepts megabytes and reports the
 /// socket as writable only after a third of them is sent, so a slow reader would look stalled.
 const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 
-impl Listeners {
-    /// Serves connections on the current tokio runtime until `stop` becomes true or its sender is dropped.
+/// A [`Service`] with its part of the node's limits, ready to be served.
+pub struct Listener {
+    socket: BoundSocket,
+    cx: ListenerContext,
+}
+
+impl Listener {
+    /// Creates the listeners of a node, in the order of `services`. They share the connection limit and the memory for
+    /// request headers, even if they run on different threads.
+    #[must_use]
+    pub fn for_services(services: Vec<Service>, options: &ListenerOptions) -> Vec<Self> {
+        let header_memory = HttpMemoryBudget::new(HEADER_BYTES_TOTAL_MAX, options.rejected.clone());
+        let connections_max = (options.connections_max / services.len().max(1)).clamp(1, CONNECTIONS_MAX);
+        let context = |router| ListenerContext {
+            router,
+            connections_max,
+            timeouts: options.timeouts,
+            header_memory: header_memory.clone(),
+            logs: Arc::default(),
+            draining: options.draining.clone(),
+            stop: options.stop.clone(),
+        };
+        services.into_iter().map(|Service { socket, router }| Self { socket, cx: context(router) }).collect()
+    }
+
+    /// Serves connections on the current tokio runtime until [`ListenerOptions::stop`] is signaled.
     ///
-    /// Requests in progress then have [`HttpTimeouts::shutdown`] to finish. Returns the number of connections that had
-    /// to be aborted.
+    /// Requests in progress then have [`HttpTimeouts::shutdown`] to finish. The task returns the number of connections
+    /// that had to be aborted.
     ///
     /// # Errors
-    /// Fails if the sockets cannot be registered with the runtime, which must have I/O and time enabled.
-    pub async fn serve<D: Backend>(self, backend: D, stop: watch::Receiver<bool>) -> io::Result<usize> {
-        let rejected = backend.counters().rejected();
-        let body_budget =
-            BodyBudget::new(HttpMemoryBudget::new(VALUE_BYTES_TOTAL_MAX, rejected.clone()), self.timeouts.body);
-        let reply_memory = HttpMemoryBudget::new(REPLY_BYTES_TOTAL_MAX, rejected.clone());
-        let header_memory = HttpMemoryBudget::new(HEADER_BYTES_TOTAL_MAX, rejected.clone());
-        let listener_count = self.http.len() + usize::from(self.s3.is_some());
-        let connections_max = (self.connections_max / listener_count.max(1)).clamp(1, CONNECTIONS_MAX);
-        let mut loops = JoinSet::new();
-        for BoundListener { socket, origin, kind } in self.http {
-            let state = AppState {
-                console: ConsoleState::default(),
-                register_session: RegisterSession::default(),
-                backend: backend.clone(),
-                origin,
-                kind,
-                request_timeout: self.request_timeout,
-                body_budget: body_budget.clone(),
-                reply_memory: reply_memory.clone(),
-            };
-            let acceptor = Acceptor::from_socket(socket)?;
-            let (state, stop) = (Arc::new(state), stop.clone());
-            let router = tower::service_fn(move |request| {
-                let state = state.clone();
-                async move { Ok(router::handle(state, request).await) }
-            });
-            let (timeouts, header_memory) = (self.timeouts, header_memory.clone());
-            let format = ErrorFormat::Json;
-            let cx = ListenerContext {
-                router,
-                format,
-                connections_max,
-                timeouts,
-                header_memory,
-                logs: Arc::default(),
-                draining: self.draining.clone(),
-                stop,
-            };
-            loops.spawn(cx.accept_loop(acceptor));
-        }
-        if let Some(socket) = self.s3 {
-            let (acceptor, router, timeouts) = (Acceptor::from_socket(socket)?, self.s3_router, self.timeouts);
-            let format = self.s3_error_format;
-            let cx = ListenerContext {
-                router,
-                format,
-                connections_max,
-                timeouts,
-                header_memory,
-                logs: Arc::default(),
-                draining: self.draining.clone(),
-                stop,
-            };
-            loops.spawn(cx.accept_loop(acceptor));
-        }
-        let mut aborted = 0;
-        while let Some(result) = loops.join_next().await {
-            aborted += result.map_err(io::Error::other)?;
-        }
-        Ok(aborted)
+    /// Fails if the socket cannot be registered with the runtime, which must have I/O and time enabled.
+    pub fn spawn(self) -> io::Result<JoinHandle<usize>> {
+        Ok(tokio::spawn(self.cx.accept_loop(Acceptor::from_socket(self.socket)?)))
     }
 }
 
@@ -156,12 +116,10 @@ enum Acceptor {
 
 impl Acceptor {
     fn from_socket(socket: BoundSocket) -> io::Result<Self> {
-        Ok(match socket {
-            BoundSocket::Tcp(listener) => Self::Tcp(TcpListener::from_std(listener)?),
-            BoundSocket::Unix(listener, file) => {
-                Self::Unix { listener: UnixListener::from_std(listener)?, _file: file }
-            }
-            BoundSocket::Tls(listener, tls) => Self::Tls(TcpListener::from_std(listener)?, tls),
+        Ok(match socket.0 {
+            SocketKind::Tcp(listener, None) => Self::Tcp(TcpListener::from_std(listener)?),
+            SocketKind::Unix(listener, file) => Self::Unix { listener: UnixListener::from_std(listener)?, _file: file },
+            SocketKind::Tcp(listener, Some(tls)) => Self::Tls(TcpListener::from_std(listener)?, tls),
         })
     }
 
@@ -222,9 +180,8 @@ fn connection_deadline(chain: Option<&[CertificateDer<'_>]>) -> Instant {
 
 /// The router, limits and shutdown signal shared by all connections of one listener.
 #[derive(Clone)]
-struct ListenerContext<S> {
-    router: S,
-    format: ErrorFormat,
+struct ListenerContext {
+    router: Arc<dyn Router>,
     /// The maximum number of open connections of this listener.
     connections_max: usize,
     timeouts: HttpTimeouts,
@@ -241,15 +198,7 @@ struct ListenerLogs {
     handshake_failed: RateLimitedLog,
 }
 
-impl<S> ListenerContext<S>
-where
-    S: Service<hyper::Request<Body>, Response = Response, Error = Infallible, Future: Send>
-        + Clone
-        + Send
-        + Sync
-        + Unpin
-        + 'static,
-{
+impl ListenerContext {
     /// Accepts connections until shutdown, then drains them. Returns the number of connections that were aborted.
     async fn accept_loop(self, acceptor: Acceptor) -> usize {
         let limit = ConnectionLimit::new(self.connections_max);
@@ -306,31 +255,27 @@ where
     }
 
     async fn handle_connection(self, stream: AcceptedStream, activity: Arc<ConnectionActivity>) {
+        let peer = |identity| HttpPeer { identity, activity };
         match stream {
             AcceptedStream::Tcp(stream, remote) => {
                 configure_socket(&stream);
-                self.serve_http(stream, (ClientIdentity::from_ip(remote), activity), ConnectionLifetime::Unbounded)
-                    .await;
+                self.serve_http(stream, peer(ClientIdentity::from_ip(remote)), ConnectionLifetime::Unbounded).await;
             }
             AcceptedStream::Unix(stream) => match stream.peer_cred() {
-                Ok(peer) => {
-                    self.serve_http(
-                        stream,
-                        (ClientIdentity::UnixUser(peer.uid()), activity),
-                        ConnectionLifetime::Unbounded,
-                    )
-                    .await;
+                Ok(user) => {
+                    let client = ClientIdentity::UnixUser(user.uid());
+                    self.serve_http(stream, peer(client), ConnectionLifetime::Unbounded).await;
                 }
                 Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
             AcceptedStream::Tls(stream, remote, acceptor, reloads) => {
                 configure_socket(&stream);
                 let handshake =
-                    timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, self.format)).await;
+                    timeout(self.timeouts.first_request, tls_handshake(stream, &acceptor, &*self.router)).await;
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                     Ok(stream) if stream.get_ref().1.peer_certificates().is_none() => {
                         let client = ClientIdentity::from_ip(remote);
-                        self.serve_http(stream, (client, activity), ConnectionLifetime::Unbounded).await;
+                        self.serve_http(stream, peer(client), ConnectionLifetime::Unbounded).await;
                     }
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
                         Ok(identity) => {
@@ -339,7 +284,7 @@ where
                             let client = ClientIdentity::Principal(identity.role);
                             self.serve_http(
                                 stream,
-                                (client, activity),
+                                peer(client),
                                 ConnectionLifetime::ClientCert { expires_at, reloads },
                             )
                             .await;
@@ -348,7 +293,7 @@ where
                     },
                     Err(error) => {
                         if let Some(times) = self.logs.handshake_failed.record() {
-                            tracing::info!(%error, times, "TLS handshake failed on an HTTP or S3 listener");
+                            tracing::info!(%error, times, "TLS handshake failed on an HTTP listener");
                         }
                     }
                 }
@@ -357,32 +302,25 @@ where
     }
 
     /// Serves requests on one connection until either side closes it.
-    async fn serve_http<T>(
-        mut self,
-        stream: T,
-        (client, activity): (ClientIdentity, Arc<ConnectionActivity>),
-        mut lifetime: ConnectionLifetime,
-    ) where
+    async fn serve_http<T>(mut self, stream: T, peer: HttpPeer, mut lifetime: ConnectionLifetime)
+    where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let router = self.router;
-        let (service_activity, service_client) = (activity.clone(), client.clone());
+        let activity = peer.activity.clone();
+        let stream = WriteTimeoutStream::new(stream, activity.clone(), self.timeouts.write_stall);
+        let stream = HeaderBudgetStream::new(stream, peer.clone(), self.header_memory);
+        let router = self.router.clone();
         let service = service_fn(move |request: hyper::Request<Incoming>| {
-            let (router, activity) = (router.clone(), service_activity.clone());
-            let mut request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone())));
-            request.extensions_mut().insert(HttpPeer { identity: service_client.clone(), activity: activity.clone() });
+            let activity = peer.activity.clone();
+            let request = request.map(|body| Body::new(TrackedRequestBody::new(body, activity.clone())));
             let is_draining = self.draining.load(Ordering::Relaxed);
-            Box::pin(async move {
-                router.oneshot(request).await.map(|mut response| {
-                    if is_draining {
-                        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-                    }
-                    activity.on_response(response)
-                })
+            router.clone().route(peer.clone(), request).map(move |mut response| {
+                if is_draining {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(activity.on_response(response))
             })
         });
-        let stream = WriteTimeoutStream::new(stream, activity.clone(), self.timeouts.write_stall);
-        let stream = HeaderBudgetStream::new(stream, (client, activity.clone()), self.header_memory);
         let io = TokioIo::new(stream);
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -410,7 +348,7 @@ where
         let (stream, rejection) = connection.into_parts().io.into_inner().into_parts();
         // An idle connection must not delay the shutdown.
         let linger = ended_by_itself || activity.closes_after_response();
-        close_stream(stream, rejection, self.format, linger).await;
+        close_stream(stream, rejection.map(|failure| self.router.encode_error(failure)), linger).await;
     }
 }
 
@@ -426,13 +364,13 @@ fn configure_socket(stream: &tokio::net::TcpStream) {
 async fn tls_handshake(
     stream: tokio::net::TcpStream,
     acceptor: &TlsAcceptor,
-    format: ErrorFormat,
+    router: &dyn Router,
 ) -> io::Result<TlsStream<tokio::net::TcpStream>> {
     // An HTTP method starts with an uppercase letter, whereas TLS starts with a record type.
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0].is_ascii_uppercase() {
         let text = "this port requires TLS; use https:// instead of http://";
-        close_stream(stream, Some(ApiError::failed(FailureCode::BadInput, text)), format, true).await;
+        close_stream(stream, Some(router.encode_error(Failure::new(FailureCode::BadInput, text))), true).await;
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent plain HTTP to a TLS port"));
     }
     acceptor.accept(stream).await
@@ -440,14 +378,14 @@ async fn tls_handshake(
 
 /// Sends `rejection`, if any, and shuts the stream down. With `linger`, then discards input until the client closes, so
 /// that a reset cannot destroy the response.
-async fn close_stream<T>(mut stream: T, rejection: Option<ApiError>, format: ErrorFormat, linger: bool)
+async fn close_stream<T>(mut stream: T, rejection: Option<Response<Bytes>>, linger: bool)
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
     let closing = async {
         if let Some(rejection) = rejection {
             // If this write fails, there is no other way to reach the client.
-            drop(stream.write_all(&encode_error_response(rejection, format)).await);
+            drop(stream.write_all(&encode_rejection(&rejection)).await);
         }
         stream.shutdown().await
     };
@@ -459,6 +397,23 @@ where
     while let Ok(Ok(bytes @ 1..)) = timeout_at(deadline, input.read(&mut discarded)).await {
         deadline = (deadline + transfer_time(bytes)).min(Instant::now() + LINGER);
     }
+}
+
+/// Encodes the last response of a connection that hyper does not serve.
+fn encode_rejection(response: &Response<Bytes>) -> Vec<u8> {
+    let mut encoded = format!(
+        "HTTP/1.1 {}\r\ncontent-length: {}\r\nconnection: close\r\ncache-control: no-store\r\n\
+         x-content-type-options: nosniff\r\n",
+        response.status(),
+        response.body().len()
+    )
+    .into_bytes();
+    for (name, value) in response.headers() {
+        encoded.extend_from_slice(&[name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+    }
+    encoded.extend_from_slice(b"\r\n");
+    encoded.extend_from_slice(response.body());
+    encoded
 }
 
 /// Resolves when shutdown is requested or the sender of the signal is dropped.

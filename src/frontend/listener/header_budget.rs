@@ -14,12 +14,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use quorate_protocol::wire::Failure;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::activity::ConnectionActivity;
 use super::memory_budget::{HttpMemoryBudget, MemoryCharge};
-use crate::error::ApiError;
-use crate::identity::ClientIdentity;
+use crate::identity::{ClientIdentity, HttpPeer};
 use crate::limits::BUFFER_BYTES_MAX;
 
 /// The memory budget for large HTTP request headers across all connections, in bytes. It is enough for 128 requests
@@ -42,20 +42,16 @@ pub(crate) struct HeaderBudgetStream<T> {
     client: ClientIdentity,
     memory: HttpMemoryBudget,
     charge: Option<MemoryCharge>,
-    rejection: Option<ApiError>,
+    rejection: Option<Failure>,
 }
 
 impl<T> HeaderBudgetStream<T> {
-    pub(crate) fn new(
-        stream: T,
-        (client, activity): (ClientIdentity, Arc<ConnectionActivity>),
-        memory: HttpMemoryBudget,
-    ) -> Self {
-        Self { stream, activity, client, memory, charge: None, rejection: None }
+    pub(crate) fn new(stream: T, peer: HttpPeer, memory: HttpMemoryBudget) -> Self {
+        Self { stream, activity: peer.activity, client: peer.identity, memory, charge: None, rejection: None }
     }
 
     /// Returns the inner stream and, if the header budget was exhausted, the error to send to the client.
-    pub(crate) fn into_parts(self) -> (T, Option<ApiError>) {
+    pub(crate) fn into_parts(self) -> (T, Option<Failure>) {
         (self.stream, self.rejection)
     }
 

@@ -12,10 +12,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::{FRAME_BYTES_MAX, VALUE_BYTES_MAX};
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 
-use crate::error::ApiError;
 use crate::identity::ClientIdentity;
 
 /// The memory budget for request bodies, in bytes. It fits 64 values at the default size limit, or 8 at the highest.
@@ -60,7 +59,7 @@ impl HttpMemoryBudget {
     }
 
     /// Charges `bytes` to `client`, or fails immediately with `Overloaded` if the client's quota is exhausted.
-    pub(crate) fn charge(&self, client: &ClientIdentity, bytes: usize) -> Result<MemoryCharge, ApiError> {
+    pub fn charge(&self, client: &ClientIdentity, bytes: usize) -> Result<MemoryCharge, Failure> {
         self.try_charge(client, bytes).ok_or_else(|| self.reject(client))
     }
 
@@ -97,7 +96,7 @@ impl HttpMemoryBudget {
     }
 
     /// Counts a rejection and returns the `Overloaded` error for `client`.
-    pub(crate) fn reject(&self, client: &ClientIdentity) -> ApiError {
+    pub(crate) fn reject(&self, client: &ClientIdentity) -> Failure {
         self.record_rejected();
         let (client_used, used) = (self.used_by(client), self.0.used.load(Ordering::Relaxed));
         let text = format!(
@@ -105,7 +104,7 @@ impl HttpMemoryBudget {
              client may use at most as much as remains free; retry with fewer or smaller concurrent requests",
             self.0.total
         );
-        ApiError::failed(FailureCode::Overloaded, text)
+        Failure::new(FailureCode::Overloaded, text)
     }
 
     /// Counts a request that was rejected or evicted for lack of memory.
@@ -140,7 +139,7 @@ impl MemoryCharge {
     }
 
     /// Adds another memory reservation to this one. Both must belong to the same budget and client.
-    pub(crate) fn merge(&mut self, mut other: Self) {
+    pub fn merge(&mut self, mut other: Self) {
         debug_assert!(Arc::ptr_eq(&self.client_used, &other.client_used), "charges must have the same client");
         self.bytes += std::mem::take(&mut other.bytes);
     }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use super::bind_error::BindError;
 
 /// The file mode of the Unix socket, which lets its owner and group connect.
-pub const SOCKET_MODE: u32 = 0o660;
+const SOCKET_MODE: u32 = 0o660;
 
 /// The maximum length of the socket path in bytes. The system limit is 107, but the temporary name can be a few bytes
 /// longer than the final one.
@@ -28,13 +28,13 @@ pub(crate) struct SocketFile {
 
 impl SocketFile {
     /// Binds a Unix listener at `path`, replacing a stale socket if there is one.
-    pub(crate) fn bind(path: &Path) -> Result<(UnixListener, Self), BindError> {
+    pub(crate) fn bind(path: &Path, field: &'static str) -> Result<(UnixListener, Self), BindError> {
         let failed = |source| BindError::Socket { path: path.to_owned(), source };
         let bytes = path.as_os_str().len();
         if bytes > PATH_BYTES_MAX {
-            return Err(BindError::SocketPathTooLong { path: path.to_owned(), bytes, limit: PATH_BYTES_MAX });
+            return Err(BindError::SocketPathTooLong { path: path.to_owned(), bytes, limit: PATH_BYTES_MAX, field });
         }
-        check_unoccupied(path)?;
+        check_unoccupied(path, field)?;
         let temp_path = temp_path_for(path);
         // An earlier process with the same PID may have died before the rename.
         if temp_path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
@@ -68,13 +68,13 @@ fn temp_path_for(path: &Path) -> PathBuf {
 }
 
 /// Fails if `path` is a socket in use or any other kind of file, neither of which may be replaced.
-fn check_unoccupied(path: &Path) -> Result<(), BindError> {
+fn check_unoccupied(path: &Path, field: &'static str) -> Result<(), BindError> {
     let Ok(found) = path.symlink_metadata() else { return Ok(()) };
     if !found.file_type().is_socket() {
-        return Err(BindError::NotASocket { path: path.to_owned() });
+        return Err(BindError::NotASocket { path: path.to_owned(), field });
     }
     match UnixStream::connect(path) {
-        Ok(_) => Err(BindError::SocketInUse { path: path.to_owned() }),
+        Ok(_) => Err(BindError::SocketInUse { path: path.to_owned(), field }),
         // The socket is left over from an unclean shutdown.
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         Err(source) => Err(BindError::Socket { path: path.to_owned(), source }),

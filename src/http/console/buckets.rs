@@ -10,10 +10,9 @@ use super::page::{Cell, Element, Page, Panel};
 use super::query::Link;
 use super::text::label;
 use super::{DataRequest, PAGE_ROWS, bad_input};
-use crate::Backend;
 use crate::error::ApiError;
 
-pub(super) async fn list<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
+pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     let elements = match ObjectStore::new(request.store()).buckets().await {
         Ok(mut buckets) => {
             buckets.retain(|it| request.state.backend.may_read(&request.principal, Resource::Bucket(it.name.as_str())));
@@ -32,7 +31,7 @@ pub(super) async fn list<D: Backend>(request: &DataRequest<D>) -> Result<Page, A
     Ok(Page::new("Buckets", "Buckets", "the buckets that you may read", &[Panel::new("", elements)]))
 }
 
-pub(super) async fn objects<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
+pub(super) async fn objects(request: &DataRequest) -> Result<Page, ApiError> {
     let (name, prefix) = (request.query.text("bucket")?, request.query.text("prefix")?);
     let bucket = BucketName::new(&name).map_err(bad_input)?;
     request.state.backend.authorize(&request.principal, Resource::Bucket(&name), AccessLevel::Read)?;

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_frontend::system::wall_clock;
 use quorate_model::item_store::{ItemStore as _, ItemsPage, read_page};
 use quorate_model::records::Attributes;
 use quorate_model::{row, set};
@@ -28,15 +29,14 @@ use super::ring::node_cell;
 use super::text::{Preview, item_command, label};
 use super::{DataRequest, PAGE_ROWS};
 use crate::error::ApiError;
-use crate::system::wall_clock;
-use crate::{Backend, MemberQuery, path};
+use crate::{MemberQuery, path};
 
 /// The bytes shown of all siblings together. Escaping can multiply them by five.
 const PREVIEW_BYTES: usize = 16 * 1024;
 /// Maximum number of versions listed for each distinct copy.
 const COPY_VERSIONS_MAX: usize = 8;
 
-pub(super) async fn page<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
+pub(super) async fn page(request: &DataRequest) -> Result<Page, ApiError> {
     let table = request.readable_table()?;
     let address = path::address(table.as_bytes().clone(), request.query.bytes("key"), request.query.bytes("sort"))?;
     let key_link = Link::to("item").with("table", table.as_str()).with("key", address.key());
@@ -69,7 +69,7 @@ pub(super) async fn page<D: Backend>(request: &DataRequest<D>) -> Result<Page, A
     Ok(if has_sort { page.with_parent(address.key(), key_link) } else { page })
 }
 
-async fn inspect<D: Backend>(request: &DataRequest<D>, address: &Address) -> Inspection {
+async fn inspect(request: &DataRequest, address: &Address) -> Inspection {
     let (layout, roster) = (&request.view.layout, &request.view.roster);
     let hash = KeyHash::of(address, layout.parameters().hash_seed);
     let partition = partition_of(hash, layout.partition_bits());
@@ -77,7 +77,7 @@ async fn inspect<D: Backend>(request: &DataRequest<D>, address: &Address) -> Ins
     let rest = fallbacks.split_off(fallbacks.len().min(FALLBACKS_QUERIED));
     let queries = primaries.into_iter().chain(fallbacks).map(|node| async move {
         let query = MemberQuery::Inspect(InspectRequest { address: address.clone() });
-        let report = request.state.backend.query_member(node, query).await.and_then(ReplicaReport::decode);
+        let report = request.state.monitor.query_member(node, query).await.and_then(ReplicaReport::decode);
         InspectedReplica { node, name: roster.name_of(node), primary: layout.is_owner(partition, node), report }
     });
     let replicas = join_all(queries).await;
@@ -85,7 +85,7 @@ async fn inspect<D: Backend>(request: &DataRequest<D>, address: &Address) -> Ins
 }
 
 /// Reads an item with the default quorum or else from one replica. Returns notices about what failed.
-async fn read<D: Backend>(request: &DataRequest<D>, address: &Address) -> (Option<GetReply>, Vec<Element>) {
+async fn read(request: &DataRequest, address: &Address) -> (Option<GetReply>, Vec<Element>) {
     let store = request.store();
     let get = |r| GetRequest { address: address.clone(), consistency: Consistency::strict(r) };
     let error = match store.get(get(0)).await {
@@ -179,11 +179,7 @@ fn replica_elements(roster: &Roster, address: &Address, inspection: &Inspection,
 }
 
 /// Lists the items under the key that have a sort key, unless the page is about one of them.
-async fn key_items<D: Backend>(
-    request: &DataRequest<D>,
-    address: &Address,
-    link: &Link,
-) -> Result<Option<Panel>, ApiError> {
+async fn key_items(request: &DataRequest, address: &Address, link: &Link) -> Result<Option<Panel>, ApiError> {
     if !address.sort().is_empty() {
         return Ok(None);
     }

@@ -33,6 +33,8 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY}
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method};
 use axum::response::Response;
+use quorate_frontend::system::wall_clock;
+use quorate_frontend::{ClientIdentity, NodeItemStore};
 use quorate_model::json::format_time;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessLevel;
@@ -45,10 +47,8 @@ use self::page::{Document, Element, Page, Panel};
 use self::query::Query;
 use crate::access::{self, ListenerKind};
 use crate::error::{ApiError, ErrorCode};
-use crate::item_store::HttpItemStore;
+use crate::response;
 use crate::state::AppState;
-use crate::system::wall_clock;
-use crate::{Backend, ClientIdentity, response};
 
 /// The path of the cluster page, and the prefix of all other paths.
 pub(crate) const ROOT: &str = "/console";
@@ -74,7 +74,7 @@ pub(crate) fn matches(path: &str) -> bool {
 }
 
 /// Serves a request that has passed the host and origin checks.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let name = parts.uri.path().strip_prefix(ROOT).unwrap_or_default().trim_start_matches('/');
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     let mut response = match name {
@@ -106,8 +106,8 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, bod
     response
 }
 
-async fn dispatch<D: Backend>(
-    state: &Arc<AppState<D>>,
+async fn dispatch(
+    state: &Arc<AppState>,
     name: &str,
     query: &str,
     principal: Result<Role, ApiError>,
@@ -119,7 +119,7 @@ async fn dispatch<D: Backend>(
         ("login", Err(error), _) | (_, Err(error), ListenerKind::Data) => return Err(error.clone()),
         _ => {}
     }
-    let request = |names: &[&'static str]| -> Result<DataRequest<D>, ApiError> {
+    let request = |names: &[&'static str]| -> Result<DataRequest, ApiError> {
         let view = state.backend.view().ok_or_else(uninitialized)?;
         Ok(DataRequest {
             state: state.clone(),
@@ -149,12 +149,7 @@ async fn dispatch<D: Backend>(
 }
 
 /// Builds the response for a page, or for the error that replaces it.
-fn render<D: Backend>(
-    state: &AppState<D>,
-    parts: &Parts,
-    principal: Option<Role>,
-    page: Result<Page, ApiError>,
-) -> Response {
+fn render(state: &AppState, parts: &Parts, principal: Option<Role>, page: Result<Page, ApiError>) -> Response {
     let (page, response) = match page {
         Ok(page) => (page, Response::default()),
         Err(error) => (error_page(parts, &error), error.into_response(None)),
@@ -163,9 +158,9 @@ fn render<D: Backend>(
 }
 
 /// Makes `page` the body of `response`.
-fn render_into<D: Backend>(
+fn render_into(
     mut response: Response,
-    state: &AppState<D>,
+    state: &AppState,
     parts: &Parts,
     principal: Option<Role>,
     page: Page,
@@ -176,11 +171,11 @@ fn render_into<D: Backend>(
     };
     let time = format_time(wall_clock()).get(11..19).unwrap_or_default().to_owned();
     let has_session = session::find(state, parts).is_some();
-    let html = Document { page, node: state.backend.status().name, user, has_session, time }.to_string();
+    let html = Document { page, node: state.monitor.status().name, user, has_session, time }.to_string();
     let client = principal.map_or(ClientIdentity::Anonymous, ClientIdentity::Principal);
     match state.reply_memory.charge(&client, html.len()) {
         Ok(charge) => *response.body_mut() = charge.attach(html.into()).into(),
-        Err(error) => return error.into_response(None),
+        Err(error) => return ApiError::from(error).into_response(None),
     }
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     response
@@ -197,21 +192,21 @@ fn error_page(parts: &Parts, error: &ApiError) -> Page {
 }
 
 /// An authenticated request for a page with data.
-struct DataRequest<D> {
-    state: Arc<AppState<D>>,
+struct DataRequest {
+    state: Arc<AppState>,
     view: Arc<View>,
     principal: Role,
     query: Query,
 }
 
-impl<D: Backend> DataRequest<D> {
+impl DataRequest {
     fn client(&self) -> ClientIdentity {
         ClientIdentity::Principal(self.principal.clone())
     }
 
     /// Returns a store that does not check grants.
-    fn store(&self) -> HttpItemStore<D> {
-        HttpItemStore::with_memory_accounting(&self.state, &self.client(), READ_TIMEOUT)
+    fn store(&self) -> NodeItemStore {
+        self.state.store(&self.client(), READ_TIMEOUT).with_accounting(self.state.reply_charges())
     }
 
     /// Returns the table in the query, provided that the principal may read it.

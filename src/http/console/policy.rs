@@ -12,20 +12,19 @@ use quorate_report::cell::TableColumn;
 use super::page::{Cell, Element, Page, Panel};
 use super::query::Link;
 use super::{DataRequest, PAGE_ROWS, uninitialized};
-use crate::Backend;
 use crate::access::{ListenerKind, check_table};
 use crate::error::ApiError;
 
 /// Returns whether the request has an administrator certificate, or is the default principal of `quorate dev`.
-fn is_operator<D>(request: &DataRequest<D>) -> bool {
+fn is_operator(request: &DataRequest) -> bool {
     match &request.state.kind {
         ListenerKind::Plain { default_principal } => default_principal.as_ref() == Some(&request.principal),
         ListenerKind::Data => matches!(request.principal, Role::Admin(_)),
     }
 }
 
-pub(super) fn grants<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
-    let metadata = request.state.backend.metadata().ok_or_else(uninitialized)?;
+pub(super) fn grants(request: &DataRequest) -> Result<Page, ApiError> {
+    let metadata = request.state.monitor.metadata().ok_or_else(uninitialized)?;
     let grants = metadata.access().grants().filter(|(holder, ..)| {
         is_operator(request)
             || holder.is_wildcard()
@@ -45,7 +44,7 @@ pub(super) fn grants<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiEr
     Ok(Page::new("Grants", "Grants", subtitle, &[Panel::new("", elements)]))
 }
 
-pub(super) async fn audit<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
+pub(super) async fn audit(request: &DataRequest) -> Result<Page, ApiError> {
     let first = first_address(WallTime::default());
     if !is_operator(request) {
         check_table(&request.state, &request.client(), first.table(), AccessLevel::Read)?;

@@ -12,17 +12,18 @@ use axum::http::StatusCode;
 use axum::http::header::{COOKIE, LOCATION, ORIGIN, SET_COOKIE};
 use axum::http::request::Parts;
 use axum::response::Response;
+use quorate_frontend::ClientIdentity;
+use quorate_frontend::system::random;
 use quorate_pki::Role;
 use quorate_protocol::wire::FailureCode;
 
 use super::page::{Element, Page, Panel};
 use super::query::Query;
 use super::{ROOT, bad_input};
+use crate::access;
 use crate::error::{ApiError, ErrorCode};
 use crate::response::header_value;
 use crate::state::AppState;
-use crate::system::random;
-use crate::{Backend, ClientIdentity, access, body};
 
 /// The time after which a user must log in again: a long working day.
 const LIFETIME: Duration = Duration::from_hours(12);
@@ -71,7 +72,7 @@ impl Sessions {
 }
 
 /// Returns the ID and the token of the request's session, if it has one.
-pub(super) fn find<D: Backend>(state: &AppState<D>, parts: &Parts) -> Option<(u128, String)> {
+pub(super) fn find(state: &AppState, parts: &Parts) -> Option<(u128, String)> {
     let prefix = cookie_name(state) + "=";
     let headers = parts.headers.get_all(COOKIE).into_iter();
     headers.flat_map(|header| header.as_bytes().split(|byte| *byte == b';')).find_map(|cookie| {
@@ -81,7 +82,7 @@ pub(super) fn find<D: Backend>(state: &AppState<D>, parts: &Parts) -> Option<(u1
 }
 
 /// Returns the principal of the request's bearer token, session or client certificate, in that order.
-pub(super) fn principal<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Role, ApiError> {
+pub(super) fn principal(state: &AppState, parts: &Parts) -> Result<Role, ApiError> {
     let bearer = access::bearer_token(&parts.headers)?;
     let (None, Some((id, token))) = (bearer, find(state, parts)) else {
         return access::resolve_principal(state, parts, bearer);
@@ -110,9 +111,9 @@ pub(super) fn login_page(next: &str, error: Option<&ApiError>) -> Page {
 }
 
 /// Handles the login form.
-pub(super) async fn login<D: Backend>(state: &AppState<D>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn login(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     require_origin(parts)?;
-    let body = body::read(body, FORM_BYTES_MAX, &state.body_budget, &ClientIdentity::Anonymous).await?;
+    let body = state.read_body(body, FORM_BYTES_MAX, &ClientIdentity::Anonymous).await?;
     let form = Query::parse(str::from_utf8(&body.value).map_err(bad_input)?, &["token", "next"])?;
     let (token, next) = (form.text("token")?.trim().to_owned(), form.text("next")?);
     let path = next.split('?').next().unwrap_or_default();
@@ -133,13 +134,13 @@ pub(super) async fn login<D: Backend>(state: &AppState<D>, parts: &Parts, body: 
 }
 
 /// Ends the request's session and removes its cookie.
-pub(super) fn logout<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response, ApiError> {
+pub(super) fn logout(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     require_origin(parts)?;
     end(state, parts);
     Ok(redirect(state, format!("{ROOT}/login"), "; Max-Age=0"))
 }
 
-fn end<D: Backend>(state: &AppState<D>, parts: &Parts) {
+fn end(state: &AppState, parts: &Parts) {
     if let Some((id, _)) = find(state, parts) {
         state.console.sessions.lock().remove(&id);
     }
@@ -152,11 +153,11 @@ fn require_origin(parts: &Parts) -> Result<(), ApiError> {
 }
 
 /// Returns a name that differs between the nodes and listeners of one host.
-fn cookie_name<D: Backend>(state: &AppState<D>) -> String {
-    format!("{}quorate-{}", if state.origin.is_https() { "__Secure-" } else { "" }, state.backend.status().node)
+fn cookie_name(state: &AppState) -> String {
+    format!("{}quorate-{}", if state.origin.is_https() { "__Secure-" } else { "" }, state.monitor.status().node)
 }
 
-fn redirect<D: Backend>(state: &AppState<D>, location: String, cookie: &str) -> Response {
+fn redirect(state: &AppState, location: String, cookie: &str) -> Response {
     let secure = if state.origin.is_https() { "; Secure" } else { "" };
     let cookie = format!("{}={cookie}; Path={ROOT}; HttpOnly; SameSite=Strict{secure}", cookie_name(state));
     let mut response = Response::new(Body::empty());

@@ -20,7 +20,7 @@ use super::cluster;
 use super::page::Page;
 use crate::error::{ApiError, ErrorCode};
 use crate::state::AppState;
-use crate::{Backend, MemberQuery};
+use crate::{MemberQuery, Monitor};
 
 /// The time for which a snapshot is reused. It is shorter than the refresh interval of a page.
 const LIFETIME: Duration = Duration::from_secs(2);
@@ -47,26 +47,26 @@ impl Snapshot {
 }
 
 /// Returns a recent snapshot.
-pub(super) async fn get<D: Backend>(state: &AppState<D>) -> Result<Arc<Snapshot>, ApiError> {
-    let Some((view, metadata)) = state.backend.view().zip(state.backend.metadata()) else { return Ok(Arc::default()) };
+pub(super) async fn get(state: &AppState) -> Result<Arc<Snapshot>, ApiError> {
+    let Some((view, metadata)) = state.backend.view().zip(state.monitor.metadata()) else { return Ok(Arc::default()) };
     let mut cache = state.console.snapshot.clone().lock_owned().await;
     if let Some((_, snapshot)) = cache.as_ref().filter(|(at, _)| at.elapsed() < LIFETIME) {
         return Ok(snapshot.clone());
     }
     // A task finishes the poll even if the client disconnects. Otherwise each aborted request would start a new one.
-    let backend = state.backend.clone();
+    let monitor = state.monitor.clone();
     let task = tokio::spawn(async move {
-        let snapshot = Arc::new(poll(&backend, view, metadata).await);
+        let snapshot = Arc::new(poll(&*monitor, view, metadata).await);
         *cache = Some((Instant::now(), snapshot.clone()));
         snapshot
     });
     task.await.map_err(|error| ApiError::new(ErrorCode::Internal, format!("failed to query the members: {error}")))
 }
 
-async fn poll<D: Backend>(backend: &D, view: Arc<View>, metadata: Arc<ClusterMetadata>) -> Snapshot {
+async fn poll(monitor: &dyn Monitor, view: Arc<View>, metadata: Arc<ClusterMetadata>) -> Snapshot {
     let mut members = view.roster.members().to_vec();
     members.sort_by(|a, b| a.name.cmp(&b.name));
-    let replies = join_all(members.iter().map(|member| poll_member(backend, member.id))).await;
+    let replies = join_all(members.iter().map(|member| poll_member(monitor, member.id))).await;
     let mut snapshot = Snapshot::default();
     for (Member { id, name, zone, address, .. }, reply) in members.into_iter().zip(replies) {
         let report = snapshot.reports.entry(id).or_default();
@@ -82,14 +82,14 @@ async fn poll<D: Backend>(backend: &D, view: Arc<View>, metadata: Arc<ClusterMet
     Snapshot { cluster: Some((view, metadata)), ..snapshot }
 }
 
-async fn poll_member<D: Backend>(backend: &D, node: NodeId) -> Result<(NodeStatus, NodeMoves, NodeDetails), String> {
+async fn poll_member(monitor: &dyn Monitor, node: NodeId) -> Result<(NodeStatus, NodeMoves, NodeDetails), String> {
     tokio::try_join!(
-        query(backend, node, MemberQuery::Status),
-        query(backend, node, MemberQuery::Moves),
-        query(backend, node, MemberQuery::Details),
+        query(monitor, node, MemberQuery::Status),
+        query(monitor, node, MemberQuery::Moves),
+        query(monitor, node, MemberQuery::Details),
     )
 }
 
-async fn query<D: Backend, T: DeserializeOwned>(backend: &D, node: NodeId, query: MemberQuery) -> Result<T, String> {
-    decode_control(&backend.query_member(node, query).await?.body, "report").map_err(|error| error.to_string())
+async fn query<T: DeserializeOwned>(monitor: &dyn Monitor, node: NodeId, query: MemberQuery) -> Result<T, String> {
+    decode_control(&monitor.query_member(node, query).await?.body, "report").map_err(|error| error.to_string())
 }

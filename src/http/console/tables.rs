@@ -4,26 +4,23 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 
 use futures_util::{StreamExt as _, stream};
-use quorate_model::item_store::Attempt;
 use quorate_protocol::access::Resource;
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::types::{PartitionId, TableName, TableOwner, plural};
-use quorate_protocol::wire::{Body as _, Kind, UsageRequest, decode_usage_reply};
+use quorate_protocol::wire::UsageRequest;
 use quorate_report::cell::{TableColumn, TextStyle};
 use quorate_report::tables::{COLUMNS, conflicts_label, listed_tables, table_row};
 
 use super::page::{Cell, Element, Page, Panel};
 use super::query::Link;
 use super::{DataRequest, PAGE_ROWS, READ_TIMEOUT, SCAN_TIMEOUT};
-use crate::Backend;
 use crate::error::ApiError;
 use crate::routes::keys::list_keys;
-use crate::routes::kv::call_backend;
 
 /// Maximum number of partitions whose usage is requested concurrently, as in `quorate table list`.
 const USAGE_CONCURRENCY: usize = 256;
 
-pub(super) async fn list<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
+pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     let partitions: Vec<_> = request.view.layout.partitions().collect();
     let (mut usage, mut missing, mut unnamed) = (BTreeMap::<TableName, Usage>::new(), partitions.len(), 0);
     let replies = stream::iter(partitions).map(|partition| partition_usage(request, partition));
@@ -61,13 +58,11 @@ pub(super) async fn list<D: Backend>(request: &DataRequest<D>) -> Result<Page, A
     Ok(Page::new("Tables", "Tables", &format!("{} that you may read", plural(tables.len(), "table")), &panels))
 }
 
-async fn partition_usage<D: Backend>(request: &DataRequest<D>, partition: PartitionId) -> Option<PartitionUsage> {
-    let (kinds, body) = ((Kind::Usage, Kind::UsageReply), UsageRequest { partition }.to_body());
-    let reply = call_backend(&request.state, &request.client(), kinds, body, Attempt::First, READ_TIMEOUT).await;
-    decode_usage_reply(&reply.ok()?).ok()
+async fn partition_usage(request: &DataRequest, partition: PartitionId) -> Option<PartitionUsage> {
+    request.state.shards.usage(&request.client(), &UsageRequest { partition }, READ_TIMEOUT).await.ok()
 }
 
-pub(super) async fn keys<D: Backend>(request: &DataRequest<D>) -> Result<Page, ApiError> {
+pub(super) async fn keys(request: &DataRequest) -> Result<Page, ApiError> {
     let (table, after) = (request.readable_table()?, request.query.parsed("after")?);
     let name = table.as_str();
     let mut elements = Vec::new();

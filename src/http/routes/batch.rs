@@ -34,6 +34,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_frontend::{ClientIdentity, MemoryCharge, body};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
@@ -45,17 +46,15 @@ use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
 
 use super::Route;
-use super::kv::{expiry_from_ttl, get, new_write_id, put, write_mode};
+use super::kv::{expiry_from_ttl, new_write_id, write_mode};
 use super::register::{self, ResolutionJson};
 use crate::access::{check_table, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
-use crate::item_store::HttpItemStore;
-use crate::listener::memory_budget::MemoryCharge;
 use crate::parameter_names::decode;
 use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_token};
 use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes};
 use crate::state::AppState;
-use crate::{Backend, ClientIdentity, body, parameter_names, path};
+use crate::{parameter_names, path};
 
 /// The maximum number of operations in one HTTP batch request.
 const OPERATIONS_MAX: usize = 100;
@@ -218,7 +217,7 @@ pub(crate) enum BatchResultJson {
 }
 
 /// Handles HTTP requests to `/v1/batch`, which runs several reads and writes in one call.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let result = match parts.method {
         Method::POST => run_batch(&state, &parts, body).await,
         _ => Err(ApiError::no_such_method(Route::Batch, "a batch")),
@@ -226,7 +225,7 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, bod
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn run_batch<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let client = client_identity(parts)?;
     let timeout = parse_query_timeout(parts.uri.query(), state.request_timeout)?;
     let buffered = read_body(state, parts, body, BODY_BYTES_MAX).await.map_err(|api_error| match api_error.code {
@@ -282,9 +281,9 @@ fn parse_query_timeout(query: Option<&str>, default_timeout: Duration) -> Result
 }
 
 impl Operation<'_> {
-    async fn execute<D: Backend>(
+    async fn execute(
         &self,
-        state: &Arc<AppState<D>>,
+        state: &AppState,
         client: &ClientIdentity,
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
@@ -300,7 +299,7 @@ impl Operation<'_> {
         let is_delete = match self {
             Self::Get(_) if condition != Condition::None => return Err(bad_input("conditions apply only to writes")),
             Self::Get(_) => {
-                let reply = get(state, client, &fields.to_get(address)?, timeout).await?;
+                let reply = state.shards.get(client, &fields.to_get(address)?, timeout).await?;
                 let charge = state.reply_memory.charge(client, response_bytes(&reply, true))?;
                 return Ok(OperationResult::Read(reply, charge));
             }
@@ -312,15 +311,15 @@ impl Operation<'_> {
         let attempt = if fields.write_id.is_some() { Attempt::Repeat } else { Attempt::First };
         let request = fields.to_put(address, is_delete, write_id, state.backend.value_bytes_max());
         let result = match request {
-            Ok(request) => put(state, client, &request, attempt, timeout).await,
+            Ok(request) => state.shards.put(client, request, attempt, timeout).await.map_err(ApiError::from),
             Err(api_error) => Err(api_error),
         };
         result.map(OperationResult::Write).map_err(|api_error| api_error.with_write_id(write_id))
     }
 
-    async fn write_linearizable<D: Backend>(
+    async fn write_linearizable(
         &self,
-        state: &Arc<AppState<D>>,
+        state: &AppState,
         client: &ClientIdentity,
         address: Address,
         timeout: Duration,
@@ -329,7 +328,7 @@ impl Operation<'_> {
         let fields = self.fields();
         let condition = register::with_context(fields.condition()?, &fields.token()?)?;
         let change = self.to_change(state.backend.value_bytes_max())?;
-        let store = HttpItemStore::with_total_timeout(state, client, timeout);
+        let store = state.store(client, timeout).with_shared_timeout();
         let mut decision = register::send(&store, address, fields.write_id()?, condition, change).await?;
         Ok(match (self, decision.current.take()) {
             (Self::Resolve(_), _) => OperationResult::Resolved(ResolutionJson::new(&decision)),
@@ -399,7 +398,7 @@ impl OperationFields<'_> {
             (text, _) => decode_base64("value", text.as_deref().unwrap_or_default())?,
         };
         if value.len() > value_bytes_max {
-            return Err(body::too_large(&format!("{} bytes", value.len()), value_bytes_max));
+            return Err(body::too_large(&format!("{} bytes", value.len()), value_bytes_max).into());
         }
         Ok(value)
     }

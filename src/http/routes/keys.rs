@@ -21,24 +21,22 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_model::item_store::Attempt;
+use quorate_frontend::ClientIdentity;
 use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_protocol::replica::{KeysCursor, Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::{Address, TableName};
-use quorate_protocol::wire::{Body as _, Cursor, FailureCode, Kind, RangeRequest, ScanReply};
+use quorate_protocol::wire::{Cursor, FailureCode, RangeRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Route;
-use super::kv::{call_backend, malformed_reply};
 use crate::access::client_identity;
 use crate::error::ApiError;
-use crate::item_store::HttpItemStore;
 use crate::parameter_names::decode;
 use crate::parameters::{parse_limit, parse_timeout};
 use crate::response::json;
 use crate::state::AppState;
-use crate::{Backend, ClientIdentity, parameter_names, path};
+use crate::{parameter_names, path};
 
 /// The default number of keys per page.
 const KEYS_DEFAULT: u16 = 100;
@@ -75,7 +73,7 @@ impl KeyJson {
 }
 
 /// Handles HTTP requests to `/v1/keys/..`, which lists the keys of a table.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => list(&state, &parts).await,
         _ => Err(ApiError::no_such_method(Route::Keys, "a key listing")),
@@ -83,7 +81,7 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> 
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn list<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let table = path::parse_table(parts.uri.path())?;
     let (mut limit, mut after, mut timeout) = (KEYS_DEFAULT, None, state.request_timeout);
     for (name, value) in parameter_names::KEYS.parse(parts.uri.query())? {
@@ -101,8 +99,8 @@ async fn list<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Res
 }
 
 /// Returns up to `limit` keys of `table` that have live items, and the cursor of the next page.
-pub(crate) async fn list_keys<D: Backend>(
-    state: &Arc<AppState<D>>,
+pub(crate) async fn list_keys(
+    state: &AppState,
     client: &ClientIdentity,
     table: &TableName,
     after: Option<KeysCursor>,
@@ -125,14 +123,14 @@ pub(crate) async fn list_keys<D: Backend>(
 }
 
 /// The state of a scan over all partitions that lists the keys of one table.
-struct KeyScan<'a, D> {
-    state: &'a Arc<AppState<D>>,
+struct KeyScan<'a> {
+    state: &'a AppState,
     client: &'a ClientIdentity,
     deadline: Instant,
     listing: Listing,
 }
 
-impl<D: Backend> KeyScan<'_, D> {
+impl KeyScan<'_> {
     /// Returns up to `limit` keys that have live items, and the cursor of the next page.
     async fn page(mut self, limit: usize) -> Result<(Vec<Bytes>, Option<KeysCursor>), ApiError> {
         let (mut keys, mut last) = (Vec::new(), None);
@@ -179,17 +177,14 @@ impl<D: Backend> KeyScan<'_, D> {
             };
             // With only the remaining time, the last scan request could time out and fail the entire page.
             let timeout = self.state.request_timeout.max(self.deadline.saturating_duration_since(Instant::now()));
-            let kinds = (Kind::Scan, Kind::ScanReply);
-            let reply =
-                call_backend(self.state, self.client, kinds, request.to_body(), Attempt::First, timeout).await?;
-            self.listing.add_page(ScanReply::decode_for(&request, reply).map_err(malformed_reply)?);
+            self.listing.add_page(self.state.shards.scan(self.client, &request, timeout).await?);
         }
         Ok(NextKey::TimedOut)
     }
 
     /// Returns whether any item under the key of `first` has a live value.
     async fn has_items(&self, first: Address) -> Result<bool, ApiError> {
-        let store = HttpItemStore::new(self.state, self.client, self.state.request_timeout);
+        let store = self.state.store(self.client, self.state.request_timeout);
         let mut request = RangeRequest { limit: 1, without_values: true, ..RangeRequest::from(first) };
         loop {
             let ItemsPage { items, last_key } = read_page(&store, request.clone()).await?;

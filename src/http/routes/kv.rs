@@ -21,31 +21,23 @@ use axum::http::header::CONTENT_RANGE;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
-use bytes::Bytes;
+use quorate_frontend::body::BufferedBody;
+use quorate_frontend::system::{random, wall_clock};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Expiry, WriteId};
 use quorate_protocol::version::checksum;
-use quorate_protocol::wire::{
-    Body as _, Failure, FailureCode, Frame, GetReply, GetRequest, Kind, PutReply, PutRequest, WireError, WriteMode,
-    decode_control,
-};
+use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutRequest, WriteMode};
 
 use super::{Route, register};
 use crate::access::{client_identity, read_body};
-use crate::body::BufferedBody;
-use crate::error::{ApiError, ErrorCode};
+use crate::error::ApiError;
 use crate::parameters::{QueryParams, RequestKind, context_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
 use crate::state::AppState;
-use crate::system::{random, wall_clock};
-use crate::{Backend, ClientIdentity, path, reply};
-
-/// The extra time beyond a request's timeout after which the HTTP layer stops waiting. The node normally reports a
-/// timeout itself before then.
-const REPLY_GRACE: Duration = Duration::from_secs(1);
+use crate::{path, reply};
 
 /// Handles HTTP requests to `/v1/kv/..`, which reads, writes or deletes a single item.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts).await,
         Method::PUT | Method::DELETE => write(&state, &parts, body).await,
@@ -55,7 +47,7 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, bod
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let address = path::parse_address(parts.uri.path())?;
     if address.table().is_linearizable() {
         return Box::pin(register::read(state, parts, address)).await;
@@ -63,12 +55,12 @@ async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Res
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
     let client = client_identity(parts)?;
     let request = GetRequest { address, consistency: parameters.consistency };
-    let reply = get(state, client, &request, parameters.timeout).await?;
+    let reply = state.shards.get(client, &request, parameters.timeout).await?;
     item_response(state, parts, reply)
 }
 
 /// Builds the response to a read, which is an error if the item has no value.
-pub(super) fn item_response<D>(state: &AppState<D>, parts: &Parts, reply: GetReply) -> Result<Response, ApiError> {
+pub(super) fn item_response(state: &AppState, parts: &Parts, reply: GetReply) -> Result<Response, ApiError> {
     if reply.versions.is_empty() {
         return Err(ApiError::not_found(reply.token));
     }
@@ -77,30 +69,7 @@ pub(super) fn item_response<D>(state: &AppState<D>, parts: &Parts, reply: GetRep
     Ok(reply::read_response(reply, as_json, charge))
 }
 
-/// Reads an item. Fails with `Unreadable` if any version does not match its checksum.
-pub(crate) async fn get<D: Backend>(
-    state: &AppState<D>,
-    client: &ClientIdentity,
-    request: &GetRequest,
-    timeout: Duration,
-) -> Result<GetReply, ApiError> {
-    let message = request.to_body();
-    let reply = call_backend(state, client, (Kind::Get, Kind::GetReply), message, Attempt::First, timeout).await?;
-    let reply = GetReply::decode(reply).map_err(malformed_reply)?;
-    let address = &request.address;
-    if let Some(corrupt) = reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
-        let dot = corrupt.dot;
-        tracing::error!(?address, %dot, "rejected a version that fails its end-to-end checksum");
-        let text = format!(
-            "version {dot} does not match its checksum: it was corrupted on its way to the HTTP listener; retry on \
-             this or another node"
-        );
-        return Err(ApiError::failed(FailureCode::Unreadable, text));
-    }
-    Ok(reply)
-}
-
-async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let write_id = write_id_or_new(&parts.headers)?;
     let address = path::parse_address(parts.uri.path()).map_err(|error| error.with_write_id(write_id))?;
     if address.table().is_linearizable() {
@@ -110,8 +79,8 @@ async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) 
     result.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_with_id<D: Backend>(
-    state: &AppState<D>,
+async fn write_with_id(
+    state: &AppState,
     parts: &Parts,
     address: Address,
     body: Body,
@@ -136,16 +105,12 @@ async fn write_with_id<D: Backend>(
         expires_at,
         preserved_time: None,
     };
-    let reply = put(state, client, &request, attempt_of(&parts.headers), parameters.timeout).await?;
+    let reply = state.shards.put(client, request, attempt_of(&parts.headers), parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
 /// Reads the body of a write, which must be empty unless the method is PUT.
-pub(super) async fn read_value<D: Backend>(
-    state: &AppState<D>,
-    parts: &Parts,
-    body: Body,
-) -> Result<BufferedBody, ApiError> {
+pub(super) async fn read_value(state: &AppState, parts: &Parts, body: Body) -> Result<BufferedBody, ApiError> {
     if parts.headers.contains_key(CONTENT_RANGE) {
         return Err(bad_input("partial writes are not supported; omit Content-Range"));
     }
@@ -183,65 +148,6 @@ pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -
         (true, false, _) => WriteMode::Delete,
         (true, true, _) => WriteMode::DeleteCurrent,
     })
-}
-
-/// Writes or deletes an item.
-pub(crate) async fn put<D: Backend>(
-    state: &AppState<D>,
-    client: &ClientIdentity,
-    request: &PutRequest,
-    attempt: Attempt,
-    timeout: Duration,
-) -> Result<PutReply, ApiError> {
-    let message = request.to_body();
-    let reply = call_backend(state, client, (Kind::Put, Kind::PutReply), message, attempt, timeout).await?;
-    PutReply::decode(reply).map_err(malformed_reply)
-}
-
-/// Sends a request to the node and returns the body of the reply, which must be of the `expected` kind.
-pub(crate) async fn call_backend<D: Backend>(
-    state: &AppState<D>,
-    client: &ClientIdentity,
-    (request_kind, expected): (Kind, Kind),
-    body: Bytes,
-    attempt: Attempt,
-    timeout: Duration,
-) -> Result<Bytes, ApiError> {
-    let result = tokio::time::timeout(
-        timeout + REPLY_GRACE,
-        state.backend.request(client, (request_kind, body), attempt, timeout),
-    )
-    .await;
-    let Ok(reply) = result else {
-        let text = format!(
-            "the node did not reply within {} ms; a write may still take effect; retry it with the same write ID",
-            timeout.as_millis()
-        );
-        return Err(ApiError::failed(FailureCode::TimedOut, text));
-    };
-    let reply: Frame = reply?;
-    match reply.kind() {
-        Some(kind) if kind == expected => Ok(reply.body),
-        Some(Kind::Error) => {
-            let failure: Failure = decode_control(&reply.body, "error").map_err(malformed_reply)?;
-            Err(failure.into())
-        }
-        _ => {
-            let kind = reply.header.kind;
-            tracing::error!(?request_kind, kind, "unexpected frame kind in the reply to an HTTP request");
-            Err(ApiError::new(
-                ErrorCode::Internal,
-                format!("the node replied with unexpected frame kind {kind}; please report this bug"),
-            ))
-        }
-    }
-}
-
-/// Logs a reply from the node that cannot be decoded, and returns an `Internal` error.
-#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes the error by value")]
-pub(crate) fn malformed_reply(error: WireError) -> ApiError {
-    tracing::error!(%error, "the node's reply to an HTTP request is malformed");
-    ApiError::new(ErrorCode::Internal, format!("the node's reply is malformed ({error}); please report this bug"))
 }
 
 /// Returns the write ID that the client supplied, or a new one.

@@ -27,12 +27,11 @@ use serde::Serialize;
 use super::Route;
 use crate::access::client_identity;
 use crate::error::ApiError;
-use crate::item_store::HttpItemStore;
 use crate::parameter_names::decode;
 use crate::parameters::{parse_quorum, parse_strictness, parse_timeout};
 use crate::reply::{VersionsJson, page_response, response_bytes};
 use crate::state::AppState;
-use crate::{Backend, parameter_names, parameters, path};
+use crate::{parameter_names, parameters, path};
 
 /// The JSON response to a range read, with one page of items and the cursor at which to continue.
 #[derive(Serialize, JsonSchema)]
@@ -57,7 +56,7 @@ struct ItemJson {
 }
 
 /// Handles HTTP requests to `/v1/range/..`, which reads the items of one key in sort-key order.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts).await,
         _ => Err(ApiError::no_such_method(Route::Range, "a range")),
@@ -65,14 +64,14 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> 
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let client = client_identity(parts)?;
     let (request, timeout) = parse_request(
         &path::parse_key(Route::Range.name(), parts.uri.path())?,
         parts.uri.query(),
         state.request_timeout,
     )?;
-    let ItemsPage { items, last_key } = read_page(&HttpItemStore::new(state, client, timeout), request).await?;
+    let ItemsPage { items, last_key } = read_page(&state.store(client, timeout), request).await?;
     let charge = state.reply_memory.charge(client, items.iter().map(|(_, reply)| response_bytes(reply, true)).sum())?;
     let next = last_key.map(|last_key| Cursor::after(last_key).to_string());
     Ok(page_response(&PageJson { items: items.into_iter().map(item_json).collect(), next }, charge))

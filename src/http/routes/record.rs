@@ -19,7 +19,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::json;
-use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError, RecordUpdate};
+use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordUpdate};
 use quorate_protocol::types::{Consistency, WriteId};
 use quorate_protocol::wire::{FailureCode, GetRequest};
 use schemars::JsonSchema;
@@ -28,14 +28,13 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{attempt_of, get, write_id_or_new};
+use super::kv::{attempt_of, write_id_or_new};
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, ErrorCode};
-use crate::item_store::HttpItemStore;
 use crate::parameter_names::truncate;
 use crate::parameters::{QueryParams, RequestKind};
 use crate::state::AppState;
-use crate::{Backend, path, reply};
+use crate::{path, reply};
 
 /// The JSON response to a read of `/v1/record`, with the item's named attributes and expiry time.
 #[derive(Serialize, JsonSchema)]
@@ -56,7 +55,7 @@ impl RecordJson {
 }
 
 /// Handles HTTP requests to `/v1/record/..`, which reads or updates the named attributes of an item.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts).await,
         Method::PUT | Method::PATCH => write(&state, &parts, body).await,
@@ -65,13 +64,13 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, bod
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response, ApiError> {
+async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
     address.table().require_ordinary("records")?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Read, state.request_timeout)?;
     let client = client_identity(parts)?;
     let request = GetRequest { address, consistency: parameters.consistency };
-    let reply = get(state, client, &request, parameters.timeout).await?;
+    let reply = state.shards.get(client, &request, parameters.timeout).await?;
     if reply.versions.is_empty() {
         return Err(ApiError::not_found(reply.token));
     }
@@ -79,17 +78,12 @@ async fn read<D: Backend>(state: &AppState<D>, parts: &Parts) -> Result<Response
     Ok(reply::page_response(&RecordJson::new(Attributes::read(&reply.versions)?), charge))
 }
 
-async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let write_id = write_id_or_new(&parts.headers)?;
     write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_with_id<D: Backend>(
-    state: &Arc<AppState<D>>,
-    parts: &Parts,
-    body: Body,
-    write_id: WriteId,
-) -> Result<Response, ApiError> {
+async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {
     let address = path::parse_address_under(path::RECORDS, parts.uri.path())?;
     address.table().require_ordinary("records")?;
     let parameters = QueryParams::parse(parts.uri.query(), RequestKind::Update, state.request_timeout)?;
@@ -108,7 +102,7 @@ async fn write_with_id<D: Backend>(
     let Consistency { required: w, strictness } = parameters.consistency;
     let options = QuorumOptions { r: 0, w, strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
-    let store = HttpItemStore::with_total_timeout(state, client, timeout);
+    let store = state.store(client, timeout).with_shared_timeout();
     let reply = changes.write(&store, (address, write_id), attempt_of(&parts.headers), options, ttl, timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
@@ -169,18 +163,6 @@ fn set_all(attributes: &RawObject<'_>) -> Result<RecordUpdate, ApiError> {
         changes.set(name, value);
     }
     Ok(changes)
-}
-
-impl From<RecordError> for ApiError {
-    fn from(error: RecordError) -> Self {
-        let code = match error {
-            RecordError::InvalidName(0) => FailureCode::BadInput,
-            RecordError::InvalidName(_) | RecordError::TooManyAttributes(_) => FailureCode::TooLarge,
-            RecordError::NotARecord(_) => FailureCode::Conflict,
-            RecordError::Contended(_) => FailureCode::TimedOut,
-        };
-        Self::failed(code, error.to_string())
-    }
 }
 
 fn bad_input(message: impl Into<String>) -> ApiError {

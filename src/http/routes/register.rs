@@ -10,13 +10,13 @@
 //! A write without an ID gets one from the listener's pool of callers. An error contains the ID only if the outcome is
 //! unknown, because any other failed write can be sent again as a new one.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::ItemStore as _;
 use quorate_model::registers::{self, outcome_name};
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
@@ -28,16 +28,15 @@ use serde::Serialize;
 use super::kv::{expiry_from_ttl, item_response, read_value};
 use crate::access::client_identity;
 use crate::error::{ApiError, ErrorBody, ErrorJson};
-use crate::item_store::HttpItemStore;
 use crate::parameter_names::{ITEM_POST, decode, truncate};
 use crate::parameters::{
     QueryParams, RequestKind, check_table_options, context_header, parse_timeout, parse_ttl, write_id_header,
 };
+use crate::path;
 use crate::preconditions::Preconditions;
 use crate::reply::{WriteResultJson, page_response, response_bytes};
 use crate::response::{WRITE_ID, header_value, json, set_context_header};
 use crate::state::AppState;
-use crate::{Backend, path};
 
 /// The maximum number of times that a write evaluates its preconditions anew because the item has changed. It bounds
 /// the load of a request that keeps losing against other writers.
@@ -70,14 +69,10 @@ impl ResolutionJson {
 }
 
 /// Handles GET and HEAD.
-pub(super) async fn read<D: Backend>(
-    state: &Arc<AppState<D>>,
-    parts: &Parts,
-    address: Address,
-) -> Result<Response, ApiError> {
+pub(super) async fn read(state: &AppState, parts: &Parts, address: Address) -> Result<Response, ApiError> {
     let timeout = parse_query(state, parts, &address, RequestKind::Read)?.timeout;
     let preconditions = Preconditions::parse(&parts.headers)?;
-    let store = HttpItemStore::new(state, client_identity(parts)?, timeout);
+    let store = state.store(client_identity(parts)?, timeout);
     let item = store.get(GetRequest { address, consistency: Consistency::strict(0) }).await?;
     // A 404 takes precedence over the preconditions (RFC 9110, section 13.2.1).
     if !item.versions.is_empty() {
@@ -95,12 +90,7 @@ pub(super) async fn read<D: Backend>(
 }
 
 /// Handles PUT and DELETE.
-pub(super) async fn write<D: Backend>(
-    state: &Arc<AppState<D>>,
-    parts: &Parts,
-    address: Address,
-    body: Body,
-) -> Result<Response, ApiError> {
+pub(super) async fn write(state: &AppState, parts: &Parts, address: Address, body: Body) -> Result<Response, ApiError> {
     let is_delete = parts.method == Method::DELETE;
     let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
     let QueryParams { ttl, timeout, .. } = parse_query(state, parts, &address, kind)?;
@@ -114,11 +104,7 @@ pub(super) async fn write<D: Backend>(
 }
 
 /// Handles POST, which adds to a counter or resolves a write.
-pub(super) async fn post<D: Backend>(
-    state: &Arc<AppState<D>>,
-    parts: &Parts,
-    body: Body,
-) -> Result<Response, ApiError> {
+pub(super) async fn post(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let address = path::parse_address(parts.uri.path())?;
     let (mut delta, mut min, mut max, mut ttl, mut resolved) = (None, None, None, None, None);
     let mut timeout = state.request_timeout;
@@ -144,7 +130,7 @@ pub(super) async fn post<D: Backend>(
             if has_headers || min.or(max).is_some() || ttl.is_some() {
                 return Err(bad_input("a resolve accepts only timeout_ms; omit the options and headers of the write"));
             }
-            let store = HttpItemStore::with_total_timeout(state, client_identity(parts)?, timeout);
+            let store = state.store(client_identity(parts)?, timeout).with_shared_timeout();
             let decision = send(&store, address, resolved, Condition::None, Change::Resolve).await?;
             Ok(success(&decision, &ResolutionJson::new(&decision)))
         }
@@ -153,8 +139,8 @@ pub(super) async fn post<D: Backend>(
 }
 
 /// Applies `change` if the preconditions of the request hold.
-async fn apply<D: Backend>(
-    state: &Arc<AppState<D>>,
+async fn apply(
+    state: &AppState,
     parts: &Parts,
     address: Address,
     change: Change,
@@ -162,7 +148,7 @@ async fn apply<D: Backend>(
 ) -> Result<Response, ApiError> {
     let (preconditions, token) = (Preconditions::parse(&parts.headers)?, context_header(&parts.headers)?);
     let write_id = write_id_header(&parts.headers)?;
-    let store = HttpItemStore::with_total_timeout(state, client_identity(parts)?, timeout);
+    let store = state.store(client_identity(parts)?, timeout).with_shared_timeout();
     if let Some(condition) = preconditions.to_condition() {
         let decision = send(&store, address, write_id, with_context(condition, &token)?, change).await?;
         return decision_response(state, parts, &decision);
@@ -176,7 +162,7 @@ async fn apply<D: Backend>(
         ));
     }
     let read = store.get(GetRequest { address: address.clone(), consistency: Consistency::strict(0) }).await;
-    let mut item = read.map_err(ApiError::into_not_applied)?;
+    let mut item = read.map_err(|failure| ApiError::from(failure).into_not_applied())?;
     for _ in 0..EVALUATIONS_MAX {
         let holds = preconditions.if_match_holds(&item) && preconditions.if_none_match_holds(&item);
         let Some(revision) = item.revision().filter(|_| holds) else {
@@ -192,17 +178,18 @@ async fn apply<D: Backend>(
 }
 
 /// Sends a write under the ID that the client supplied, or else under a new one.
-pub(super) async fn send<D: Backend>(
-    store: &HttpItemStore<D>,
+pub(super) async fn send(
+    store: &NodeItemStore,
     address: Address,
     write_id: Option<WriteId>,
     condition: Condition,
     change: Change,
 ) -> Result<Decision, ApiError> {
-    Ok(match write_id {
-        Some(id) => registers::write_with_id(store, &UpdateRequest::new(address, id, condition, change)).await?,
-        None => registers::write(store, address, condition, change).await?,
-    })
+    let result = match write_id {
+        Some(id) => registers::write_with_id(store, &UpdateRequest::new(address, id, condition, change)).await,
+        None => registers::write(store, address, condition, change).await,
+    };
+    result.map_err(ApiError::from_write_error)
 }
 
 /// Returns the condition of a write that may have a context. The context of a linearizable item is its revision.
@@ -225,11 +212,7 @@ pub(super) fn addition(
     Ok(Change::Add { delta, bounds, expires_at: expiry_from_ttl(false, ttl)? })
 }
 
-fn decision_response<D: Backend>(
-    state: &AppState<D>,
-    parts: &Parts,
-    decision: &Decision,
-) -> Result<Response, ApiError> {
+fn decision_response(state: &AppState, parts: &Parts, decision: &Decision) -> Result<Response, ApiError> {
     if let Some(current) = &decision.current {
         return condition_failed(state, parts, decision.outcome, current);
     }
@@ -246,8 +229,8 @@ fn success(decision: &Decision, body: &impl Serialize) -> Response {
 }
 
 /// Builds a 412 response. It contains the item's value, so it counts toward the client's memory quota like a read.
-fn condition_failed<D>(
-    state: &AppState<D>,
+fn condition_failed(
+    state: &AppState,
     parts: &Parts,
     outcome: Outcome,
     current: &GetReply,
@@ -259,12 +242,7 @@ fn condition_failed<D>(
     Ok(response)
 }
 
-fn parse_query<D>(
-    state: &AppState<D>,
-    parts: &Parts,
-    address: &Address,
-    kind: RequestKind,
-) -> Result<QueryParams, ApiError> {
+fn parse_query(state: &AppState, parts: &Parts, address: &Address, kind: RequestKind) -> Result<QueryParams, ApiError> {
     check_table_options(address.table(), kind.query(), parts.uri.query())?;
     QueryParams::parse(parts.uri.query(), kind, state.request_timeout)
 }

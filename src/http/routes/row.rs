@@ -18,8 +18,9 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::QuorumOptions;
-use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, RowBuilder, RowStore, Timestamp};
+use quorate_model::row::{Cell, CellSelection, Column, ColumnFamily, RowBuilder, RowStore, Timestamp};
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::wire::{Cursor, FailureCode, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
@@ -30,11 +31,10 @@ use super::Route;
 use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
-use crate::item_store::HttpItemStore;
 use crate::parameter_names::{decode, truncate};
 use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl, write_id_header};
 use crate::state::AppState;
-use crate::{Backend, parameter_names, path, reply, response};
+use crate::{parameter_names, path, reply, response};
 
 /// The default number of columns per page.
 const COLUMNS_DEFAULT: u16 = 1_000;
@@ -73,7 +73,7 @@ struct RowParams {
 }
 
 /// Handles HTTP requests for wide-column rows, under `/v1/row/..`.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts, &parameter_names::FAMILY).await,
         Method::DELETE => delete(&state, &parts).await,
@@ -83,7 +83,7 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts) -> 
 }
 
 /// Handles HTTP requests for single cells of wide-column rows, under `/v1/cell/..`.
-pub(crate) async fn serve_cell<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+pub(crate) async fn serve_cell(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts, &parameter_names::CELL).await,
         Method::PUT => write(&state, &parts, body).await,
@@ -93,30 +93,23 @@ pub(crate) async fn serve_cell<D: Backend>(state: Arc<AppState<D>>, parts: Parts
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Backend>(
-    state: &Arc<AppState<D>>,
-    parts: &Parts,
-    query: &parameter_names::QuerySpec,
-) -> Result<Response, ApiError> {
+async fn read(state: &AppState, parts: &Parts, query: &parameter_names::QuerySpec) -> Result<Response, ApiError> {
     let params = RowParams::parse(parts, query, state.request_timeout)?;
-    let cells = params.cells(HttpItemStore::with_memory_accounting(state, client_identity(parts)?, params.timeout));
+    let client = client_identity(parts)?;
+    let charges = state.reply_charges();
+    let cells = params.cells(state.store(client, params.timeout).with_accounting(charges.clone()));
     let page = RowBuilder::new(params.versions.unwrap_or(1), params.limit.into());
     let (found, next) = cells.read(&params.selection, page, params.after.as_ref()).await?;
     let json = CellsJson { cells: found.iter().map(Cell::to_json).collect(), next: next.map(|next| next.to_string()) };
-    Ok(reply::page_response(&json, cells.items.take_charge()?))
+    Ok(reply::page_response(&json, charges.take(client)?))
 }
 
-async fn write<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts, body: Body) -> Result<Response, ApiError> {
+async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let write_id = write_id_or_new(&parts.headers)?;
     write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_with_id<D: Backend>(
-    state: &Arc<AppState<D>>,
-    parts: &Parts,
-    body: Body,
-    write_id: WriteId,
-) -> Result<Response, ApiError> {
+async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {
     let (client, params) =
         (client_identity(parts)?, RowParams::parse(parts, &parameter_names::CELL_WRITE, state.request_timeout)?);
     let CellSelection::Column(Column { family, name }) = &params.selection else {
@@ -131,15 +124,15 @@ async fn write_with_id<D: Backend>(
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let (times, value) = ((params.time, SystemTime::now().into()), buffered.value.clone());
     let reply = params
-        .cells(HttpItemStore::new(state, client, params.timeout).with_supplied_id(write_id_header(&parts.headers)?))
+        .cells(state.store(client, params.timeout).with_supplied_id(write_id_header(&parts.headers)?))
         .put((&family, name.clone()), times, value, write_id)
         .await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
-async fn delete<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+async fn delete(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let params = RowParams::parse(parts, &parameter_names::DELETE, state.request_timeout)?;
-    let cells = params.cells(HttpItemStore::new(state, client_identity(parts)?, params.timeout));
+    let cells = params.cells(state.store(client_identity(parts)?, params.timeout));
     let deleted = cells.delete(&params.selection).await?;
     Ok(response::json(StatusCode::OK, &DeleteResultJson { deleted }))
 }
@@ -189,7 +182,7 @@ impl RowParams {
         Ok(params)
     }
 
-    fn cells<D>(&self, items: HttpItemStore<D>) -> RowStore<HttpItemStore<D>> {
+    fn cells(&self, items: NodeItemStore) -> RowStore<NodeItemStore> {
         RowStore { items, row: self.row.clone(), quorum: self.options }
     }
 }
@@ -198,19 +191,6 @@ fn parse_count(name: &str, value: &str) -> Result<u16, ApiError> {
     match value.parse::<u16>() {
         Ok(number) if (1..=RANGE_ITEMS_MAX).contains(&number) => Ok(number),
         _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {RANGE_ITEMS_MAX}", truncate(value)))),
-    }
-}
-
-impl From<CellError> for ApiError {
-    fn from(error: CellError) -> Self {
-        let code = match error {
-            CellError::KeyTooLong(_) => FailureCode::TooLarge,
-            CellError::InvalidFamily(_)
-            | CellError::InvalidVersions(_)
-            | CellError::TimestampNotAllowed
-            | CellError::InvalidTimestamp(_) => FailureCode::BadInput,
-        };
-        Self::failed(code, error.to_string())
     }
 }
 

@@ -26,14 +26,13 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Route;
-use super::kv::{attempt_of, put, write_id_or_new};
+use super::kv::{attempt_of, write_id_or_new};
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
-use crate::item_store::HttpItemStore;
 use crate::parameter_names::{QuerySpec, decode};
 use crate::parameters::{RequestKind, parse_bool, parse_limit, parse_quorum, parse_strictness, parse_timeout};
 use crate::state::AppState;
-use crate::{Backend, parameter_names, path, reply};
+use crate::{parameter_names, path, reply};
 
 /// The default number of set values per page.
 const VALUES_DEFAULT: u16 = 100;
@@ -60,7 +59,7 @@ struct SetParams {
 }
 
 /// Handles HTTP requests to `/v1/values/..`, which reads or updates a sorted set of values.
-pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, body: Body) -> Response {
+pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts).await,
         Method::POST => match write_id_or_new(&parts.headers) {
@@ -72,26 +71,23 @@ pub(crate) async fn serve<D: Backend>(state: Arc<AppState<D>>, parts: Parts, bod
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn read<D: Backend>(state: &Arc<AppState<D>>, parts: &Parts) -> Result<Response, ApiError> {
+async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     let params = SetParams::parse(parts, &parameter_names::VALUES, state.request_timeout)?;
-    let items = HttpItemStore::with_memory_accounting(state, client_identity(parts)?, params.timeout);
+    let client = client_identity(parts)?;
+    let charges = state.reply_charges();
+    let items = state.store(client, params.timeout).with_accounting(charges.clone());
     let (found, next) = set::read(&items, &params.key, params.options, params.limit, params.after.as_ref()).await?;
     let values = found.iter().map(|(value, _)| json::to_json(value)).collect();
-    Ok(reply::page_response(&ValuesJson { values, next: next.map(|next| next.to_string()) }, items.take_charge()?))
+    Ok(reply::page_response(&ValuesJson { values, next: next.map(|next| next.to_string()) }, charges.take(client)?))
 }
 
-async fn write<D: Backend>(
-    state: &AppState<D>,
-    parts: &Parts,
-    body: Body,
-    write_id: WriteId,
-) -> Result<Response, ApiError> {
+async fn write(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {
     let (client, params) =
         (client_identity(parts)?, SetParams::parse(parts, &parameter_names::VALUE_WRITE, state.request_timeout)?);
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let write = if params.remove { SetWrite::remove } else { SetWrite::add };
     let request = write(&params.key, buffered.value.clone()).into_request(params.options, write_id);
-    let reply = put(state, client, &request, attempt_of(&parts.headers), params.timeout).await?;
+    let reply = state.shards.put(client, request, attempt_of(&parts.headers), params.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 

@@ -5,20 +5,15 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Request;
-use quorate_model::registers::RegisterSession;
+use quorate_frontend::fake_node::TOKEN;
+use quorate_frontend::{BindError, HttpPeer};
 
 use super::client::{call, connect, exchange, get, put};
-use super::fake_node::{FakeBackend, TOKEN};
-use super::{ANY_PORT, REQUEST_TIMEOUT, TestServer, bind, open_config};
-use crate::console::ConsoleState;
-use crate::listener::activity::ConnectionActivity;
-use crate::listener::body_budget::BodyBudget;
-use crate::state::AppState;
-use crate::{BindError, ClientIdentity, HttpMemoryBudget, HttpPeer, ListenerConfig, router};
+use super::{ANY_PORT, TestServer, bind, open_config};
+use crate::ListenerConfig;
 
 fn with_socket(socket: &Path) -> ListenerConfig {
     ListenerConfig { socket: Some(socket.to_owned()), ..open_config() }
@@ -111,18 +106,7 @@ fn loopback_data_needs_a_token() {
 
 #[tokio::test]
 async fn plain_listener_refuses_tokens_from_other_machines() {
-    let memory = HttpMemoryBudget::new(1 << 20, Arc::default());
-    let listener = bind(&ListenerConfig { default_principal: None, ..open_config() }).unwrap().http.remove(0);
-    let state = Arc::new(AppState {
-        backend: FakeBackend::new(),
-        origin: listener.origin,
-        kind: listener.kind,
-        request_timeout: REQUEST_TIMEOUT,
-        body_budget: BodyBudget::new(memory.clone(), REQUEST_TIMEOUT),
-        reply_memory: memory,
-        console: ConsoleState::default(),
-        register_session: RegisterSession::default(),
-    });
+    let router = bind(&ListenerConfig { default_principal: None, ..open_config() }).unwrap().remove(0).router;
     for (ip, target, status) in [
         ("::ffff:127.0.0.1", "/v1/kv/t/k", 404),
         ("192.0.2.1", "/v1/kv/t/k", 403),
@@ -132,8 +116,7 @@ async fn plain_listener_refuses_tokens_from_other_machines() {
         ("192.0.2.1", "/console/grants", 403),
         ("192.0.2.1", "/console/login?post", 403),
     ] {
-        let activity = Arc::new(ConnectionActivity::new(Arc::default(), Arc::default()));
-        let peer = HttpPeer { identity: ClientIdentity::from_ip(ip.parse().unwrap()), activity: activity.clone() };
+        let peer = HttpPeer::from_ip(ip.parse().unwrap());
         let request = Request::get(target)
             .method(if target.ends_with("?post") { "POST" } else { "GET" })
             .header("origin", "http://localhost")
@@ -141,9 +124,9 @@ async fn plain_listener_refuses_tokens_from_other_machines() {
             .header("authorization", format!("Bearer {TOKEN}"));
         let form =
             Body::from(if target.ends_with("?post") { format!("token={TOKEN}&next=/console") } else { String::new() });
-        let response = router::handle(state.clone(), request.extension(peer).body(form).unwrap()).await;
+        let response = router.clone().route(peer.clone(), request.body(form).unwrap()).await;
         assert_eq!(response.status(), status, "{ip} {target}");
-        assert_eq!(activity.is_authenticated(), status == 404);
+        assert_eq!(peer.is_authenticated(), status == 404);
     }
 }
 
@@ -171,7 +154,7 @@ fn unix_socket_has_mode_0660_serves_data_and_is_removed_on_stop() {
 fn unusable_socket_path_fails_bind_and_is_left_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("http.sock");
-    let unix = |socket: &Path| bind(&with_socket(socket));
+    let unix = |socket: &Path| bind(&with_socket(socket)).map(drop);
     let listening = UnixListener::bind(&socket).unwrap();
     let error = unix(&socket).unwrap_err();
     assert!(matches!(error, BindError::SocketInUse { .. }), "{error}");
@@ -192,7 +175,7 @@ fn unusable_socket_path_fails_bind_and_is_left_unchanged() {
 fn port_in_use_fails_bind() {
     let taken = TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();
-    let error = bind(&ListenerConfig { listen, ..open_config() }).unwrap_err();
+    let error = bind(&ListenerConfig { listen, ..open_config() }).err().unwrap();
     let text = error.to_string();
     assert!(matches!(error, BindError::PortInUse { .. }), "{text}");
     for word in [&listen.to_string(), "[http] listen", "in use", "ss -ltnp", "another port"] {

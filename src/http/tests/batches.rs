@@ -1,10 +1,10 @@
 //! Tests of `POST /v1/batch`.
 
+use quorate_frontend::fake_node::{ScriptedReply, VALUE_BYTES_MAX};
 use serde_json::{Value, json};
 
 use super::TestServer;
 use super::client::{TestResponse, call, get, put};
-use super::fake_node::{ScriptedReply, VALUE_BYTES_MAX};
 
 fn batch(server: &TestServer, operations: &Value) -> TestResponse {
     server.send(&call("POST", "/v1/batch").body(operations.to_string()))

@@ -1,5 +1,6 @@
 //! Tests of the load that the web console causes.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::TestServer;
@@ -12,6 +13,6 @@ fn page_loads_share_one_poll_of_the_members() {
         get(target).send_to(server.address).assert_status(200);
     }
     // The first query to each of the three members fails, which ends its poll.
-    let polls = server.backend.member_queries() / 3;
+    let polls = server.monitor.member_queries.load(Ordering::Relaxed) / 3;
     assert!((1..=1 + started.elapsed().as_secs()).contains(&polls), "{polls}");
 }

@@ -1,17 +1,19 @@
 //! Tests of health, readiness, metrics, status and unknown paths.
 
+use quorate_frontend::Backend as _;
+use quorate_frontend::fake_node::{FakeBackend, node};
+use quorate_protocol::wire::FailureCode;
 use serde_json::json;
 
 use super::client::{call, get, put};
-use super::fake_node::{FakeBackend, node};
-use super::{TestServer, bind, open_config};
+use super::{TestServer, open_config};
 
 #[test]
 fn unready_node_is_healthy_and_readyz_gives_the_reason() {
     let server = TestServer::open();
     assert_eq!(server.send(&get("/healthz")).assert_status(200).text(), "ok\n");
     assert_eq!(server.send(&get("/readyz")).assert_status(200).text(), "ready\n");
-    server.backend.set_not_ready("2 of 3 shards are opening");
+    server.monitor.not_ready.set("2 of 3 shards are opening".to_owned()).unwrap();
     server.send(&get("/readyz")).assert_error(503, "not_ready", &["2 of 3 shards are opening"]);
     assert_eq!(server.send(&get("/healthz")).assert_status(200).text(), "ok\n");
     assert!(server.send(&call("HEAD", "/healthz")).assert_status(200).body.is_empty());
@@ -52,7 +54,7 @@ fn status_shows_nodes_partitions_and_layout() {
 
 #[test]
 fn node_without_cluster_reports_waiting_and_rejects_data() {
-    let server = TestServer::with_backend(FakeBackend::uninitialized(), bind(&open_config()).unwrap());
+    let server = TestServer::with_backend(FakeBackend::uninitialized(), &open_config());
     let status = server.send(&get("/v1/cluster/status")).assert_status(200).json();
     assert_eq!((&status["cluster"], &status["layout"]), (&json!(null), &json!(null)));
     assert_eq!((&status["nodes"], &status["node"]["role"]), (&json!([]), &json!("waiting")));
@@ -69,4 +71,17 @@ fn unknown_path_returns_404_with_valid_paths() {
             reply.assert_error(404, "no_such_path", &["/v1/kv/{table}/{key}", "/v1/cluster/status", "/metrics"]);
         }
     }
+}
+
+#[test]
+fn arbitrary_paths_map_to_a_fixed_set_of_routes() {
+    let server = TestServer::open();
+    server.backend.fail(FailureCode::QuorumNotMet, "no quorum", Vec::new());
+    for path in ["/v1/kv/t/k", "/v1/kv/t/k/s", "/v1/kv", "/v1/range/t/k", "/metrics", "/x", "/v1/kvx", "/"] {
+        get(path).send_to(server.address);
+    }
+    let stats = server.backend.counters().stats().0;
+    assert_eq!(stats.keys().copied().collect::<Vec<_>>(), ["(other)", "/metrics", "/v1/kv", "/v1/range"]);
+    assert_eq!(stats["/v1/kv"].responses, [0, 0, 0, 2, 1]);
+    assert_eq!(stats["/v1/kv"].times.count(), 3);
 }

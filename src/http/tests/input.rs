@@ -1,5 +1,6 @@
 //! Tests that invalid input gets an error with the limit and the remedy, without reaching the node.
 
+use quorate_frontend::fake_node;
 use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
 
 use super::TestServer;
@@ -118,7 +119,7 @@ fn malformed_forged_or_foreign_context_is_rejected() {
 #[test]
 fn oversized_value_is_rejected_with_or_without_content_length() {
     let server = TestServer::open();
-    let limit = super::fake_node::VALUE_BYTES_MAX;
+    let limit = fake_node::VALUE_BYTES_MAX;
     let expected: &[&str] = &["limit is 65536", "value_bytes_max"];
     server.send(&put("/v1/kv/t/k", vec![7; limit])).assert_status(200);
     server.send(&put("/v1/kv/t/k", vec![7; limit + 1])).assert_error(413, "too_large", expected);

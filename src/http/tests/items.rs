@@ -3,13 +3,13 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use proptest::prelude::*;
+use quorate_frontend::fake_node::{ScriptedReply, node};
 use quorate_protocol::types::{Address, Strictness};
 use quorate_protocol::wire::{FailureCode, Frame, Header, Kind, StoredCopy, WriteMode};
 use serde_json::json;
 
 use super::TestServer;
 use super::client::{TestResponse, call, delete, get, put};
-use super::fake_node::{ScriptedReply, node};
 use crate::path::parse_address;
 
 #[test]
@@ -229,6 +229,24 @@ fn quorum_failure_lists_the_stored_copies() {
     let stored = &reply.assert_error(503, "quorum_not_met", &["1 of 2"]).json()["error"]["stored"];
     let nodes = json!(["n2", node(77).to_string()]);
     assert_eq!(stored, &json!({"nodes": nodes, "primaries": 1, "fallbacks": 1, "fsynced": 0}));
+}
+
+#[test]
+fn retryable_failures_are_left_to_the_client() {
+    let server = TestServer::open();
+    for request in [get("/v1/kv/t/k"), get("/v1/values/t/k"), put("/v1/kv/t/k", "x"), put("/v1/kv/t.cas/k", "x")] {
+        server.backend.fail(FailureCode::Overloaded, "once", Vec::new());
+        server.send(&request).assert_error(429, "overloaded", &["once"]);
+    }
+}
+
+#[test]
+fn tables_of_the_object_store_cannot_be_written() {
+    let server = TestServer::open();
+    for path in ["/v1/kv/quorate.object-chunks/k", "/v1/kv/quorate.objects.cas/k"] {
+        server.send(&put(path, "x")).assert_error(400, "bad_input", &["reserved for object storage"]);
+    }
+    assert_eq!(server.backend.submitted(), 0);
 }
 
 #[test]

@@ -4,11 +4,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use quorate_frontend::fake_node::ScriptedReply;
+use quorate_frontend::{HEADER_BYTES_MAX, HttpTimeouts, LINGER, fake_node};
+
 use super::client::{DEADLINE, TestResponse, call, connect, exchange, get, put, read_reply};
-use super::fake_node::ScriptedReply;
 use super::{TestServer, open_config, wait_for};
-use crate::listener::connection::LINGER;
-use crate::{HEADER_BYTES_MAX, HttpTimeouts, ListenerConfig};
+use crate::ListenerConfig;
 
 const SHORT: Duration = Duration::from_millis(200);
 const LONG: Duration = Duration::from_secs(60);
@@ -154,7 +155,7 @@ fn connection_survives_a_refusal_that_leaves_nothing_unread() {
 #[test]
 fn reader_that_stops_reading_is_dropped() {
     let server = TestServer::with(&with_timeouts(|timeouts| timeouts.write_stall = SHORT));
-    let value = vec![7; super::fake_node::VALUE_BYTES_MAX];
+    let value = vec![7; fake_node::VALUE_BYTES_MAX];
     for _ in 0..64 {
         server.send(&put("/v1/kv/t/k?sibling=true", &value)).assert_status(200);
     }
@@ -176,7 +177,7 @@ fn reader_that_stops_reading_is_dropped() {
 #[test]
 fn steady_slow_reader_is_not_dropped() {
     let server = TestServer::with(&with_timeouts(|timeouts| timeouts.write_stall = SHORT * 5));
-    let value = vec![7; super::fake_node::VALUE_BYTES_MAX];
+    let value = vec![7; fake_node::VALUE_BYTES_MAX];
     for _ in 0..64 {
         server.send(&put("/v1/kv/t/k?sibling=true", &value)).assert_status(200);
     }
@@ -252,10 +253,10 @@ fn shutdown_aborts_requests_after_its_timeout() {
 
 #[test]
 fn server_stops_when_the_stop_sender_is_dropped() {
-    let TestServer { runtime, task, stop, .. } = TestServer::open();
+    let TestServer { runtime, mut tasks, stop, .. } = TestServer::open();
     drop(stop);
-    let ended = runtime.block_on(async { tokio::time::timeout(DEADLINE, task).await });
-    assert_eq!(ended.unwrap().unwrap().unwrap(), 0);
+    let ended = runtime.block_on(async { tokio::time::timeout(DEADLINE, tasks.remove(0)).await });
+    assert_eq!(ended.unwrap().unwrap(), 0);
 }
 
 #[test]

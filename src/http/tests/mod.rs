@@ -4,7 +4,7 @@ mod auth;
 mod batches;
 mod client;
 mod console;
-mod fake_node;
+mod fake_monitor;
 mod headers;
 mod health;
 mod input;
@@ -16,16 +16,20 @@ mod registers;
 mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
+use quorate_frontend::fake_node::FakeBackend;
+use quorate_frontend::{Backend as _, BindError, CONNECTIONS_MAX, HttpTimeouts, Listener, ListenerOptions, Service};
 use quorate_pki::Role;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use self::client::{DEADLINE, TestRequest, TestResponse};
-use self::fake_node::FakeBackend;
-use crate::{CONNECTIONS_MAX, HttpTimeouts, ListenerConfig, Listeners, bind};
+use self::fake_monitor::FakeMonitor;
+use crate::ListenerConfig;
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,10 +38,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 struct TestServer {
     runtime: Runtime,
     backend: FakeBackend,
+    monitor: Arc<FakeMonitor>,
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
-    task: JoinHandle<std::io::Result<usize>>,
+    tasks: Vec<JoinHandle<usize>>,
 }
 
 impl TestServer {
@@ -47,15 +52,26 @@ impl TestServer {
     }
 
     fn with(config: &ListenerConfig) -> Self {
-        Self::with_backend(FakeBackend::new(), bind(config).unwrap())
+        Self::with_backend(FakeBackend::new(), config)
     }
 
-    fn with_backend(backend: FakeBackend, listeners: Listeners) -> Self {
+    fn with_backend(backend: FakeBackend, config: &ListenerConfig) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let (address, tls_address) = (listeners.address().unwrap(), listeners.tls_address());
-        let (stop, stopped) = watch::channel(false);
-        let task = runtime.spawn(listeners.serve(backend.clone(), stopped));
-        Self { runtime, backend, address, tls_address, stop, task }
+        let monitor = Arc::new(FakeMonitor { view: backend.view(), ..FakeMonitor::default() });
+        let services = config.bind(Arc::new(backend.clone()), monitor.clone()).unwrap();
+        let address = services[0].socket.address().unwrap();
+        let tls_address = services.get(1).and_then(|service| service.socket.address());
+        let stop = watch::Sender::new(false);
+        let options = ListenerOptions {
+            connections_max: CONNECTIONS_MAX,
+            timeouts: config.timeouts,
+            rejected: Arc::default(),
+            draining: Arc::default(),
+            stop: stop.subscribe(),
+        };
+        let listeners = Listener::for_services(services, &options).into_iter();
+        let tasks = runtime.block_on(async { listeners.map(|listener| listener.spawn().unwrap()).collect() });
+        Self { runtime, backend, monitor, address, tls_address, stop, tasks }
     }
 
     fn send(&self, call: &TestRequest) -> TestResponse {
@@ -68,9 +84,13 @@ impl TestServer {
     fn stop(self) -> (usize, Duration) {
         let started = Instant::now();
         self.stop.send(true).unwrap();
-        let ended = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.task).await });
-        (ended.unwrap().unwrap().unwrap(), started.elapsed())
+        let ended = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, try_join_all(self.tasks)).await });
+        (ended.unwrap().unwrap().iter().sum(), started.elapsed())
     }
+}
+
+fn bind(config: &ListenerConfig) -> Result<Vec<Service>, BindError> {
+    config.bind(Arc::new(FakeBackend::new()), Arc::<FakeMonitor>::default())
 }
 
 fn open_config() -> ListenerConfig {
@@ -82,8 +102,6 @@ fn open_config() -> ListenerConfig {
         socket: None,
         request_timeout: REQUEST_TIMEOUT,
         timeouts: HttpTimeouts::default(),
-        s3: None,
-        connections_max: CONNECTIONS_MAX,
     }
 }
 

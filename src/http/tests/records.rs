@@ -1,11 +1,11 @@
 //! Tests of record reads and updates, and of invalid record and row requests.
 
+use quorate_frontend::fake_node::ScriptedReply;
 use quorate_protocol::wire::{FailureCode, WriteMode};
 use serde_json::json;
 
 use super::TestServer;
 use super::client::{TestRequest, call, get, put};
-use super::fake_node::ScriptedReply;
 
 const CART: &str = "/v1/record/carts/ann";
 

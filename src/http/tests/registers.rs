@@ -1,5 +1,6 @@
 //! Requests for the items of linearizable tables.
 
+use quorate_frontend::fake_node::ScriptedReply;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::wire::{FailureCode, UpdateRequest};
@@ -7,7 +8,6 @@ use serde_json::json;
 
 use super::TestServer;
 use super::client::{TestRequest, TestResponse, call, delete, get, put};
-use super::fake_node::ScriptedReply;
 use crate::path::parse_address;
 use crate::routes::kv::new_write_id;
 

@@ -4,6 +4,8 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_frontend::ClientIdentity;
+use quorate_frontend::fake_node::TOKEN;
 use quorate_pki::tls::{ALPN_HTTP, SERVER_NAME, client_config};
 use quorate_pki::{Authority, CertTime, Credentials, ExpectedNode, Role};
 use quorate_protocol::types::{ClusterId, NodeId};
@@ -12,9 +14,8 @@ use rustls_pki_types::ServerName;
 use tokio::sync::watch;
 
 use super::client::{TestRequest, TestResponse, connect, exchange, get, put};
-use super::fake_node::TOKEN;
 use super::{ANY_PORT, TestServer, bind, open_config};
-use crate::{ClientIdentity, ListenerConfig, tls_config};
+use crate::{ListenerConfig, tls_config};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const NODE: NodeId = NodeId::new(1);
@@ -158,6 +159,6 @@ fn tls_listener_needs_a_node_certificate_and_a_free_port() {
     let (_, tls) = watch::channel(server_tls());
     let taken = std::net::TcpListener::bind(ANY_PORT).unwrap();
     let listen = taken.local_addr().unwrap();
-    let error = bind(&ListenerConfig { tls: Some((listen, tls)), ..open_config() }).unwrap_err();
+    let error = bind(&ListenerConfig { tls: Some((listen, tls)), ..open_config() }).err().unwrap();
     assert!(error.to_string().contains("[http.data] listen"), "{error}");
 }

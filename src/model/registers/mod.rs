@@ -85,6 +85,8 @@ pub enum WriteError<E> {
         write_id: WriteId,
         /// The error of the last attempt.
         cause: E,
+        /// Whether none of the attempts that were sent here can apply, so that only earlier uses of the ID are open.
+        no_effect: bool,
     },
 }
 
@@ -92,7 +94,9 @@ impl<E> WriteError<E> {
     fn map<F>(self, convert: impl FnOnce(E) -> F) -> WriteError<F> {
         match self {
             Self::NotApplied(cause) => WriteError::NotApplied(convert(cause)),
-            Self::OutcomeUnknown { write_id, cause } => WriteError::OutcomeUnknown { write_id, cause: convert(cause) },
+            Self::OutcomeUnknown { write_id, cause, no_effect } => {
+                WriteError::OutcomeUnknown { write_id, cause: convert(cause), no_effect }
+            }
         }
     }
 }
@@ -151,12 +155,18 @@ impl OpenAttempts {
         self.count == 0
     }
 
+    /// Returns whether any attempt can apply, including those that the application may have sent before.
+    #[must_use]
+    pub const fn may_apply(self) -> bool {
+        self.is_supplied || self.count > 0
+    }
+
     /// Classifies the error with which the write is given up. `code` is its failure code, if it has one.
     pub fn classify<E>(self, write_id: WriteId, code: Option<FailureCode>, cause: E) -> WriteError<E> {
         // A request that is invalid was invalid in earlier attempts too.
         let is_invalid = code.is_some_and(|code| !code.is_retryable());
         match self.count > 0 || self.is_supplied && !is_invalid {
-            true => WriteError::OutcomeUnknown { write_id, cause },
+            true => WriteError::OutcomeUnknown { write_id, cause, no_effect: self.is_empty() },
             false => WriteError::NotApplied(cause),
         }
     }
@@ -224,7 +234,8 @@ pub async fn write_with_id<S: RegisterStore>(
         UpdateReply::Decided(decision) => Ok(decision),
         UpdateReply::Renumber(_) => {
             let failure = Failure::new(FailureCode::OutcomeUnknown, "a node treated a repeat as a first attempt");
-            Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause: S::local_error(failure) })
+            let cause = S::local_error(failure);
+            Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause, no_effect: false })
         }
     }
 }

@@ -4,7 +4,9 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::CursorError;
 use super::request::StoredCopy;
+use crate::types::{ExpiryError, TableKindError};
 
 /// The category of a failed request. The HTTP API maps it to a status code, and the CLI to an exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -135,6 +137,24 @@ pub struct Failure {
     pub stored: Vec<StoredCopy>,
     /// The suggested delay before a retry in milliseconds, or 0 if unknown. Clients should add jitter.
     pub retry_after_ms: u32,
+}
+
+impl From<TableKindError> for Failure {
+    fn from(error: TableKindError) -> Self {
+        Self::new(FailureCode::BadInput, error.to_string())
+    }
+}
+
+impl From<CursorError> for Failure {
+    fn from(error: CursorError) -> Self {
+        Self::new(FailureCode::BadInput, error.to_string())
+    }
+}
+
+impl From<ExpiryError> for Failure {
+    fn from(error: ExpiryError) -> Self {
+        Self::new(FailureCode::BadInput, error.to_string())
+    }
 }
 
 impl Failure {

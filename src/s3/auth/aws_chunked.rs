@@ -16,13 +16,13 @@ use futures_util::{TryStreamExt as _, stream};
 use s3s::StdError;
 
 use super::signature::CONTENT_SHA256;
-use crate::s3::request::header_text;
+use crate::request::header_text;
 
 /// Maximum size of a signed chunk in bytes. SDKs use 64 KiB to 1 MiB.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 2 << 20;
 
 /// Returns the most bytes that `s3s` buffers to verify the body of a request with these headers.
-pub(in crate::s3) fn decoder_bytes_max(headers: &HeaderMap) -> u64 {
+pub(crate) fn decoder_bytes_max(headers: &HeaderMap) -> u64 {
     let hash = header_text(headers, CONTENT_SHA256).unwrap_or_default();
     if hash.starts_with("STREAMING-AWS4") { SIGNED_CHUNK_BYTES_MAX } else { 0 }
 }

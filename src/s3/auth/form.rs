@@ -12,6 +12,7 @@ use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use multer::{Field, Multipart};
+use quorate_frontend::system::wall_clock;
 use ring::hmac;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{S3Error, S3Result, s3_error};
@@ -20,13 +21,13 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header, wrong_signature};
 use super::{find_key, presigned_v2, unsigned};
-use crate::s3::address::{S3Address, object_name};
-use crate::s3::checksum::unhex;
-use crate::s3::objects::STORED_HEADERS;
-use crate::s3::query::Query;
-use crate::s3::request::{BodyStream, header_text};
-use crate::s3::response::to_timestamp;
-use crate::state::NodeShared;
+use crate::address::{S3Address, object_name};
+use crate::checksum::unhex;
+use crate::objects::STORED_HEADERS;
+use crate::query::Query;
+use crate::request::{BodyStream, header_text};
+use crate::response::to_timestamp;
+use crate::state::S3Shared;
 
 /// The maximum size of everything before the file in bytes, as in AWS.
 const FIELD_BYTES_MAX: usize = 20 << 10;
@@ -41,8 +42,8 @@ pub(super) fn has_form(headers: &HeaderMap) -> bool {
 }
 
 /// Verifies a form upload. Sets the key of `address`, and adds the fields that are not headers to `query`.
-pub(in crate::s3) async fn verify_form(
-    shared: &NodeShared,
+pub(crate) async fn verify_form(
+    shared: &S3Shared,
     request: Request,
     address: &mut S3Address,
     query: &mut Query,
@@ -53,7 +54,7 @@ pub(in crate::s3) async fn verify_form(
     let encoded = required(&fields, "policy")?;
     let (presigned, policy) = (Some(xxh3_128(encoded.as_bytes())), PostPolicy::from_base64(encoded));
     let policy = policy.map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
-    if policy.expiration <= to_timestamp(shared.clock.now().wall_time) {
+    if policy.expiration <= to_timestamp(wall_clock()) {
         return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
     }
 
@@ -148,7 +149,7 @@ fn required<'a>(fields: &'a Query, name: &str) -> S3Result<&'a str> {
 }
 
 /// Verifies the signature of the policy, and returns the access key ID.
-fn verify_signature(shared: &NodeShared, fields: &Query) -> S3Result<String> {
+fn verify_signature(shared: &S3Shared, fields: &Query) -> S3Result<String> {
     let policy = fields.get("policy").ok_or_else(unsigned)?.as_bytes();
     if let Some(signature) = fields.get("signature") {
         let key_id = required(fields, "awsaccesskeyid")?;

@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use quorate_http::{ClientIdentity, HttpPeer};
+use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
+use quorate_frontend::{ClientIdentity, HttpPeer};
 use quorate_model::objects::{BucketAcl, BucketName};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
@@ -24,15 +25,14 @@ pub(super) use self::aws_chunked::decoder_bytes_max;
 pub(super) use self::form::verify_form;
 use self::public::PublicAccess;
 pub(super) use self::signature::{SignatureVerifier, copy_query_headers, join_repeated_headers};
-use super::address::S3Address;
-use super::buckets::acl::canned_acl;
-use super::objects::{COPY_SOURCE, CopySource};
-use super::operations::{AccessRule, Operation};
-use super::query::Query;
-use super::request::S3Request;
-use crate::audit::{Action, AuditOutcome, PendingActions};
-use crate::limits::transfers::DownloadQuota;
-use crate::state::NodeShared;
+use crate::address::S3Address;
+use crate::buckets::acl::canned_acl;
+use crate::objects::{COPY_SOURCE, CopySource};
+use crate::operations::{AccessRule, Operation};
+use crate::query::Query;
+use crate::request::S3Request;
+use crate::state::S3Shared;
+use crate::transfer::budget::DownloadQuota;
 
 /// Returns the error for an anonymous request that needs a signature.
 pub(super) fn unsigned() -> S3Error {
@@ -42,7 +42,7 @@ pub(super) fn unsigned() -> S3Error {
 /// The sender of an S3 request, and the access that the request needs.
 #[derive(Debug, Clone)]
 pub(super) struct S3Caller {
-    shared: Arc<NodeShared>,
+    shared: Arc<S3Shared>,
     source: ClientIdentity,
     /// The access key ID and the principal, or `None` for an anonymous request.
     signer: Option<(String, Role)>,
@@ -54,7 +54,7 @@ pub(super) struct S3Caller {
 impl S3Caller {
     /// Returns the sender of a request, if it may run `operation` on `address`. `key_id` is from a verified signature.
     pub(super) async fn authorize_request(
-        shared: &Arc<NodeShared>,
+        shared: &Arc<S3Shared>,
         peer: &HttpPeer,
         key_id: Option<String>,
         headers: &HeaderMap,
@@ -92,7 +92,7 @@ impl S3Caller {
         }
         let (_, principal) = self.signer.as_ref().ok_or_else(unsigned)?;
         self.grants.iter().try_for_each(|(bucket, level)| {
-            let result = self.shared.access.authorize(principal, Resource::bucket(bucket.as_str()), *level);
+            let result = self.shared.backend.authorize(principal, Resource::bucket(bucket.as_str()), *level);
             result.map_err(|failure| refusal(S3ErrorCode::AccessDenied, failure))
         })
     }
@@ -148,13 +148,14 @@ impl S3Caller {
     /// Returns whether the principal may read `bucket`, without counting a denial.
     pub(super) fn may_read(&self, bucket: &BucketName) -> bool {
         let Some((_, principal)) = &self.signer else { return false };
-        self.shared.access.allows(principal, Resource::bucket(bucket.as_str()), AccessLevel::Read)
+        self.shared.backend.may_read(principal, Resource::bucket(bucket.as_str()))
     }
 
     /// Starts an administrative action of this sender, for the audit log.
     pub(super) fn start_action(&self, name: &'static str, bucket: &str) -> PendingActions {
         let (_, principal) = self.signer.as_ref().expect("anonymous requests can only read");
-        PendingActions::start(&self.shared, principal, self.source.to_string(), vec![Action::new(name, bucket)])
+        let actions = vec![Action::new(name, bucket)];
+        PendingActions::start(self.shared.backend.clone(), principal, self.source.to_string(), actions)
     }
 
     /// Registers a download with the node's transfer budget.
@@ -188,8 +189,8 @@ fn required_grants(
 }
 
 /// Returns the principal and the secret of an access key.
-fn find_key(shared: &NodeShared, key_id: &str) -> S3Result<(Role, AccessSecret)> {
-    shared.access.access_key(key_id).map_err(|failure| refusal(S3ErrorCode::InvalidAccessKeyId, failure))
+fn find_key(shared: &S3Shared, key_id: &str) -> S3Result<(Role, AccessSecret)> {
+    shared.backend.access_key(key_id).map_err(|failure| refusal(S3ErrorCode::InvalidAccessKeyId, failure))
 }
 
 /// Converts a denial into an error with `code`. If the node does not know the policy yet, the client can retry instead.

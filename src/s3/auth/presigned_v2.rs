@@ -6,15 +6,16 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate_frontend::system::wall_clock;
 use quorate_protocol::access::AccessSecret;
 use ring::hmac;
 use s3s::{S3Result, s3_error};
 
 use super::find_key;
 use super::signature::{AMZ_PREFIX, CONTENT_SHA256, wrong_signature};
-use crate::s3::address::{AddressingStyle, S3Address};
-use crate::s3::query::Query;
-use crate::state::NodeShared;
+use crate::address::{AddressingStyle, S3Address};
+use crate::query::Query;
+use crate::state::S3Shared;
 
 /// The query parameters that signature version 2 covers, in the byte order in which they are signed.
 #[rustfmt::skip]
@@ -28,7 +29,7 @@ const SIGNED_SUBRESOURCES: [&str; 25] = [
 const PARAMETERS: [&str; 5] = ["AWSAccessKeyId", "Expires", "Signature", "content-md5", "content-type"];
 
 /// Verifies a presigned URL, removes the parameters of its signature from `query`, and returns its access key ID.
-pub(super) fn verify(shared: &NodeShared, request: &Parts, address: &S3Address, query: &mut Query) -> S3Result<String> {
+pub(super) fn verify(shared: &S3Shared, request: &Parts, address: &S3Address, query: &mut Query) -> S3Result<String> {
     let (Some(key_id), Ok(Some(expires))) = (query.get("AWSAccessKeyId"), query.integer::<u64>("Expires")) else {
         return Err(s3_error!(AccessDenied, "the presigned URL needs the parameters AWSAccessKeyId and Expires"));
     };
@@ -42,7 +43,7 @@ pub(super) fn verify(shared: &NodeShared, request: &Parts, address: &S3Address, 
         }
         result => result?,
     }
-    if shared.clock.now().wall_time.as_millis() > expires.saturating_mul(1000) {
+    if wall_clock().as_millis() > expires.saturating_mul(1000) {
         return Err(s3_error!(AccessDenied, "Request has expired"));
     }
     if request.headers.get(CONTENT_SHA256).is_some_and(|hash| hash != "UNSIGNED-PAYLOAD") {

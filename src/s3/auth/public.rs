@@ -7,10 +7,10 @@ use quorate_model::objects::{BucketAcl, BucketConfig, BucketGeneration, BucketNa
 use s3s::{S3ErrorCode, S3Result};
 
 use super::unsigned;
-use crate::s3::buckets::cached_config;
-use crate::s3::error::to_s3_error;
-use crate::s3::request::S3Request;
-use crate::state::NodeShared;
+use crate::buckets::cached_config;
+use crate::error::to_s3_error;
+use crate::request::S3Request;
+use crate::state::S3Shared;
 
 /// The permission to read one public object or, without a key, to list a bucket.
 #[derive(Debug, Clone)]
@@ -31,7 +31,7 @@ fn is_public(config: &BucketConfig, key: Option<&ObjectName>) -> bool {
 impl PublicAccess {
     /// Returns the permission if the bucket's configuration gives it.
     pub(super) async fn find(
-        shared: &Arc<NodeShared>,
+        shared: &Arc<S3Shared>,
         bucket: &BucketName,
         key: Option<&ObjectName>,
     ) -> S3Result<Option<Self>> {
@@ -43,7 +43,7 @@ impl PublicAccess {
     }
 
     /// Fails if the permission has been withdrawn.
-    pub(super) async fn renew(&self, shared: &Arc<NodeShared>) -> S3Result<()> {
+    pub(super) async fn renew(&self, shared: &Arc<S3Shared>) -> S3Result<()> {
         match cached_config(shared, &self.bucket).await?.as_deref() {
             Some((generation, config)) if *generation == self.generation && is_public(config, self.key.as_ref()) => {
                 Ok(())

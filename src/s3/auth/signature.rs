@@ -23,12 +23,12 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result, StdError, TrailingHeaders,
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{aws_chunked, find_key, form, presigned_v2};
-use crate::s3::address::S3Address;
-use crate::s3::error::invalid_argument;
-use crate::s3::query::Query;
-use crate::s3::request::{BodyStream, header_text};
-use crate::s3::xml::XmlElement;
-use crate::state::NodeShared;
+use crate::address::S3Address;
+use crate::error::invalid_argument;
+use crate::query::Query;
+use crate::request::{BodyStream, header_text};
+use crate::state::S3Shared;
+use crate::xml::XmlElement;
 
 /// Maximum validity of a version 4 presigned URL in seconds: seven days, as in AWS.
 const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
@@ -46,19 +46,19 @@ const PRESIGNED_PARAMETERS: [&str; 6] =
     ["X-Amz-Algorithm", "X-Amz-Credential", "X-Amz-Date", "X-Amz-Expires", "X-Amz-Signature", "X-Amz-SignedHeaders"];
 
 /// The parts of a request whose signature is valid or absent.
-pub(in crate::s3) struct VerifiedRequest {
+pub(crate) struct VerifiedRequest {
     /// The ID of the access key that signed the request, or `None` for an anonymous request.
-    pub(in crate::s3) key_id: Option<String>,
+    pub(crate) key_id: Option<String>,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
-    pub(in crate::s3) presigned: Option<u128>,
-    pub(in crate::s3) headers: HeaderMap,
+    pub(crate) presigned: Option<u128>,
+    pub(crate) headers: HeaderMap,
     /// The decoded body, which fails if it does not match the signature.
-    pub(in crate::s3) body: BodyStream,
-    pub(in crate::s3) trailers: Option<TrailingHeaders>,
+    pub(crate) body: BodyStream,
+    pub(crate) trailers: Option<TrailingHeaders>,
 }
 
 /// Joins the values of each repeated header with commas, as signers do, so that handlers see exactly what was signed.
-pub(in crate::s3) fn join_repeated_headers(headers: &mut HeaderMap) {
+pub(crate) fn join_repeated_headers(headers: &mut HeaderMap) {
     if headers.len() == headers.keys_len() {
         return;
     }
@@ -88,7 +88,7 @@ fn query_headers(query: &Query) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Copies the `x-amz-*` query parameters into the headers. SDKs move headers there when they presign a URL.
-pub(in crate::s3) fn copy_query_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
+pub(crate) fn copy_query_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
     query_headers(query).try_for_each(|(name, value)| add_header(headers, name, value))
 }
 
@@ -116,13 +116,13 @@ pub(super) fn wrong_signature() -> S3Error {
 }
 
 /// Verifies the signatures of all requests except form uploads.
-pub(in crate::s3) struct SignatureVerifier {
-    shared: Arc<NodeShared>,
+pub(crate) struct SignatureVerifier {
+    shared: Arc<S3Shared>,
     version4: S3Service,
 }
 
 impl SignatureVerifier {
-    pub(in crate::s3) fn new(shared: &Arc<NodeShared>) -> Self {
+    pub(crate) fn new(shared: &Arc<S3Shared>) -> Self {
         let mut builder = S3ServiceBuilder::new(ReturnRequest);
         builder.set_route(ReturnRequest);
         builder.set_validation(ReturnRequest);
@@ -131,12 +131,7 @@ impl SignatureVerifier {
     }
 
     /// Verifies the signature of a request, if it has one, and removes its parameters from `query`.
-    pub(in crate::s3) fn verify(
-        &self,
-        request: Request,
-        address: &S3Address,
-        query: &mut Query,
-    ) -> S3Result<VerifiedRequest> {
+    pub(crate) fn verify(&self, request: Request, address: &S3Address, query: &mut Query) -> S3Result<VerifiedRequest> {
         let signature = query.get("X-Amz-Signature").or(query.get("Signature"));
         let presigned = signature.map(|signature| xxh3_128(signature.as_bytes()));
         let is_presigned = PRESIGNED_PARAMETERS.iter().any(|name| query.contains(name));
@@ -219,7 +214,7 @@ fn signed_body_error(error: StdError) -> io::Error {
 }
 
 /// Supplies `s3s` with the secrets of access keys.
-struct SecretLookup(Arc<NodeShared>);
+struct SecretLookup(Arc<S3Shared>);
 
 #[async_trait::async_trait]
 impl S3Auth for SecretLookup {

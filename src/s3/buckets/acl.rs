@@ -9,18 +9,18 @@ use s3s::dto::{AccessControlPolicy, Grant, Grantee, Owner, Permission, Type};
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::{configure, owner, read_config};
-use crate::s3::error::{invalid_argument, to_s3_error};
-use crate::s3::request::{S3Request, header_text};
-use crate::s3::response;
-use crate::s3::xml::XmlFields;
+use crate::error::{invalid_argument, to_s3_error};
+use crate::request::{S3Request, header_text};
+use crate::response;
+use crate::xml::XmlFields;
 
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 
-pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     Ok(describe(read_config(request).await?.acl))
 }
 
-pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     set(request, requested_acl(request).await?).await?;
     Ok(response::empty(StatusCode::OK))
 }
@@ -29,13 +29,13 @@ pub(super) async fn set(request: &S3Request, acl: BucketAcl) -> S3Result<()> {
     configure(request, "bucket.acl", acl, |config| config.acl = acl).await
 }
 
-pub(in crate::s3) async fn get_for_object(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get_for_object(request: &S3Request) -> S3Result<Response> {
     request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
     Ok(describe(BucketAcl::Private))
 }
 
 /// Handles `PutObjectAcl`, which can only confirm the ACL that every object has.
-pub(in crate::s3) async fn put_for_object(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put_for_object(request: &S3Request) -> S3Result<Response> {
     if requested_acl(request).await? == BucketAcl::PublicRead {
         return Err(unsupported("public-read on an object"));
     }
@@ -44,7 +44,7 @@ pub(in crate::s3) async fn put_for_object(request: &S3Request) -> S3Result<Respo
 }
 
 /// Parses the `x-amz-acl` header.
-pub(in crate::s3) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
+pub(crate) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
     match header_text(headers, "x-amz-acl") {
         None => Ok(None),
         Some("private" | "bucket-owner-full-control" | "bucket-owner-read") => Ok(Some(BucketAcl::Private)),

@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
-use quorate_http::ClientIdentity;
+use quorate_frontend::{ClientIdentity, NodeItemStore};
 use quorate_model::objects::{BucketConfig, BucketGeneration, BucketName, ObjectError, ObjectStore};
 use quorate_protocol::wire::Failure;
 use s3s::{S3Result, s3_error};
 
-use crate::api::item_store::NodeItemStore;
-use crate::state::NodeShared;
+use crate::state::S3Shared;
 
 /// The time from the start of a load until its result expires. Other nodes apply a change after this delay.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -50,12 +49,12 @@ impl BucketConfigCache {
 }
 
 /// Returns the configuration of a bucket, as it was at most [`MAX_AGE`] before the call.
-pub(in crate::s3) async fn cached_config(shared: &Arc<NodeShared>, bucket: &BucketName) -> S3Result<CachedConfig> {
+pub(crate) async fn cached_config(shared: &Arc<S3Shared>, bucket: &BucketName) -> S3Result<CachedConfig> {
     let unavailable =
         |LoadFailed| s3_error!(ServiceUnavailable, "cannot read the bucket configurations; retry or use another node");
     let (cache, now) = (&shared.bucket_configs, Instant::now());
     // Signed requests share these loads, so the loads must not wait in the queue of anonymous requests.
-    let store = || NodeItemStore::for_node(shared.clone());
+    let store = || shared.node_store();
     let names = cache.names.get_or_start(&(), now, || load_names(store())).expect("a single entry always fits");
     if !names.await.map_err(unavailable)?.contains(bucket) {
         return Ok(None);
@@ -63,7 +62,7 @@ pub(in crate::s3) async fn cached_config(shared: &Arc<NodeShared>, bucket: &Buck
     let config = if let Some(load) = cache.configs.get_or_start(bucket, now, || load_config(store(), bucket.clone())) {
         load.await
     } else {
-        let store = NodeItemStore::for_client(shared.clone(), ClientIdentity::Anonymous);
+        let store = shared.store(ClientIdentity::Anonymous);
         Box::pin(load_config(store, bucket.clone())).await
     };
     config.map_err(unavailable)

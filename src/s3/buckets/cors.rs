@@ -14,10 +14,10 @@ use s3s::dto::{CORSConfiguration, CORSRule};
 use s3s::{S3Result, s3_error};
 
 use super::{cached_config, configure, custom_error, not_configured, read_config};
-use crate::s3::request::{S3Request, header_text};
-use crate::s3::response::{self, set_header};
-use crate::s3::xml::{XmlElement, XmlFields, malformed};
-use crate::state::NodeShared;
+use crate::request::{S3Request, header_text};
+use crate::response::{self, set_header};
+use crate::state::S3Shared;
+use crate::xml::{XmlElement, XmlFields, malformed};
 
 /// The maximum number of rules, as in Amazon S3.
 const RULES_MAX: usize = 100;
@@ -27,19 +27,19 @@ const VALUES_MAX: usize = 2_000;
 const REQUESTED_HEADERS_MAX: usize = 128;
 const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 
-pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let rules = parse_rules(request.xml("CORSConfiguration").await?)?;
     configure(request, "bucket.cors", format!("rules={}", rules.len()), |config| config.cors.clone_from(&rules))
         .await?;
     Ok(response::empty(StatusCode::OK))
 }
 
-pub(in crate::s3) async fn delete(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
     configure(request, "bucket.cors", "none", |config| config.cors.clear()).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     let rules = read_config(request).await?.cors;
     if rules.is_empty() {
         return Err(not_configured(request, "NoSuchCORSConfiguration", "The CORS configuration does not exist"));
@@ -90,11 +90,7 @@ fn parse_rule(fields: &mut XmlFields) -> S3Result<CorsRule> {
 }
 
 /// Answers an `OPTIONS` request. A missing bucket gets the same response as one without a matching rule.
-pub(in crate::s3) async fn preflight(
-    shared: &Arc<NodeShared>,
-    bucket: &BucketName,
-    headers: &HeaderMap,
-) -> S3Result<Response> {
+pub(crate) async fn preflight(shared: &Arc<S3Shared>, bucket: &BucketName, headers: &HeaderMap) -> S3Result<Response> {
     let bad_request = |message: &str| custom_error(StatusCode::BAD_REQUEST, "BadRequest", message, &[]);
     let origin_and_method = header_text(headers, ORIGIN).zip(header_text(headers, ACCESS_CONTROL_REQUEST_METHOD));
     let (origin, method) =
@@ -118,20 +114,20 @@ pub(in crate::s3) async fn preflight(
 }
 
 /// A request with an `Origin` header, other than a preflight request.
-pub(in crate::s3) struct CorsRequest {
+pub(crate) struct CorsRequest {
     bucket: BucketName,
     origin: String,
     method: Method,
 }
 
 impl CorsRequest {
-    pub(in crate::s3) fn new(bucket: &BucketName, method: &Method, headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn new(bucket: &BucketName, method: &Method, headers: &HeaderMap) -> Option<Self> {
         Some(Self { origin: header_text(headers, ORIGIN)?.to_owned(), bucket: bucket.clone(), method: method.clone() })
     }
 
     /// Adds the headers of the matching rule to a response. If the rules cannot be read, it adds none, so the browser
     /// withholds the response. An error would misreport a write that has been applied.
-    pub(in crate::s3) async fn add_headers(self, shared: &Arc<NodeShared>, headers: &mut HeaderMap) {
+    pub(crate) async fn add_headers(self, shared: &Arc<S3Shared>, headers: &mut HeaderMap) {
         let cached = cached_config(shared, &self.bucket).await.ok().flatten();
         if let Some((_, config)) = cached.as_deref()
             && let Some(rule) = find_rule(&config.cors, &self.origin, self.method.as_str(), &[])
@@ -142,7 +138,7 @@ impl CorsRequest {
 }
 
 /// Adds `Vary` to a response. A cache could otherwise reuse a response without CORS headers for a script's request.
-pub(in crate::s3) fn add_vary(headers: &mut HeaderMap) {
+pub(crate) fn add_vary(headers: &mut HeaderMap) {
     headers.entry(VARY).or_insert(HeaderValue::from_static("Origin"));
 }
 

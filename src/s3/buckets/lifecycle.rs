@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use quorate_frontend::system::random;
 use quorate_model::json::format_time;
 use quorate_model::objects::{Expiration, LifecycleRule, ObjectName};
 use quorate_protocol::types::WallTime;
@@ -11,11 +12,10 @@ use s3s::dto::{self, ExpirationStatus, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 
 use super::{configure, not_configured, read_config};
-use crate::entropy::random;
-use crate::s3::error::invalid_argument;
-use crate::s3::request::S3Request;
-use crate::s3::response::{self, set_header, to_i64, to_timestamp};
-use crate::s3::xml::{XmlElement, XmlFields, malformed};
+use crate::error::invalid_argument;
+use crate::request::S3Request;
+use crate::response::{self, set_header, to_i64, to_timestamp};
+use crate::xml::{XmlElement, XmlFields, malformed};
 
 /// The maximum number of rules, as in Amazon S3.
 const RULES_MAX: usize = 1_000;
@@ -23,22 +23,22 @@ const RULES_MAX: usize = 1_000;
 const ID_CHARS_MAX: usize = 255;
 const DAY_SECONDS: u64 = 86_400;
 /// A header that only affects transitions. Terraform sends its default value, and waits until it reads that back.
-pub(in crate::s3) const TRANSITION_SIZE: &str = "x-amz-transition-default-minimum-object-size";
-pub(in crate::s3) const TRANSITION_SIZE_DEFAULT: &str = "all_storage_classes_128K";
+pub(crate) const TRANSITION_SIZE: &str = "x-amz-transition-default-minimum-object-size";
+pub(crate) const TRANSITION_SIZE_DEFAULT: &str = "all_storage_classes_128K";
 
-pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let rules = parse_rules(request.xml("LifecycleConfiguration").await?)?;
     configure(request, "bucket.lifecycle", summarize(&rules), |config| config.lifecycle.clone_from(&rules)).await?;
     request.shared.lifecycle_changed.send_replace(Some(request.bucket().clone()));
     Ok(response::empty(StatusCode::OK))
 }
 
-pub(in crate::s3) async fn delete(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
     configure(request, "bucket.lifecycle", "none", |config| config.lifecycle.clear()).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     let rules = read_config(request).await?.lifecycle;
     if rules.is_empty() {
         return Err(not_configured(

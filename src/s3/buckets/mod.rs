@@ -12,6 +12,7 @@ use std::fmt::Display;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
 use axum::response::Response;
+use quorate_frontend::audit::{AuditOutcome, PendingActions};
 use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError};
 use quorate_protocol::wire::Failure;
 use s3s::dto::{Bucket, GetBucketLocationOutput, GetBucketVersioningOutput, ListBucketsOutput, Owner};
@@ -19,11 +20,10 @@ use s3s::{S3Error, S3ErrorCode, S3Result};
 
 pub(crate) use self::cache::BucketConfigCache;
 pub(super) use self::cache::cached_config;
-use super::error::{invalid_argument, to_s3_error};
-use super::error_xml;
-use super::request::S3Request;
-use super::response::{self, set_header, to_timestamp};
-use crate::audit::{AuditOutcome, PendingActions};
+use crate::error::{invalid_argument, to_s3_error};
+use crate::error_xml;
+use crate::request::S3Request;
+use crate::response::{self, set_header, to_timestamp};
 
 /// The region that is reported for all buckets. Requests can name any region.
 const REGION: &str = "us-east-1";

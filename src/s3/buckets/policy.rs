@@ -13,13 +13,13 @@ use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Vis
 use serde_json::Value;
 
 use super::{configure, not_configured, read_config};
-use crate::s3::request::S3Request;
-use crate::s3::response::{self, set_header};
+use crate::request::S3Request;
+use crate::response::{self, set_header};
 
 /// The maximum size of a policy, as in Amazon S3.
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
-pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let (bucket, document) = (request.bucket(), request.read_document(&request.checksums()).await?);
     let policy = parse(bucket, document).map_err(|reason| {
         s3_error!(
@@ -31,19 +31,19 @@ pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-pub(in crate::s3) async fn delete(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
     configure(request, "bucket.policy", "none", |config| config.policy = None).await?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
-pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     let mut response = Response::new(read_policy(request).await?.document.into());
     set_header(response.headers_mut(), CONTENT_TYPE, "application/json");
     Ok(response)
 }
 
 /// Handles `GetBucketPolicyStatus`. Every supported policy is public.
-pub(in crate::s3) async fn status(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn status(request: &S3Request) -> S3Result<Response> {
     read_policy(request).await?;
     Ok(response::xml(&PolicyStatus { is_public: Some(true) }))
 }

@@ -5,9 +5,9 @@ use axum::response::Response;
 use s3s::{S3Result, s3_error};
 
 use super::{not_configured, require_bucket};
-use crate::s3::error::to_s3_error;
-use crate::s3::request::S3Request;
-use crate::s3::response::set_header;
+use crate::error::to_s3_error;
+use crate::request::S3Request;
+use crate::response::set_header;
 
 /// The subresources that do not exist, each with its error code and message.
 #[rustfmt::skip]
@@ -39,7 +39,7 @@ const DEFAULTS: [(&str, &str, &str); 9] = [
     ("requestPayment", "RequestPaymentConfiguration", "<Payer>BucketOwner</Payer>"),
 ];
 
-pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     require_bucket(request).await?;
     if let Some((_, code, message)) = MISSING.iter().find(|(name, ..)| request.query.contains(name)) {
         return Err(not_configured(request, code, message));
@@ -54,7 +54,7 @@ pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
 }
 
 /// Handles `GetObjectLegalHold` and `GetObjectRetention`.
-pub(in crate::s3) async fn object_lock(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn object_lock(request: &S3Request) -> S3Result<Response> {
     request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)?;
     Err(s3_error!(InvalidRequest, "Bucket is missing Object Lock Configuration"))
 }

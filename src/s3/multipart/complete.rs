@@ -14,22 +14,22 @@ use s3s::dto::CompleteMultipartUploadOutput;
 use s3s::{S3Result, s3_error};
 
 use super::{find_upload, parse_id, part_number, requested_id};
-use crate::s3::checksum::{
+use crate::checksum::{
     ALGORITHMS, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, checksum_header, multipart_etag,
     parse_type, type_name, with_checksum,
 };
-use crate::s3::error::{no_such_upload, to_upload_error};
-use crate::s3::objects::write_condition;
-use crate::s3::request::S3Request;
-use crate::s3::response;
-use crate::s3::xml::{XmlElement, malformed};
+use crate::error::{no_such_upload, to_upload_error};
+use crate::objects::write_condition;
+use crate::request::S3Request;
+use crate::response;
+use crate::xml::{XmlElement, malformed};
 
 const SIZE_HEADER: &str = "x-amz-mp-object-size";
 
 /// The algorithms and values of the checksums that a request lists for one part.
 type DeclaredChecksums = Vec<(&'static str, String)>;
 
-pub(in crate::s3) async fn complete(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn complete(request: &S3Request) -> S3Result<Response> {
     // The `x-amz-checksum-*` header of this operation describes the object rather than the body.
     let mut expected = request.checksums();
     let object_checksum = expected.take_header();

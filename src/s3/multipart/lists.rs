@@ -10,14 +10,14 @@ use s3s::dto::{
 };
 
 use super::{format_id, parse_id, requested_id, require_upload};
-use crate::s3::buckets::owner;
-use crate::s3::checksum::{Checksum, type_name, with_checksum};
-use crate::s3::error::{invalid_argument, to_s3_error, to_upload_error};
-use crate::s3::lists::{KeyEncoding, PageSize, parse_count};
-use crate::s3::request::S3Request;
-use crate::s3::response::{self, to_i64, to_timestamp};
+use crate::buckets::owner;
+use crate::checksum::{Checksum, type_name, with_checksum};
+use crate::error::{invalid_argument, to_s3_error, to_upload_error};
+use crate::lists::{KeyEncoding, PageSize, parse_count};
+use crate::request::S3Request;
+use crate::response::{self, to_i64, to_timestamp};
 
-pub(in crate::s3) async fn list_parts(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn list_parts(request: &S3Request) -> S3Result<Response> {
     let (id, size) = (requested_id(request), PageSize::parse(&request.query, "max-parts")?);
     let marker = parse_count("part-number-marker", request.query.get("part-number-marker"))?.unwrap_or(0);
     let upload = require_upload(request).await?;
@@ -54,7 +54,7 @@ pub(in crate::s3) async fn list_parts(request: &S3Request) -> S3Result<Response>
     }))
 }
 
-pub(in crate::s3) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn list_uploads(request: &S3Request) -> S3Result<Response> {
     let query = &request.query;
     let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-uploads")?);
     let [prefix, delimiter, after_name] = ["prefix", "delimiter", "key-marker"].map(|it| query.get(it).unwrap_or(""));

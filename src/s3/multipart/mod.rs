@@ -9,18 +9,19 @@ use axum::http::StatusCode;
 use axum::response::Response;
 pub(super) use complete::complete;
 pub(super) use lists::{list_parts, list_uploads};
+use quorate_frontend::system::wall_clock;
 use quorate_model::objects::{ChecksumMode, ChecksumType, ObjectDigest, ObjectError, PARTS_MAX, Upload};
 use s3s::dto::{CopyPartResult, CreateMultipartUploadOutput};
 use s3s::{S3Result, s3_error};
 
-use super::checksum::{
+use crate::checksum::{
     ALGORITHM_HEADER, BodyHasher, CRC_ALGORITHMS, Checksum, ExpectedChecksums, TYPE_HEADER, parse_algorithm,
     parse_type, type_name, with_checksum,
 };
-use super::error::{invalid_argument, no_such_upload, to_s3_error, to_upload_error};
-use super::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length};
-use super::request::{BodyStream, S3Request};
-use super::response::{self, set_etag, set_header, to_timestamp};
+use crate::error::{invalid_argument, no_such_upload, to_s3_error, to_upload_error};
+use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length};
+use crate::request::{BodyStream, S3Request};
+use crate::response::{self, set_etag, set_header, to_timestamp};
 
 const COPY_RANGE: &str = "x-amz-copy-source-range";
 
@@ -120,7 +121,7 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let digest = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
     let result = CopyPartResult {
         e_tag: Some(response::to_etag(&digest.etag)),
-        last_modified: Some(to_timestamp(request.shared.clock.now().wall_time)),
+        last_modified: Some(to_timestamp(wall_clock())),
         ..Default::default()
     };
     let checksum = upload.checksum.and_then(|mode| Checksum::find(&digest.headers, &mode.algorithm));

@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use axum::http::header::LAST_MODIFIED;
 use axum::response::Response;
+use quorate_frontend::NodeItemStore;
 use quorate_model::objects::Object;
 use s3s::dto::{self, GetObjectAttributesOutput, GetObjectAttributesParts, ObjectPart, StorageClass};
 use s3s::xml::{SerResult, Serialize, SerializeContent as _, Serializer};
@@ -10,12 +11,11 @@ use s3s::{S3Result, s3_error};
 
 use super::conditions::{ReadCondition, evaluate_read};
 use super::read::open;
-use crate::api::item_store::NodeItemStore;
-use crate::s3::checksum::{Checksum, with_checksum};
-use crate::s3::error::{invalid_argument, precondition_failed};
-use crate::s3::lists::{PageSize, parse_count};
-use crate::s3::request::S3Request;
-use crate::s3::response::{self, set_header, to_i64, to_system_time};
+use crate::checksum::{Checksum, with_checksum};
+use crate::error::{invalid_argument, precondition_failed};
+use crate::lists::{PageSize, parse_count};
+use crate::request::S3Request;
+use crate::response::{self, set_header, to_i64, to_system_time};
 
 const ATTRIBUTES: &str = "x-amz-object-attributes";
 
@@ -35,7 +35,7 @@ impl Serialize for AttributesResponse<'_> {
     }
 }
 
-pub(in crate::s3) async fn attributes(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn attributes(request: &S3Request) -> S3Result<Response> {
     let names = request.header(ATTRIBUTES).ok_or_else(|| s3_error!(InvalidRequest, "{ATTRIBUTES} is missing"))?;
     let count = |name| parse_count(name, request.header(name));
     let (size, marker) = (PageSize::new(count("x-amz-max-parts")?), count("x-amz-part-number-marker")?.unwrap_or(0));

@@ -7,9 +7,9 @@ use quorate_protocol::types::WallTime;
 use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 
-use crate::s3::error::{invalid_argument, precondition_failed};
-use crate::s3::request::header_text;
-use crate::s3::response::to_timestamp;
+use crate::error::{invalid_argument, precondition_failed};
+use crate::request::header_text;
+use crate::response::to_timestamp;
 
 /// The result of the conditions of a read, with the name of the header that decided it.
 #[derive(Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ pub(super) fn check_copy_source(headers: &HeaderMap, info: &ObjectInfo) -> S3Res
 }
 
 /// Parses the condition of a write. Like Amazon S3, accepts either one `If-Match` value or `If-None-Match: *`.
-pub(in crate::s3) fn write_condition(headers: &HeaderMap) -> S3Result<ObjectCondition> {
+pub(crate) fn write_condition(headers: &HeaderMap) -> S3Result<ObjectCondition> {
     let values = |name| headers.get_all(name).iter().collect::<Vec<_>>();
     match (values(IF_MATCH).as_slice(), values(IF_NONE_MATCH).as_slice()) {
         ([], []) => Ok(ObjectCondition::None),

@@ -2,32 +2,32 @@
 
 use axum::http::HeaderMap;
 use axum::response::Response;
+use quorate_frontend::NodeItemStore;
 use quorate_model::objects::{BucketName, Object, ObjectCondition, ObjectError, ObjectInfo, ObjectName};
 use s3s::dto::CopyObjectResult;
 use s3s::{S3Result, s3_error};
 
 use super::conditions::check_copy_source;
 use super::{body_stream, check_version_id, parse_labels, parse_tags, write_condition};
-use crate::api::item_store::NodeItemStore;
-use crate::s3::address::{bucket_name, object_name};
-use crate::s3::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm, with_checksum};
-use crate::s3::error::{invalid_argument, to_s3_error};
-use crate::s3::query::percent_decode;
-use crate::s3::request::{S3Request, header_text};
-use crate::s3::response::{self, to_timestamp};
+use crate::address::{bucket_name, object_name};
+use crate::checksum::{BodyHasher, Checksum, ExpectedChecksums, checksum_name, parse_algorithm, with_checksum};
+use crate::error::{invalid_argument, to_s3_error};
+use crate::query::percent_decode;
+use crate::request::{S3Request, header_text};
+use crate::response::{self, to_timestamp};
 
 /// The header that names the source of a copy.
-pub(in crate::s3) const COPY_SOURCE: &str = "x-amz-copy-source";
+pub(crate) const COPY_SOURCE: &str = "x-amz-copy-source";
 
 /// The object from which a request copies.
-pub(in crate::s3) struct CopySource {
-    pub(in crate::s3) bucket: BucketName,
+pub(crate) struct CopySource {
+    pub(crate) bucket: BucketName,
     key: ObjectName,
 }
 
 impl CopySource {
     /// Parses the [`COPY_SOURCE`] header, which must be present.
-    pub(in crate::s3) fn parse(headers: &HeaderMap) -> S3Result<Self> {
+    pub(crate) fn parse(headers: &HeaderMap) -> S3Result<Self> {
         let text = header_text(headers, COPY_SOURCE).unwrap_or_default();
         let (path, version) = text.split_once("?versionId=").map_or((text, None), |(path, id)| (path, Some(id)));
         check_version_id(version)?;
@@ -43,7 +43,7 @@ impl CopySource {
 }
 
 /// Opens the source object of a copy, and checks the conditions on it.
-pub(in crate::s3) async fn open_copy_source(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
+pub(crate) async fn open_copy_source(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     let source = CopySource::parse(&request.headers)?;
     let object = request.objects().open(&source.bucket, &source.key).await.map_err(to_s3_error)?;
     check_copy_source(&request.headers, object.info())?;
@@ -51,7 +51,7 @@ pub(in crate::s3) async fn open_copy_source(request: &S3Request) -> S3Result<Obj
 }
 
 /// Copies an object by streaming its bytes through this node. The copy shares no chunks with the source.
-pub(in crate::s3) async fn copy(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let (target, names) = ((request.bucket(), request.key()), CopySource::parse(&request.headers)?);
     let is_same_object = target == (&names.bucket, &names.key);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");

@@ -9,11 +9,11 @@ use s3s::dto::{DeleteObjectsOutput, DeletedObject, Error};
 
 use super::check_version_id;
 use super::conditions::{etag_condition, write_condition};
-use crate::s3::address::object_name;
-use crate::s3::error::to_s3_error;
-use crate::s3::request::S3Request;
-use crate::s3::response;
-use crate::s3::xml::{XmlElement, malformed};
+use crate::address::object_name;
+use crate::error::to_s3_error;
+use crate::request::S3Request;
+use crate::response;
+use crate::xml::{XmlElement, malformed};
 
 /// The number of objects that a `DeleteObjects` request deletes concurrently.
 const DELETE_CONCURRENCY: usize = 8;
@@ -45,14 +45,14 @@ impl Deletion {
 }
 
 /// Deletes an object. Without `If-Match`, succeeds even if the object does not exist.
-pub(in crate::s3) async fn delete(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
     let condition = write_condition(&request.headers)?;
     request.objects().delete(request.bucket(), request.key(), &condition).await.map_err(to_s3_error)?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
 /// Deletes the objects that the body lists, and reports a result for each. A malformed body deletes nothing.
-pub(in crate::s3) async fn delete_many(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
     let document = request.xml("Delete").await?;
     let (objects, is_quiet) =
         document.fields(|delete| Ok((delete.all("Object"), delete.value("Quiet")? == Some(true))))?;

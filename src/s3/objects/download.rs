@@ -19,17 +19,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, FuturesOrdered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use quorate_http::MemoryCharge;
+use quorate_frontend::{MemoryCharge, NodeItemStore};
 use quorate_model::objects::{CHUNK_BYTES, Object};
 use s3s::{S3Error, S3Result, s3_error};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
-use crate::api::item_store::NodeItemStore;
-use crate::limits::transfers::{DownloadQuota, Pace};
-use crate::s3::auth::S3Caller;
-use crate::s3::error::to_s3_error;
-use crate::s3::transfer::slow_down;
+use crate::auth::S3Caller;
+use crate::error::to_s3_error;
+use crate::transfer::budget::{DownloadQuota, Pace};
+use crate::transfer::slow_down;
 
 /// The size of the copy that a connection holds. It is not charged, because the connection limit bounds it.
 const PIECE_BYTES: usize = 64 * 1024;

@@ -9,11 +9,11 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_model::objects::ObjectLabels;
 use s3s::{S3Result, s3_error};
 
-use crate::s3::checksum::checksum_name;
-use crate::s3::error::to_s3_error;
+use crate::checksum::checksum_name;
+use crate::error::to_s3_error;
 
 /// Request headers that are stored with an object and returned when it is read.
-pub(in crate::s3) const STORED_HEADERS: [&str; 6] =
+pub(crate) const STORED_HEADERS: [&str; 6] =
     ["cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "expires"];
 /// The header name prefix of user-defined object metadata.
 const METADATA_PREFIX: &str = "x-amz-meta-";
@@ -23,7 +23,7 @@ const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
 const AWS_CHUNKED: &str = "aws-chunked";
 
 /// Extracts the user metadata and the headers to store with an object from the request headers.
-pub(in crate::s3) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
+pub(crate) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
     let mut labels = ObjectLabels::default();
     for (name, value) in headers {
         let (name, metadata) = (name.as_str(), name.as_str().strip_prefix(METADATA_PREFIX));

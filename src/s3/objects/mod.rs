@@ -20,7 +20,7 @@ pub(super) use put::{post, put, require_length};
 pub(super) use read::{body_stream, get, head};
 pub(super) use tags::{delete_tags, get_tags, parse_tags, put_tags};
 
-use super::error::invalid_argument;
+use crate::error::invalid_argument;
 
 /// The ID of the only version of an object in a bucket without versioning.
 pub(super) const NULL_VERSION: &str = "null";

@@ -7,20 +7,20 @@ use s3s::xml::{SerResult, Serialize, Serializer};
 use s3s::{S3Result, s3_error};
 
 use super::{parse_labels, parse_tags, write_condition};
-use crate::s3::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
-use crate::s3::error::{invalid_argument, to_s3_error};
-use crate::s3::request::{S3Request, header_text};
-use crate::s3::response::{self, set_etag, set_header, url_encode};
+use crate::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
+use crate::error::{invalid_argument, to_s3_error};
+use crate::request::{S3Request, header_text};
+use crate::response::{self, set_etag, set_header, url_encode};
 
 /// Refuses an upload without a declared body, which HTTP would treat as empty.
-pub(in crate::s3) fn require_length(request: &S3Request) -> S3Result<()> {
+pub(crate) fn require_length(request: &S3Request) -> S3Result<()> {
     if !request.headers.contains_key(CONTENT_LENGTH) && !request.headers.contains_key(TRANSFER_ENCODING) {
         return Err(s3_error!(MissingContentLength, "You must provide the Content-Length HTTP header."));
     }
     Ok(())
 }
 
-pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     require_length(request)?;
     let mut response = response::empty(StatusCode::OK);
     *response.headers_mut() = store(request).await?;
@@ -28,7 +28,7 @@ pub(in crate::s3) async fn put(request: &S3Request) -> S3Result<Response> {
 }
 
 /// Stores the file of a form, and responds as the `success_action_*` fields request.
-pub(in crate::s3) async fn post(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn post(request: &S3Request) -> S3Result<Response> {
     let redirect = request.query.get("success_action_redirect").or(request.query.get("redirect"));
     let is_url = |url: &str| {
         !url.contains(char::is_control)

@@ -10,9 +10,9 @@ use axum::http::{HeaderMap, StatusCode};
 use quorate_model::objects::{Extent, ObjectInfo};
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
-use crate::s3::error_xml;
-use crate::s3::request::header_text;
-use crate::s3::response::set_header;
+use crate::error_xml;
+use crate::request::header_text;
+use crate::response::set_header;
 
 /// The byte range of an object that a GET or HEAD request selects.
 #[derive(Debug, PartialEq, Eq)]

@@ -8,20 +8,20 @@ use axum::http::header::{ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_R
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use futures_util::StreamExt as _;
+use quorate_frontend::NodeItemStore;
 use quorate_model::objects::Object;
 use s3s::S3Result;
 
 use super::conditions::{ReadCondition, evaluate_read};
 use super::labels::response_headers;
 use super::ranges::ObjectRange;
-use crate::api::item_store::NodeItemStore;
-use crate::s3::auth::S3Caller;
-use crate::s3::checksum::{Checksum, TYPE_HEADER};
-use crate::s3::error::{invalid_argument, precondition_failed, to_s3_error};
-use crate::s3::request::{BodyStream, S3Request};
-use crate::s3::response::{self, set_etag, set_header, to_system_time};
+use crate::auth::S3Caller;
+use crate::checksum::{Checksum, TYPE_HEADER};
+use crate::error::{invalid_argument, precondition_failed, to_s3_error};
+use crate::request::{BodyStream, S3Request};
+use crate::response::{self, set_etag, set_header, to_system_time};
 
-pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     let object = open(request).await?;
     Ok(describe(request, &object)?.map(|range| match range.is_empty() {
         true => Body::empty(),
@@ -29,7 +29,7 @@ pub(in crate::s3) async fn get(request: &S3Request) -> S3Result<Response> {
     }))
 }
 
-pub(in crate::s3) async fn head(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn head(request: &S3Request) -> S3Result<Response> {
     Ok(describe(request, &open(request).await?)?.map(|_| Body::empty()))
 }
 
@@ -105,7 +105,7 @@ fn override_headers(request: &S3Request, headers: &mut HeaderMap) -> S3Result<()
 
 /// Returns a byte range of an object as a stream for a response or upload body. The stream fails when `caller` loses
 /// its access.
-pub(in crate::s3) fn body_stream(caller: S3Caller, object: Object<NodeItemStore>, range: Range<u64>) -> BodyStream {
+pub(crate) fn body_stream(caller: S3Caller, object: Object<NodeItemStore>, range: Range<u64>) -> BodyStream {
     let (pieces, caller) = (super::download::stream(&caller, object, range), Arc::new(caller));
     Box::pin(pieces.then(move |piece| {
         let caller = caller.clone();

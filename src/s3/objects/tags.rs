@@ -8,33 +8,33 @@ use s3s::dto::{GetObjectTaggingOutput, Tag};
 use s3s::{S3Result, s3_error};
 
 use super::read::open;
-use crate::s3::error::{invalid_argument, to_s3_error};
-use crate::s3::query::Query;
-use crate::s3::request::S3Request;
-use crate::s3::response;
-use crate::s3::xml::XmlElement;
+use crate::error::{invalid_argument, to_s3_error};
+use crate::query::Query;
+use crate::request::S3Request;
+use crate::response;
+use crate::xml::XmlElement;
 
 const TAGGING: &str = "x-amz-tagging";
 
-pub(in crate::s3) async fn get_tags(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn get_tags(request: &S3Request) -> S3Result<Response> {
     let tags = open(request).await?.info().labels.tags.clone();
     let tag_set = tags.into_iter().map(|(key, value)| Tag { key: Some(key), value: Some(value) }).collect();
     Ok(response::xml(&GetObjectTaggingOutput { tag_set, ..Default::default() }))
 }
 
-pub(in crate::s3) async fn put_tags(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn put_tags(request: &S3Request) -> S3Result<Response> {
     let tags = parse_document(request.xml("Tagging").await?)?;
     request.objects().set_tags((request.bucket(), request.key()), tags).await.map_err(to_s3_error)?;
     Ok(response::empty(StatusCode::OK))
 }
 
-pub(in crate::s3) async fn delete_tags(request: &S3Request) -> S3Result<Response> {
+pub(crate) async fn delete_tags(request: &S3Request) -> S3Result<Response> {
     request.objects().set_tags((request.bucket(), request.key()), BTreeMap::new()).await.map_err(to_s3_error)?;
     Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
 /// Parses the tags of a new object from the header or the form field. The object store validates them.
-pub(in crate::s3) fn parse_tags(request: &S3Request) -> S3Result<BTreeMap<String, String>> {
+pub(crate) fn parse_tags(request: &S3Request) -> S3Result<BTreeMap<String, String>> {
     match (request.header(TAGGING), request.query.get("tagging")) {
         (None, None) => Ok(BTreeMap::new()),
         (None, Some(field)) => parse_document(XmlElement::parse(field.as_bytes(), "Tagging")?),

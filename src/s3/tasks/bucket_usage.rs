@@ -12,9 +12,8 @@ use quorate_model::objects::{BucketName, BucketUsage, ListOptions, ObjectStore};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::item_store::NodeItemStore;
 use super::object_gc::bucket_owners;
-use crate::state::NodeShared;
+use crate::state::S3Shared;
 
 /// The interval at which new listings start. It also limits the pause after a page that timed out.
 const INTERVAL: Duration = Duration::from_secs(20);
@@ -29,8 +28,8 @@ struct UsageScan {
 }
 
 /// Measures buckets until the node stops.
-pub(crate) async fn run_bucket_usage(shared: Arc<NodeShared>) {
-    let objects = ObjectStore::new(NodeItemStore::for_node(shared.clone()));
+pub(crate) async fn run_bucket_usage(shared: Arc<S3Shared>) {
+    let objects = ObjectStore::new(shared.node_store());
     let (mut scans, mut round_ends) = (VecDeque::<UsageScan>::new(), Instant::now() + INTERVAL);
     loop {
         sleep_until(round_ends).await;
@@ -42,9 +41,9 @@ pub(crate) async fn run_bucket_usage(shared: Arc<NodeShared>) {
                 continue;
             }
         };
-        let is_mine = |bucket: &BucketName| bucket_owners(&shared, bucket).first() == Some(&shared.node);
+        let is_mine = |bucket: &BucketName| bucket_owners(&shared, bucket).first() == Some(&shared.backend.node());
         let mut buckets: BTreeSet<_> = buckets.filter(is_mine).collect();
-        shared.objects.usage().retain(|bucket, _| buckets.contains(bucket));
+        shared.counters.usage().retain(|bucket, _| buckets.contains(bucket));
         scans.retain(|scan| buckets.remove(&scan.bucket));
         let start = |bucket| UsageScan { bucket, after: String::new(), total: BucketUsage::default() };
         scans.extend(buckets.into_iter().map(start));
@@ -59,7 +58,7 @@ pub(crate) async fn run_bucket_usage(shared: Arc<NodeShared>) {
                     if let Some(after) = page.next {
                         scans.push_back(UsageScan { bucket, after, total });
                     } else {
-                        shared.objects.usage().insert(bucket, total);
+                        shared.counters.usage().insert(bucket, total);
                     }
                 }
                 Err(error) => tracing::debug!(%bucket, %error, "failed to measure a bucket; will retry"),

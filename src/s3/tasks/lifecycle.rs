@@ -7,12 +7,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_frontend::system::wall_clock;
 use quorate_model::objects::{BucketName, LifecycleCursor, ObjectStore};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::item_store::NodeItemStore;
 use super::object_gc::{GC_INTERVAL, can_collect, is_my_turn};
-use crate::state::NodeShared;
+use crate::state::S3Shared;
 
 /// The pause after a step, as a multiple of its duration. The task thus slows down when the cluster is busy.
 const PAUSE_FACTOR: u32 = 3;
@@ -20,8 +20,8 @@ const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Applies lifecycle rules until the node stops.
-pub(crate) async fn run_lifecycle(shared: Arc<NodeShared>) {
-    let objects = ObjectStore::new(NodeItemStore::for_node(shared.clone()));
+pub(crate) async fn run_lifecycle(shared: Arc<S3Shared>) {
+    let objects = ObjectStore::new(shared.node_store());
     let mut cursors = HashMap::<BucketName, LifecycleCursor>::new();
     let mut receiver = shared.lifecycle_changed.subscribe();
     let mut turn_ends = Instant::now() + GC_INTERVAL;
@@ -31,14 +31,14 @@ pub(crate) async fn run_lifecycle(shared: Arc<NodeShared>) {
             () = sleep_until(turn_ends) => None,
             Ok(()) = receiver.changed() => receiver.borrow_and_update().clone(),
         };
-        turn_ends = Instant::now() + rest_of_turn(&shared);
+        turn_ends = Instant::now() + rest_of_turn();
         if !can_collect(&shared) {
             continue;
         }
         let buckets = match objects.configured_buckets().await {
             Ok(buckets) => buckets,
             Err(error) => {
-                shared.objects.record_gc_failure();
+                shared.counters.record_gc_failure();
                 tracing::debug!(%error, "failed to list the buckets with lifecycle rules; will retry");
                 continue;
             }
@@ -50,11 +50,11 @@ pub(crate) async fn run_lifecycle(shared: Arc<NodeShared>) {
             let (started, cursor) = (Instant::now(), cursors.entry(bucket.clone()).or_default());
             match objects.lifecycle_step(&bucket, cursor).await {
                 Ok(stats) => {
-                    shared.objects.record_lifecycle(&stats);
+                    shared.counters.record_lifecycle(&stats);
                     queue.extend((!cursor.is_finished() && Instant::now() < turn_ends).then_some(bucket));
                 }
                 Err(error) => {
-                    shared.objects.record_gc_failure();
+                    shared.counters.record_gc_failure();
                     tracing::debug!(%bucket, %error, "failed to apply the lifecycle rules; will retry");
                 }
             }
@@ -63,7 +63,7 @@ pub(crate) async fn run_lifecycle(shared: Arc<NodeShared>) {
     }
 }
 
-fn rest_of_turn(shared: &NodeShared) -> Duration {
+fn rest_of_turn() -> Duration {
     let turn_ms = GC_INTERVAL.as_secs() * 1_000;
-    Duration::from_millis(turn_ms - shared.clock.now().wall_time.as_millis() % turn_ms)
+    Duration::from_millis(turn_ms - wall_clock().as_millis() % turn_ms)
 }

@@ -8,12 +8,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorate_frontend::system::wall_clock;
 use quorate_model::objects::{BucketName, GcCursor, ObjectStore, first_manifest_address};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::NodeId;
 
-use super::item_store::NodeItemStore;
-use crate::state::NodeShared;
+use crate::state::S3Shared;
 
 /// The interval between garbage collection passes over a bucket.
 pub(super) const GC_INTERVAL: Duration = Duration::from_secs(20);
@@ -22,8 +22,8 @@ pub(super) const GC_INTERVAL: Duration = Duration::from_secs(20);
 const DELETED_BUCKETS_PAUSE_FACTOR: u32 = 100;
 
 /// Runs object garbage collection until the node stops.
-pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
-    let objects = ObjectStore::new(NodeItemStore::for_node(shared.clone()));
+pub(crate) async fn run_object_gc(shared: Arc<S3Shared>) {
+    let objects = ObjectStore::new(shared.node_store());
     let mut cursors = HashMap::<BucketName, GcCursor>::new();
     let mut check_deleted_at = Instant::now();
     loop {
@@ -34,7 +34,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
         let buckets = match objects.gc_buckets().await {
             Ok(buckets) => buckets,
             Err(error) => {
-                shared.objects.record_gc_failure();
+                shared.counters.record_gc_failure();
                 tracing::debug!(%error, "object GC failed to list the buckets; will retry");
                 continue;
             }
@@ -43,7 +43,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
         for bucket in buckets.iter().filter(|bucket| can_collect(&shared) && is_my_turn(&shared, bucket)) {
             match objects.collect_garbage_from(bucket, cursors.entry(bucket.clone()).or_default()).await {
                 Ok(stats) if stats.chunks + stats.abandoned > 0 => {
-                    shared.objects.record_gc(&stats);
+                    shared.counters.record_gc(&stats);
                     tracing::info!(
                         %bucket,
                         chunks = stats.chunks,
@@ -53,7 +53,7 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    shared.objects.record_gc_failure();
+                    shared.counters.record_gc_failure();
                     tracing::debug!(%bucket, %error, "object GC failed to finish a bucket; will retry");
                 }
             }
@@ -71,20 +71,20 @@ pub(crate) async fn run_object_gc(shared: Arc<NodeShared>) {
 
 /// Returns whether this node may garbage collect objects, which requires it to be a member with a trustworthy clock. A
 /// fast clock would cut the grace periods short, and delete chunks that are still being written or read.
-pub(super) fn can_collect(shared: &NodeShared) -> bool {
-    shared.view().is_some_and(|view| view.others().next().is_none() || shared.peer_clocks.confirm(shared.clock.now()))
+pub(super) fn can_collect(shared: &S3Shared) -> bool {
+    shared.backend.view().is_some_and(|view| view.others().next().is_none() || shared.backend.is_clock_confirmed())
 }
 
-pub(super) fn is_my_turn(shared: &NodeShared, bucket: &BucketName) -> bool {
+pub(super) fn is_my_turn(shared: &S3Shared, bucket: &BucketName) -> bool {
     let owners = bucket_owners(shared, bucket);
-    let turns = shared.clock.now().wall_time.as_millis() / u64::try_from(GC_INTERVAL.as_millis()).unwrap_or(u64::MAX);
+    let turns = wall_clock().as_millis() / u64::try_from(GC_INTERVAL.as_millis()).unwrap_or(u64::MAX);
     let turn = usize::try_from(turns).unwrap_or_default().checked_rem(owners.len());
-    turn.and_then(|turn| owners.get(turn)) == Some(&shared.node)
+    turn.and_then(|turn| owners.get(turn)) == Some(&shared.backend.node())
 }
 
 /// Returns the owners of a bucket's manifests.
-pub(super) fn bucket_owners(shared: &NodeShared, bucket: &BucketName) -> Vec<NodeId> {
-    let Some(view) = shared.view() else { return Vec::new() };
+pub(super) fn bucket_owners(shared: &S3Shared, bucket: &BucketName) -> Vec<NodeId> {
+    let Some(view) = shared.backend.view() else { return Vec::new() };
     let hash = KeyHash::of(&first_manifest_address(bucket), view.layout.parameters().hash_seed);
     view.layout.owners(partition_of(hash, view.layout.partition_bits())).collect()
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_http::{ClientIdentity, HttpMemoryBudget, MemoryCharge};
+use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge};
 use quorate_transport::client_quota::ClientUsage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};

@@ -1,7 +1,9 @@
 //! Limits on the memory and time that the bodies of S3 requests and responses can hold.
 //!
 //! A request reserves the memory without which it cannot finish, or fails with `SlowDown`. Concurrent chunk writes and
-//! downloads reserve their own memory as they go. See [`crate::limits::transfers`].
+//! downloads reserve their own memory as they go. See [`budget`].
+
+pub(crate) mod budget;
 
 use std::io;
 use std::pin::Pin;
@@ -15,16 +17,16 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use hyper::body::{Frame, SizeHint};
-use quorate_http::MemoryCharge;
+use quorate_frontend::MemoryCharge;
 use quorate_model::objects::CHUNK_BYTES;
 use s3s::{S3Error, S3Result, s3_error};
 use tokio::time::{Instant, timeout};
 
-use super::auth::{S3Caller, decoder_bytes_max};
-use super::operations::Operation;
-use super::request::{BodyStream, DOCUMENT_BYTES_MAX, S3Request};
-use crate::limits::transfers::{BufferUse, PRESIGNED_UPLOADS_MAX};
-use crate::state::NodeShared;
+use self::budget::{BufferUse, PRESIGNED_UPLOADS_MAX};
+use crate::auth::{S3Caller, decoder_bytes_max};
+use crate::operations::Operation;
+use crate::request::{BodyStream, DOCUMENT_BYTES_MAX, S3Request};
+use crate::state::S3Shared;
 
 /// The time without new body bytes after which an upload fails.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,7 +92,7 @@ pub(super) async fn charge_response(
 }
 
 /// Wraps a request body so that it counts received bytes, and fails when its sender stalls or loses access.
-pub(super) fn request_body(shared: &Arc<NodeShared>, caller: &S3Caller, body: BodyStream) -> BodyStream {
+pub(super) fn request_body(shared: &Arc<S3Shared>, caller: &S3Caller, body: BodyStream) -> BodyStream {
     let state = (shared.clone(), caller.clone(), body, BODY_IDLE_TIMEOUT);
     Box::pin(stream::try_unfold(state, |(shared, caller, mut body, time_left)| async move {
         let started = Instant::now();
@@ -101,7 +103,7 @@ pub(super) fn request_body(shared: &Arc<NodeShared>, caller: &S3Caller, body: Bo
         let length = received.as_ref().map_or(0, Bytes::len);
         let time_left = replenish(time_left.saturating_sub(started.elapsed()), length);
         caller.authorize().await.map_err(io::Error::other)?;
-        shared.objects.record_received(length);
+        shared.counters.record_received(length);
         Ok(received.map(|bytes| (bytes, (shared, caller, body, time_left))))
     }))
 }
@@ -114,7 +116,7 @@ fn replenish(time_left: Duration, bytes: usize) -> Duration {
 /// An S3 response body that counts sent bytes and passes its reservation on to them.
 struct ChargedResponseBody {
     body: Body,
-    shared: Arc<NodeShared>,
+    shared: Arc<S3Shared>,
     charge: Option<MemoryCharge>,
 }
 
@@ -128,7 +130,7 @@ impl HttpBody for ChargedResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = ready!(Pin::new(&mut self.body).poll_frame(context));
         let send = |bytes: Bytes| {
-            self.shared.objects.record_sent(bytes.len());
+            self.shared.counters.record_sent(bytes.len());
             // A document is one frame, which hyper keeps after it has dropped the body.
             match self.charge.take() {
                 Some(charge) => charge.attach(bytes),

@@ -12,7 +12,7 @@ use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use quorate_http::RateLimitedLog;
+use quorate_frontend::RateLimitedLog;
 use quorate_pki::Role;
 use quorate_pki::secrets::hash_token;
 use quorate_protocol::access::{AccessLevel, AccessPolicy, AccessSecret, GrantIndex, Resource};

@@ -1,4 +1,4 @@
-//! The node's implementation of the HTTP API's [`Backend`].
+//! The node's implementation of the HTTP API's [`Monitor`].
 //!
 //! Any client that can reach the port may request status and metrics at any rate. Producing them takes about a
 //! millisecond and locks that other threads need, including the gossip lock, so both are cached briefly. A change of
@@ -10,34 +10,32 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_http::{Backend, ClientIdentity, HttpCounters, MemberQuery};
-use quorate_model::item_store::Attempt;
-use quorate_pki::{ReloadableCredentials, Role};
-use quorate_protocol::access::{AccessLevel, Resource};
+use futures_util::future::BoxFuture;
+use quorate_http::{MemberQuery, Monitor};
+use quorate_pki::ReloadableCredentials;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Failure, Frame, Kind, NodeStatus};
+use quorate_protocol::wire::{Frame, NodeStatus};
+use quorate_s3::S3Shared;
 use quorate_transport::{QuicStats, TransportStats};
 
-use super::bucket_usage::run_bucket_usage;
-use super::lifecycle::run_lifecycle;
-use super::object_gc::run_object_gc;
 use crate::cluster::membership::Gossip;
 use crate::metrics::{NodeStats, render};
 use crate::state::{NodeShared, role_name};
 
-/// A cloneable handle through which HTTP handlers reach the node.
-#[derive(Debug, Clone)]
-pub(crate) struct NodeBackend {
+/// The sources and caches of a node's status and metrics.
+#[derive(Debug)]
+pub(crate) struct NodeMonitor {
     shared: Arc<NodeShared>,
+    s3: Arc<S3Shared>,
     stats: Arc<TransportStats>,
     credentials: ReloadableCredentials,
-    status: Arc<TtlCache<NodeStatus>>,
-    metrics_page: Arc<TtlCache<Bytes>>,
+    status: TtlCache<NodeStatus>,
+    metrics_page: TtlCache<Bytes>,
     /// The time that it took to render the latest metrics page.
-    last_scrape: Arc<Mutex<Option<Duration>>>,
+    last_scrape: Mutex<Option<Duration>>,
 }
 
 /// The time for which status and metrics are cached. It equals the shards'
@@ -77,36 +75,22 @@ impl<T: Clone> TtlCache<T> {
     }
 }
 
-impl NodeBackend {
-    pub(crate) fn new(shared: Arc<NodeShared>, stats: Arc<TransportStats>, credentials: ReloadableCredentials) -> Self {
+impl NodeMonitor {
+    pub(crate) fn new(
+        shared: Arc<NodeShared>,
+        s3: Arc<S3Shared>,
+        stats: Arc<TransportStats>,
+        credentials: ReloadableCredentials,
+    ) -> Self {
         Self {
             shared,
+            s3,
             stats,
             credentials,
-            status: Arc::default(),
-            metrics_page: Arc::default(),
-            last_scrape: Arc::default(),
+            status: TtlCache::default(),
+            metrics_page: TtlCache::default(),
+            last_scrape: Mutex::default(),
         }
-    }
-
-    /// Measures the usage of buckets for the metrics until the node stops.
-    pub(crate) async fn run_bucket_usage(&self) {
-        run_bucket_usage(self.shared.clone()).await;
-    }
-
-    /// Samples the process's resource usage periodically for the metrics. Never returns.
-    pub(crate) async fn sample_process(&self) {
-        self.shared.process.run().await;
-    }
-
-    /// Runs object garbage collection and lifecycle rules until the node stops.
-    pub(crate) async fn run_object_gc(&self) {
-        tokio::join!(run_object_gc(self.shared.clone()), run_lifecycle(self.shared.clone()));
-    }
-
-    /// Replaces a denial with its cause if the node has no cluster, and therefore no access policy.
-    fn explain(&self, denial: Failure) -> Failure {
-        self.shared.require_view().err().unwrap_or(denial)
     }
 
     fn cache_validator(&self) -> CacheValidator {
@@ -145,7 +129,7 @@ impl NodeBackend {
             disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
             quic: QuicStats { round_trips: self.shared.round_trips(view.as_deref()), ..self.stats.snapshot() },
             http: self.shared.http.stats(),
-            objects: self.shared.objects.stats(self.shared.transfers.used()),
+            objects: self.s3.stats(),
             process: self.shared.process.stats(),
             certificates: vec![
                 ("node", credentials.not_after().as_unix()),
@@ -168,48 +152,17 @@ impl NodeBackend {
     }
 }
 
-impl Backend for NodeBackend {
-    async fn request(
-        &self,
-        client: &ClientIdentity,
-        request: (Kind, Bytes),
-        attempt: Attempt,
-        timeout: Duration,
-    ) -> Result<Frame, Failure> {
-        self.shared.call(client, request, attempt, timeout).await
-    }
-
-    fn authenticate(&self, token: &str) -> Result<Role, Failure> {
-        let principal = self.shared.access.authenticate_token(token, self.shared.clock.now().wall_time);
-        principal.map_err(|denial| self.explain(denial))
-    }
-
-    fn require_policy(&self) -> Result<(), Failure> {
-        self.shared.access.require_policy()
-    }
-
-    fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
-        self.shared.access.authorize(principal, resource, level).map_err(|denial| self.explain(denial))
-    }
-
-    fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {
-        self.shared.access.allows(principal, resource, AccessLevel::Read)
-    }
-
+impl Monitor for NodeMonitor {
     fn status(&self) -> NodeStatus {
         self.status.get_or_refresh(Instant::now(), self.cache_validator(), || self.shared.status())
-    }
-
-    fn view(&self) -> Option<Arc<View>> {
-        self.shared.view()
     }
 
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
         self.shared.metadata()
     }
 
-    async fn query_member(&self, node: NodeId, query: MemberQuery) -> Result<Frame, String> {
-        crate::cluster::member_queries::send(&self.shared, node, query).await
+    fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
+        Box::pin(crate::cluster::member_queries::send(&self.shared, node, query))
     }
 
     fn readiness(&self) -> Result<(), String> {
@@ -218,14 +171,6 @@ impl Backend for NodeBackend {
 
     fn metrics(&self) -> Bytes {
         self.metrics_page(Instant::now())
-    }
-
-    fn counters(&self) -> &HttpCounters {
-        &self.shared.http
-    }
-
-    fn value_bytes_max(&self) -> usize {
-        self.shared.config.value_bytes_max
     }
 }
 

@@ -2,12 +2,19 @@
 //! replies to the failure detector's probes.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_http::Listeners;
+use futures_util::future::try_join_all;
+use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource};
+use quorate_http::{ListenerConfig, Monitor as _, tls_config};
+use quorate_pki::{ReloadableCredentials, Role, TlsError};
+use quorate_s3::S3Shared;
 use tokio::sync::{oneshot, watch};
 
-use super::backend::NodeBackend;
+use super::monitor::NodeMonitor;
+use crate::cluster::rpc::ControlContext;
+use crate::error::NodeError;
 use crate::shard::driver::STOP_TIMEOUT;
 
 /// Maximum time to wait for the HTTP thread to stop: slightly more than its own timeout for draining requests.
@@ -21,20 +28,43 @@ pub(crate) struct HttpThread {
 }
 
 impl HttpThread {
-    /// Spawns the thread that serves `listeners`, samples process metrics and runs object GC.
-    pub(crate) fn start(listeners: Listeners, backend: NodeBackend) -> io::Result<Self> {
+    /// Binds the listeners, and spawns the thread that serves them, samples process metrics and runs object GC.
+    pub(crate) fn start(
+        cx: &ControlContext,
+        default_principal: Option<Role>,
+        connections_max: usize,
+    ) -> Result<Self, NodeError> {
+        let shared = cx.shared.clone();
+        let config = &shared.config;
+        let s3 = S3Shared::new(shared.clone(), config.s3.clone());
+        let stats = cx.accept_policy.stats.clone();
+        let monitor = Arc::new(NodeMonitor::new(shared.clone(), s3.clone(), stats, cx.credentials.clone()));
+
+        let mut http = ListenerConfig::from_config(&config.http, config.request_timeout, &http_tls(&cx.credentials)?);
+        http.default_principal = default_principal;
+        let mut services = http.bind(shared.clone(), monitor.clone())?;
+        if let Some(config) = &config.s3 {
+            let tls = quorate_s3::tls_source(config, &cx.credentials)?;
+            let socket = BoundSocket::tcp(config.listen, tls, "[s3] listen")?;
+            services.push(Service { socket, router: s3.router(Box::new(move || monitor.readiness().is_ok())) });
+        }
+        let stop = watch::Sender::new(false);
+        let options = ListenerOptions {
+            connections_max,
+            timeouts: http.timeouts,
+            rejected: shared.http.rejected().clone(),
+            draining: shared.readiness.drain_flag(),
+            stop: stop.subscribe(),
+        };
+        let listeners = Listener::for_services(services, &options);
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (stop, stopped) = watch::channel(false);
         let (done_tx, done_rx) = oneshot::channel::<()>();
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
             runtime.block_on(async {
-                let sampler = backend.clone();
-                tokio::spawn(async move { sampler.sample_process().await });
-                let usage = backend.clone();
-                tokio::spawn(async move { usage.run_bucket_usage().await });
-                let gc = backend.clone();
-                tokio::spawn(async move { gc.run_object_gc().await });
-                match listeners.serve(backend, stopped).await {
+                tokio::spawn(async move { shared.process.run().await });
+                s3.spawn_tasks();
+                match serve(listeners).await {
                     Ok(aborted) => tracing::debug!(aborted, "the HTTP server stopped"),
                     Err(error) => tracing::error!(%error, "the HTTP server stopped unexpectedly"),
                 }
@@ -53,4 +83,24 @@ impl HttpThread {
             tracing::warn!("timed out waiting for the HTTP server to stop; continuing the shutdown");
         }
     }
+}
+
+/// Serves `listeners` on this thread until they stop. Returns the number of connections that had to be aborted.
+async fn serve(listeners: Vec<Listener>) -> io::Result<usize> {
+    let tasks: io::Result<Vec<_>> = listeners.into_iter().map(Listener::spawn).collect();
+    Ok(try_join_all(tasks?).await?.iter().sum())
+}
+
+/// Returns a TLS configuration for the HTTP API that follows certificate renewals.
+fn http_tls(credentials: &ReloadableCredentials) -> Result<TlsSource, TlsError> {
+    let (tls_tx, tls) = watch::channel(tls_config(&credentials.current())?);
+    let mut renewals = credentials.subscribe();
+    tokio::spawn(async move {
+        while renewals.changed().await.is_ok() {
+            let credentials = renewals.borrow_and_update().clone();
+            let config = tls_config(&credentials);
+            tls_tx.send_replace(config.expect("credentials are validated for TLS when they are loaded"));
+        }
+    });
+    Ok(tls)
 }

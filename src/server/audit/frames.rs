@@ -43,7 +43,7 @@ fn pending(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame, verdict: Verdic
     let role = &peer.identity().role;
     let actions = actions(shared, role, frame, verdict).filter(|actions| !actions.is_empty())?;
     let source = peer.connection().remote_address().ip().to_canonical();
-    Some(PendingActions::start(shared, role, source.to_string(), actions))
+    Some(PendingActions::start(shared.clone(), role, source.to_string(), actions))
 }
 
 /// Returns the actions that a frame requests. The match has no wildcard, so that every new kind must be classified.

@@ -18,9 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_model::json::format_time;
-use quorate_pki::Role;
 use quorate_protocol::types::WallTime;
-use quorate_protocol::wire::{Failure, FailureCode};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -32,6 +30,7 @@ pub(crate) mod frames;
 mod tests;
 pub(crate) mod writer;
 
+pub(crate) use quorate_frontend::audit::{Action, PendingActions};
 pub use quorate_report::audit::{AuditEntry, AuditEvent, AuditOutcome, AuditRole};
 
 /// Maximum number of entries that wait for the table. Clients may fill half of the queue and their refused attempts a
@@ -48,108 +47,22 @@ const ADMIN_TARGET_BYTES_MAX: usize = 16 * 1024;
 /// Maximum length of a client's target. It fits a table name with its settings.
 const CLIENT_TARGET_BYTES_MAX: usize = 256;
 
-/// An administrative action, as the node derives it from a request.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Action {
-    name: &'static str,
-    target: String,
-}
-
-impl Action {
-    pub(crate) fn new(name: &'static str, target: impl Into<String>) -> Self {
-        Self { name, target: target.into() }
+/// Records an action that was requested at `time`, with its target escaped and abridged.
+pub(crate) fn record(shared: &NodeShared, time: WallTime, event: AuditEvent) {
+    let target_max = if event.role.is_operator() { ADMIN_TARGET_BYTES_MAX } else { CLIENT_TARGET_BYTES_MAX };
+    let target = printable(&event.target, target_max);
+    // Harmless rules at the start of a bucket's configuration must not hide the others.
+    let may_have_applied = matches!(event.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
+    if target.len() > target_max && may_have_applied && event.action.starts_with("bucket.") {
+        let full_target = event.target.escape_default();
+        tracing::warn!(principal = event.principal, action = event.action, %full_target, "an audit entry is abridged");
     }
-}
-
-/// The actions of a request in progress. They are recorded on drop, with an unknown outcome unless one was set, so a
-/// client cannot avoid an entry by disconnecting.
-#[derive(Debug)]
-pub(crate) struct PendingActions {
-    shared: Arc<NodeShared>,
-    role: AuditRole,
-    principal: String,
-    source: String,
-    actions: Vec<Action>,
-    time: WallTime,
-    outcome: AuditOutcome,
-    reason: Option<&'static str>,
-}
-
-impl PendingActions {
-    /// Starts the actions that `role` requested from the address `source`.
-    pub(crate) fn start(shared: &Arc<NodeShared>, role: &Role, source: String, actions: Vec<Action>) -> Self {
-        let mut pending = Self::local(shared, actions);
-        (pending.role, pending.principal) = match role {
-            Role::Admin(name) => (AuditRole::Admin, name.clone()),
-            Role::Client(name) => (AuditRole::Client, name.clone()),
-            Role::Node(node) => (AuditRole::Node, node.to_string()),
-        };
-        pending.source = source;
-        pending
-    }
-
-    fn local(shared: &Arc<NodeShared>, actions: Vec<Action>) -> Self {
-        Self {
-            shared: shared.clone(),
-            role: AuditRole::Local,
-            // The name is not valid in a certificate, so no client can have it.
-            principal: "(local)".to_owned(),
-            source: "-".to_owned(),
-            actions,
-            time: shared.peer_clocks.corrected_wall_time(shared.clock.now()),
-            outcome: AuditOutcome::Unknown,
-            reason: None,
-        }
-    }
-
-    /// Records the actions with their outcome.
-    pub(crate) fn finish(mut self, outcome: AuditOutcome, reason: Option<&'static str>) {
-        (self.outcome, self.reason) = (outcome, reason);
-    }
-
-    /// Records nothing, for a request that had nothing to do. Many tools create their bucket before every upload.
-    pub(crate) fn discard(mut self) {
-        self.actions.clear();
-    }
-
-    /// Records the actions of a request that ended with `failure`. Its message may quote the request, and is left out.
-    pub(crate) fn fail(self, failure: &Failure) {
-        match failure.code {
-            FailureCode::NotAllowed => self.finish(AuditOutcome::Denied, None),
-            code if code.may_have_applied() => self.finish(AuditOutcome::Unknown, Some(code.as_str())),
-            code => self.finish(AuditOutcome::Failed, Some(code.as_str())),
-        }
-    }
-}
-
-impl Drop for PendingActions {
-    fn drop(&mut self) {
-        let target_max = if self.role.is_operator() { ADMIN_TARGET_BYTES_MAX } else { CLIENT_TARGET_BYTES_MAX };
-        for action in &self.actions {
-            let target = printable(&action.target, target_max);
-            // Harmless rules at the start of a bucket's configuration must not hide the others.
-            let may_have_applied = matches!(self.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
-            if target.len() > target_max && may_have_applied && action.name.starts_with("bucket.") {
-                let (principal, full_target) = (self.principal.as_str(), action.target.escape_default());
-                tracing::warn!(principal, action = action.name, %full_target, "an audit entry is abridged");
-            }
-            let event = AuditEvent {
-                principal: self.principal.clone(),
-                role: self.role,
-                source: self.source.clone(),
-                action: action.name.to_owned(),
-                target,
-                outcome: self.outcome,
-                reason: self.reason.map(str::to_owned),
-            };
-            self.shared.audit.record(AuditEntry { time: self.time, node: self.shared.config.name.clone(), event });
-        }
-    }
+    shared.audit.record(AuditEntry { time, node: shared.config.name.clone(), event: AuditEvent { target, ..event } });
 }
 
 /// Records an action that an operator took on the node's machine, through a file, a flag or a signal.
 pub(crate) fn record_local(shared: &Arc<NodeShared>, action: Action, outcome: AuditOutcome) {
-    PendingActions::local(shared, vec![action]).finish(outcome, None);
+    PendingActions::local(shared.clone(), vec![action]).finish(outcome, None);
 }
 
 /// Escapes everything but printable ASCII, and marks the end if the result has to be cut at `bytes_max`.

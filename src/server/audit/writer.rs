@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions};
 use quorate_protocol::types::{Address, Expiry, Strictness};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
@@ -11,7 +12,6 @@ use quorate_report::audit::address;
 use tokio::time::{Instant, sleep};
 
 use super::AuditEntry;
-use crate::api::item_store::NodeItemStore;
 use crate::state::NodeShared;
 
 /// The lifetime of an entry: a year, and time to review it.
@@ -26,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Writes queued entries in order until the node stops.
 pub(crate) async fn run(shared: Arc<NodeShared>) {
-    let (store, log) = (NodeItemStore::for_node_when_connected(shared.clone()).await, &shared.audit);
+    let store = shared.item_store_when_connected().await;
+    let log = &shared.audit;
     let mut sequence = 0;
     loop {
         let oldest = log.lock().queue.front().cloned();

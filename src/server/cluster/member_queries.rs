@@ -6,8 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_http::{ClientIdentity, MemberQuery};
-use quorate_model::item_store::Attempt;
+use quorate_frontend::{Backend as _, ClientIdentity, ShardRequest};
+use quorate_http::MemberQuery;
 use quorate_pki::Role;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{Body as _, Failure, Frame, Header, Kind, decode_control, encode_control};
@@ -93,7 +93,8 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
 /// Passes the `Inspect` request of the member `from` to a local shard.
 pub(super) async fn inspect(shared: &NodeShared, from: NodeId, body: Bytes) -> Result<Frame, Failure> {
     let client = ClientIdentity::Principal(Role::Node(from));
-    shared.call(&client, (Kind::Inspect, body), Attempt::First, Duration::from_millis(TIMEOUT_MS.into())).await
+    let request = ShardRequest::new(&client, Kind::Inspect, body, Duration::from_millis(TIMEOUT_MS.into()));
+    shared.submit(&request)?.receive().await
 }
 
 #[cfg(test)]

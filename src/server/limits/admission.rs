@@ -17,13 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_http::ClientIdentity;
+use quorate_frontend::ClientIdentity;
 use quorate_pki::Role;
 use quorate_protocol::types::plural;
 use quorate_protocol::wire::Failure;
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 /// Maximum number of client requests in flight on a whole node. Each shard has the same limit for its own requests.
 pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
@@ -44,11 +43,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which the first request in the admission queue checks for capacity. Writing one chunk of an object
 /// takes longer than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Maximum number of requests in flight for all anonymous S3 clients. Their client quota alone would let them queue
-/// thousands of requests ahead of signed ones.
-const ANONYMOUS_REQUESTS_MAX: usize = 32;
-/// The time that an anonymous request waits for its turn.
-const ANONYMOUS_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node-wide limiter of requests in flight. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
@@ -57,18 +51,7 @@ pub(crate) struct Admission {
     by_role: ClientUsage<InFlightUsage>,
     /// The in-flight requests and bytes of each HTTP client that has no client or administrator certificate.
     http_clients: ClientUsage<InFlightUsage, ClientIdentity>,
-    anonymous: Arc<AnonymousQueue>,
     rejected: Arc<AtomicU64>,
-}
-
-/// The FIFO queue that enforces [`ANONYMOUS_REQUESTS_MAX`].
-#[derive(Debug)]
-struct AnonymousQueue(Semaphore);
-
-impl Default for AnonymousQueue {
-    fn default() -> Self {
-        Self(Semaphore::new(ANONYMOUS_REQUESTS_MAX))
-    }
 }
 
 /// The number and total size of the requests in flight, for one requester or for the node.
@@ -171,25 +154,6 @@ impl RequesterAdmission {
         self.own.add(bytes);
         self.admission.node.add(bytes);
         Ok(AdmissionPermit { node: self.admission.node.clone(), own: self.own.clone(), bytes })
-    }
-
-    /// Waits for the turn of an anonymous request. Returns `None` at once for every other requester.
-    ///
-    /// # Errors
-    ///
-    /// Returns an `Overloaded` failure after [`ANONYMOUS_QUEUE_TIMEOUT`].
-    pub(crate) async fn anonymous_slot(&self) -> Result<Option<SemaphorePermit<'_>>, Failure> {
-        if self.requester != Requester::HttpClient(ClientIdentity::Anonymous) {
-            return Ok(None);
-        }
-        let slot = Box::pin(timeout(ANONYMOUS_QUEUE_TIMEOUT, self.admission.anonymous.0.acquire())).await;
-        slot.map(Result::ok).map_err(|_| {
-            self.admission.rejected.fetch_add(1, Ordering::Relaxed);
-            Failure::overloaded(
-                "too many anonymous requests; retry with backoff, or sign the request".to_owned(),
-                RETRY_AFTER,
-            )
-        })
     }
 
     /// Waits until a large request fits entirely, then acquires its permit. Each requester's large requests are
@@ -295,16 +259,6 @@ mod tests {
                 Err(failure) => return (permits, failure),
             }
         }
-    }
-
-    #[tokio::test]
-    async fn only_anonymous_requests_wait_for_anonymous_slots() {
-        use futures_util::FutureExt as _;
-        let admission = Admission::default();
-        let anonymous = admission.for_http_client(&ClientIdentity::Anonymous);
-        let slots: Vec<_> = (0..100).filter_map(|_| anonymous.anonymous_slot().now_or_never()).collect();
-        assert_eq!(slots.len(), ANONYMOUS_REQUESTS_MAX);
-        assert!(admission.for_role(&Role::client("app").unwrap()).anonymous_slot().now_or_never().is_some());
     }
 
     #[test]

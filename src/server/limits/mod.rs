@@ -6,7 +6,6 @@
 //! | `handshakes` | Limits on pending handshakes, whose peers are not yet authenticated |
 //! | `sessions` | Limits on the sessions of a port and of each client |
 //! | `admission` | Limits on the number and the bytes of requests in flight |
-//! | `transfers` | The memory budget and the read queues of S3 transfers |
 //! | `control_rate` | Rate limits on the control port, so that status requests cannot delay failure detection |
 //! | `token_bucket` | A token bucket |
 //! | `rejection_log` | Rate-limited logging of rejected and closed connections |
@@ -18,4 +17,3 @@ pub(crate) mod handshakes;
 pub(crate) mod rejection_log;
 pub(crate) mod sessions;
 pub(crate) mod token_bucket;
-pub(crate) mod transfers;

@@ -30,13 +30,11 @@
 //! | `samples` | The samples of one row, in the types of the `prometheus` crate |
 //! | `snapshot` | `NodeStats`, the copy of all stats that a scrape reads |
 //! | `exposition` | Rendering in the Prometheus text format |
-//! | `objects` | Counters of the S3 API and of object garbage collection |
 //! | `process` | Process stats from `/proc` |
 
 mod catalog;
 mod exposition;
 mod families;
-pub(crate) mod objects;
 pub(crate) mod process;
 mod samples;
 mod snapshot;
@@ -44,7 +42,7 @@ mod snapshot;
 pub use catalog::{Metric, MetricSource, MetricUnit, catalog};
 pub use exposition::render;
 pub use samples::{MetricKind, Samples};
-pub use snapshot::{MemberCounts, NodeStats, ObjectStats, ProcessStats, ShardStats, TurnStats};
+pub use snapshot::{MemberCounts, NodeStats, ProcessStats, ShardStats, TurnStats};
 
 #[cfg(test)]
 mod tests;

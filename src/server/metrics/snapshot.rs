@@ -4,15 +4,14 @@
 
 #![expect(missing_docs, reason = "the metric help texts document the fields")]
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_http::HttpStats;
-use quorate_model::objects::{BucketName, BucketUsage};
+use quorate_frontend::HttpStats;
 use quorate_protocol::membership;
 use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::NodeStatus;
+use quorate_s3::ObjectStats;
 use quorate_shard::{Counters, RequestStats};
 use quorate_storage::{ItemCacheStats, StorageStats};
 use quorate_transport::QuicStats;
@@ -133,20 +132,6 @@ pub struct MemberCounts {
     pub suspect: u64,
     /// Members that did not refute a suspicion in time.
     pub unreachable: u64,
-}
-
-/// A snapshot of the counters for S3 traffic and object garbage collection.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ObjectStats {
-    pub received_bytes: u64,
-    pub sent_bytes: u64,
-    pub transfer_bytes: u64,
-    pub gc_chunks: u64,
-    pub abandoned_uploads: u64,
-    pub expired: u64,
-    pub gc_failures: u64,
-    pub undecodable: u64,
-    pub usage: BTreeMap<BucketName, BucketUsage>,
 }
 
 /// The resource usage of the process, as reported by the operating system.

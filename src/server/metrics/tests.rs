@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_http::{HttpStats, RouteStats};
+use quorate_frontend::{HttpStats, RouteStats};
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
 use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use quorate_s3::ObjectStats;
 use quorate_shard::{Counters, RequestStats, TableRequestStats};
 use quorate_storage::StorageStats;
 use quorate_transport::QuicStats;

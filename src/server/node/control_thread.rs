@@ -19,10 +19,9 @@ use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, decod
 use quorate_shard::{ABSENT_AFTER, ShardConfig};
 use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
 use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, TransportStats, bind, server_config};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 use super::access_policy::PolicyFetches;
-use crate::api::backend;
 use crate::api::thread::HttpThread;
 use crate::audit::{self, Action, AuditOutcome};
 use crate::clock::Clock;
@@ -43,7 +42,7 @@ use crate::shard::driver::{STOP_TIMEOUT, ShardExit};
 use crate::shard::inbox::ShardInput;
 use crate::shard::thread::{ShardStartup, ShardThread, ShardThreadOptions, reload_server_config};
 use crate::state::NodeShared;
-use crate::{backups, entropy, s3};
+use crate::{backups, entropy};
 
 /// Options for starting a node.
 #[derive(Debug)]
@@ -218,26 +217,8 @@ impl ControlPlane {
         }
         // This erases the evidence that the directory was restored, so both trackers must have stored their records.
         self.store.as_mut().expect("the store is open before the shards start").finish_boot()?;
-        let (shared, stats) = (self.shared.clone(), self.cx.accept_policy.stats.clone());
-        let backend = backend::NodeBackend::new(shared, stats, self.cx.credentials.clone());
-        let config = &self.shared.config;
-        let (tls_tx, tls) = watch::channel(quorate_http::tls_config(&self.cx.credentials.current())?);
-        let mut renewals = self.cx.credentials.subscribe();
-        tokio::spawn(async move {
-            while renewals.changed().await.is_ok() {
-                let credentials = renewals.borrow_and_update().clone();
-                let config = quorate_http::tls_config(&credentials);
-                tls_tx.send_replace(config.expect("credentials are validated for TLS when they are loaded"));
-            }
-        });
-        let mut config = quorate_http::ListenerConfig::from_config(&config.http, config.request_timeout, &tls);
-        config.default_principal = self.open_http.then(|| quorate_pki::Role::Client(super::dev::PRINCIPAL.to_owned()));
-        let objects = s3::listener(self.shared.config.s3.as_ref(), &self.cx.credentials)?;
-        let config = quorate_http::ListenerConfig { connections_max: self.connections_max, s3: objects, ..config };
-        let health = backend.clone();
-        let router = s3::router(&self.shared, move || quorate_http::Backend::readiness(&health).is_ok());
-        let listeners = quorate_http::bind(&config)?.with_s3_router(router, s3::encode_error);
-        self.http = Some(HttpThread::start(listeners.with_drain_flag(self.shared.readiness.drain_flag()), backend)?);
+        let default_principal = self.open_http.then(|| Role::Client(super::dev::PRINCIPAL.to_owned()));
+        self.http = Some(HttpThread::start(&self.cx, default_principal, self.connections_max)?);
         match self.spec.clone() {
             None => self.phase_reporter.enter(NodePhase::Waiting),
             Some(spec) => {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use quorate_protocol::membership::ClockBounds;
@@ -98,15 +99,6 @@ struct InputQueue {
     notified: bool,
 }
 
-/// A guard that wakes a shard when it is dropped, so that a canceled task cannot leave its input unnoticed.
-struct WakeOnDrop<'a>(&'a Inbox);
-
-impl Drop for WakeOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.wake(self.0.lock());
-    }
-}
-
 /// A shard's multi-producer, single-consumer input queue. Pushes never block. Instead, a full inbox closes a gate that
 /// pauses the stream readers.
 #[derive(Debug, Default)]
@@ -132,20 +124,14 @@ impl Inbox {
 
     /// Queues an input and wakes the shard.
     pub(crate) fn push(&self, input: ShardInput) {
-        self.wake(self.enqueue(input));
+        self.notify_once(self.enqueue(input));
     }
 
-    /// Queues an input, but wakes the shard only after the other ready tasks of the calling thread have run.
-    ///
-    /// Each HTTP request has its own task. Waking the shard for each one would cost a context switch, a turn and a
-    /// packet to a replica per request instead of per batch.
-    pub(crate) async fn push_batched(&self, input: ShardInput) {
-        // The producer of the first input is responsible for the wakeup.
+    /// Queues an input without waking the shard, so that more can join its turn. The producer of the first input gets a
+    /// waker, and is responsible for the wakeup.
+    pub(crate) fn push_batched(self: &Arc<Self>, input: ShardInput) -> Option<Waker> {
         let is_first = self.enqueue(input).inputs.len() == 1;
-        if is_first {
-            let _wake = WakeOnDrop(self);
-            tokio::task::yield_now().await;
-        }
+        is_first.then(|| self.clone().into())
     }
 
     fn enqueue(&self, input: ShardInput) -> MutexGuard<'_, InputQueue> {
@@ -159,7 +145,7 @@ impl Inbox {
         queue
     }
 
-    fn wake(&self, mut queue: MutexGuard<'_, InputQueue>) {
+    fn notify_once(&self, mut queue: MutexGuard<'_, InputQueue>) {
         if !queue.inputs.is_empty() && !std::mem::replace(&mut queue.notified, true) {
             drop(queue);
             self.notify.notify_one();
@@ -183,6 +169,12 @@ impl Inbox {
 
     pub(crate) async fn notified(&self) {
         self.notify.notified().await;
+    }
+}
+
+impl Wake for Inbox {
+    fn wake(self: Arc<Self>) {
+        self.notify_once(self.lock());
     }
 }
 
@@ -211,6 +203,7 @@ fn input_bytes(input: &ShardInput) -> usize {
 mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt as _;
+    use quorate_frontend::{ClientIdentity, PendingReply, ShardRequest};
     use quorate_protocol::ring::LayoutId;
     use quorate_protocol::wire::{Header, Kind};
 
@@ -218,10 +211,12 @@ mod tests {
 
     #[tokio::test]
     async fn batched_push_wakes_the_shard_even_if_canceled() {
-        let inbox = Inbox::default();
-        let mut first = Box::pin(inbox.push_batched(ShardInput::Durable(1)));
+        let inbox = Arc::<Inbox>::default();
+        let request = ShardRequest::new(&ClientIdentity::Anonymous, Kind::Get, Bytes::new(), Duration::ZERO);
+        let waker = inbox.push_batched(ShardInput::Durable(1));
+        let mut first = Box::pin(PendingReply::new(&request, oneshot::channel().1, waker).receive());
         assert!((&mut first).now_or_never().is_none());
-        inbox.push_batched(ShardInput::Durable(2)).await;
+        assert!(inbox.push_batched(ShardInput::Durable(2)).is_none());
         assert!(inbox.notified().now_or_never().is_none());
         drop(first);
         assert!(inbox.notified().now_or_never().is_some());
@@ -229,9 +224,8 @@ mod tests {
 
     #[tokio::test]
     async fn batched_push_does_not_delay_other_producers() {
-        let inbox = Inbox::default();
-        let mut batched = Box::pin(inbox.push_batched(ShardInput::Durable(1)));
-        assert!((&mut batched).now_or_never().is_none());
+        let inbox = Arc::<Inbox>::default();
+        let _waker = inbox.push_batched(ShardInput::Durable(1)).unwrap();
         inbox.push(ShardInput::Durable(2));
         assert!(inbox.notified().now_or_never().is_some());
     }

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::ops::RangeInclusive;
 
-use quorate_http::CONNECTIONS_MAX;
+use quorate_frontend::CONNECTIONS_MAX;
 
 use super::{S3Cluster, TIMEOUT};
 use crate::http_fairness::raise_open_files_limit;

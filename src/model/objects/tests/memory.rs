@@ -169,7 +169,11 @@ impl RegisterStore for MemoryStore {
         let is_manifest = request.address.table().as_str() == "quorate.objects.cas" && request.address.sort()[0] != 0;
         if is_manifest && std::mem::take(&mut state.delays_manifest) {
             state.delayed = Some(request.clone());
-            return Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause: MemoryError::Unavailable });
+            return Err(WriteError::OutcomeUnknown {
+                write_id: request.write_id,
+                cause: MemoryError::Unavailable,
+                no_effect: false,
+            });
         }
         Ok(UpdateReply::Decided(state.update(request)))
     }

@@ -232,7 +232,7 @@ impl RegisterStore for TestStore {
             }
         }
         let cause = Failure::new(FailureCode::TimedOut, "no reply");
-        Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause })
+        Err(WriteError::OutcomeUnknown { write_id: request.write_id, cause, no_effect: false })
     }
 
     fn session(&self) -> &RegisterSession {

@@ -19,7 +19,7 @@ const PARTITIONS: u16 = 64;
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn backend(shards: u16) -> NodeBackend {
+fn monitor(shards: u16) -> NodeMonitor {
     let text = format!(
         "name = \"n1\"\ndata_dir = \"data\"\nlisten = \"127.0.0.1:7400\"\nshards = {shards}\n\
          [tls]\ncertificate = \"n1.crt\"\nkey = \"n1.key\"\nca = \"ca.crt\"\n"
@@ -32,7 +32,8 @@ fn backend(shards: u16) -> NodeBackend {
     let credentials = ReloadableCredentials::new(credentials);
     let boot = (BootGeneration::new(1), DiskId::new(1), 1);
     let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), "test");
-    NodeBackend::new(Arc::new(shared), Arc::default(), credentials)
+    let shared = Arc::new(shared);
+    NodeMonitor::new(shared.clone(), S3Shared::new(shared, None), Arc::default(), credentials)
 }
 
 fn view() -> View {
@@ -82,18 +83,18 @@ fn report(shard: u16, shards: u16) -> ShardReport {
     }
 }
 
-/// Returns the metrics page that `backend` serves at time `now`.
-fn metrics_page(backend: &NodeBackend, now: Instant) -> String {
-    String::from_utf8(backend.metrics_page(now).to_vec()).unwrap()
+/// Returns the metrics page that `monitor` serves at time `now`.
+fn metrics_page(monitor: &NodeMonitor, now: Instant) -> String {
+    String::from_utf8(monitor.metrics_page(now).to_vec()).unwrap()
 }
 
 #[test]
 fn scrape_does_not_wait_for_shards_or_disk() {
-    let backend = backend(4);
-    let page = metrics_page(&backend, Instant::now());
+    let monitor = monitor(4);
+    let page = metrics_page(&monitor, Instant::now());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 0\n"), "{page}");
     assert!(page.contains("quorate_certificate_not_after_seconds{certificate=\"ca\"} "), "{page}");
-    for inbox in &backend.shared.inboxes {
+    for inbox in &monitor.shared.inboxes {
         let mut inputs = Vec::new();
         inbox.drain_into(&mut inputs);
         assert!(inputs.is_empty(), "a scrape must not send input to the shards: {inputs:?}");
@@ -103,51 +104,51 @@ fn scrape_does_not_wait_for_shards_or_disk() {
 /// `cargo nextest run --release -p quorate-server --no-capture scrape_of_64_partitions` prints how long it takes.
 #[test]
 fn scrape_of_64_partitions_renders_published_reports() {
-    let backend = backend(2);
-    backend.shared.set_view(Arc::new(view()));
-    for (shard, inbox) in (0..).zip(&backend.shared.inboxes) {
+    let monitor = monitor(2);
+    monitor.shared.set_view(Arc::new(view()));
+    for (shard, inbox) in (0..).zip(&monitor.shared.inboxes) {
         inbox.status_cache().publish(report(shard, 2));
     }
     let started = Instant::now();
-    let page = metrics_page(&backend, started);
+    let page = metrics_page(&monitor, started);
     println!("rendered {} bytes ({} lines) in {:?}", page.len(), page.lines().count(), started.elapsed());
     assert!(page.contains("quorate_requests_total{operation=\"get\"} 10\n"), "{page}");
     for partition in 0..PARTITIONS {
         let line = format!("\nquorate_partition_repair_age_seconds{{partition=\"{}\"}} ", PartitionId::new(partition));
         assert!(page.contains(&line), "{line} is missing in\n{page}");
     }
-    let next = self::metrics_page(&backend, started + CACHE_TTL);
+    let next = self::metrics_page(&monitor, started + CACHE_TTL);
     assert!(next.contains("\nquorate_scrape_seconds "), "{next}");
 }
 
 #[test]
 fn metrics_page_is_cached_until_its_ttl_expires() {
-    let (backend, now) = (backend(1), Instant::now());
-    let first = backend.metrics_page(now);
-    assert_eq!(backend.metrics_page(now + CACHE_TTL / 2).as_ptr(), first.as_ptr());
-    assert_ne!(backend.metrics_page(now + CACHE_TTL).as_ptr(), first.as_ptr());
+    let (monitor, now) = (monitor(1), Instant::now());
+    let first = monitor.metrics_page(now);
+    assert_eq!(monitor.metrics_page(now + CACHE_TTL / 2).as_ptr(), first.as_ptr());
+    assert_ne!(monitor.metrics_page(now + CACHE_TTL).as_ptr(), first.as_ptr());
 }
 
 /// Regression test: the cached status showed a node as waiting after `quorate cluster create` had succeeded.
 #[test]
 fn joining_or_verification_invalidates_cached_status() {
-    let backend = backend(1);
-    assert_eq!((backend.status().role.as_str(), backend.status().layout), ("waiting", None));
+    let monitor = monitor(1);
+    assert_eq!((monitor.status().role.as_str(), monitor.status().layout), ("waiting", None));
     let view = Arc::new(view());
-    backend.shared.set_view(view.clone());
-    assert_eq!((backend.status().role.as_str(), backend.status().layout), ("member", Some(view.layout.id())));
+    monitor.shared.set_view(view.clone());
+    assert_eq!((monitor.status().role.as_str(), monitor.status().layout), ("member", Some(view.layout.id())));
     for (verification, unverified) in [(Verification::Lost, true), (Verification::Verified, false)] {
-        backend.shared.set_verification(verification);
-        assert_eq!(backend.status().unverified, unverified);
+        monitor.shared.set_verification(verification);
+        assert_eq!(monitor.status().unverified, unverified);
     }
 }
 
 /// Regression test: a node whose peers could not answer its probes failed every request, but was ready.
 #[test]
 fn connected_but_unreachable_members_do_not_make_a_quorum() {
-    let backend = backend(1);
-    backend.shared.set_view(Arc::new(view()));
-    let mut peers = backend.status().peers;
+    let monitor = monitor(1);
+    monitor.shared.set_view(Arc::new(view()));
+    let mut peers = monitor.status().peers;
     peers[0].connected = true;
     for (liveness, is_ready) in [("alive", true), ("suspect", true), ("unreachable", false)] {
         peers[0].liveness = liveness.to_owned();

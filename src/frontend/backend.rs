@@ -1,0 +1,152 @@
+//! The interface through which front ends reach their node.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_model::item_store::Attempt;
+use quorate_pki::Role;
+use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::types::{Instant, NodeId, WallTime};
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
+use tokio::sync::oneshot;
+
+use crate::audit::AuditEvent;
+use crate::{ClientIdentity, HttpCounters};
+
+/// Extra time to wait for a shard after a request's deadline. Shards enforce deadlines themselves, so this only matters
+/// if a shard is stuck.
+const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
+
+/// A node's shards, view, clock, access policy and audit log.
+///
+/// The methods that consult the access policy count their denials and fail with `NotAllowed`. If the node's policy may
+/// be outdated, they fail with a retryable code instead.
+pub trait Backend: Debug + Send + Sync {
+    /// Admits a request and queues it for the responsible shard. Does not check grants.
+    ///
+    /// # Errors
+    /// Fails without effect if the node is overloaded or has no cluster.
+    fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure>;
+
+    /// Like [`Self::submit`], but waits in the client's admission queue while the node is overloaded.
+    fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>>;
+
+    /// Returns the node's ID.
+    fn node(&self) -> NodeId;
+
+    /// Returns the node's view, or `None` if it does not belong to a cluster yet.
+    fn view(&self) -> Option<Arc<View>>;
+
+    /// Returns the maximum size of an application's value, in bytes.
+    fn value_bytes_max(&self) -> usize;
+
+    /// Returns the wall-clock time. If the local clock is known to be wrong, it is corrected by the members' clocks.
+    fn now(&self) -> WallTime;
+
+    /// Returns whether the other members' clocks are known to agree with the local one.
+    fn is_clock_confirmed(&self) -> bool;
+
+    /// Reads the monotonic clock.
+    fn instant(&self) -> Instant;
+
+    /// Returns the principal of a bearer token.
+    fn authenticate(&self, token: &str) -> Result<Role, Failure>;
+
+    /// Returns the principal and the secret of an access key.
+    fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure>;
+
+    /// Checks that the access policy is in effect, for a client that needs no token or access key.
+    fn require_policy(&self) -> Result<(), Failure>;
+
+    /// Checks that `principal` has at least `level` on `resource`. The failure names the missing grant.
+    fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure>;
+
+    /// Returns whether `principal` may read `resource`, without counting a denial.
+    fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool;
+
+    /// Records an action that was requested at `time`. Front ends use [`crate::audit::PendingActions`].
+    fn audit(&self, time: WallTime, event: AuditEvent);
+
+    /// Returns the request counters of all listeners.
+    fn counters(&self) -> &HttpCounters;
+}
+
+/// The message that a QUIC client would send to a shard.
+#[derive(Debug)]
+pub struct ShardRequest<'a> {
+    /// The client toward whose quota the request counts.
+    pub client: &'a ClientIdentity,
+    /// The kind of the frame.
+    pub kind: Kind,
+    /// The encoded request.
+    pub body: Bytes,
+    /// Whether the write ID may have been sent before.
+    pub attempt: Attempt,
+    /// The time that the request may take.
+    pub timeout: Duration,
+}
+
+impl<'a> ShardRequest<'a> {
+    /// Creates a first attempt.
+    pub const fn new(client: &'a ClientIdentity, kind: Kind, body: Bytes, timeout: Duration) -> Self {
+        Self { client, kind, body, attempt: Attempt::First, timeout }
+    }
+}
+
+/// The reply to a request that is in a shard's inbox. Unlike a boxed future, it costs no allocation.
+#[derive(Debug)]
+pub struct PendingReply {
+    kind: Kind,
+    timeout: Duration,
+    receiver: oneshot::Receiver<Frame>,
+    wakeup: Option<WakeOnDrop>,
+}
+
+/// A guard that wakes a shard when it is dropped, so that a canceled task cannot leave its request unnoticed.
+#[derive(Debug)]
+struct WakeOnDrop(Waker);
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.wake_by_ref();
+    }
+}
+
+impl PendingReply {
+    /// Expects the reply to `request` from `receiver`. `shard` is present if the shard has yet to be woken.
+    pub fn new(request: &ShardRequest<'_>, receiver: oneshot::Receiver<Frame>, shard: Option<Waker>) -> Self {
+        Self { kind: request.kind, timeout: request.timeout, receiver, wakeup: shard.map(WakeOnDrop) }
+    }
+
+    /// Waits for the reply, which can be of kind [`Kind::Error`].
+    ///
+    /// # Errors
+    /// Fails if the shard stops or is stuck.
+    pub async fn receive(self) -> Result<Frame, Failure> {
+        // Let the other ready tasks queue their requests first. Waking the shard for each one would cost a context
+        // switch, a turn and a packet to a replica per request instead of per batch.
+        if let Some(_wakeup) = self.wakeup {
+            tokio::task::yield_now().await;
+        }
+        match tokio::time::timeout(self.timeout + TIMEOUT_SLACK, self.receiver).await {
+            Ok(Ok(frame)) => Ok(frame),
+            Ok(Err(_)) if self.kind == Kind::Update => {
+                Err(Failure::new(FailureCode::OutcomeUnknown, "this node shut down while the write was in progress"))
+            }
+            Ok(Err(_)) => Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node")),
+            Err(_) => {
+                let text = format!(
+                    "the shard did not reply within {} ms; a write may still take effect; retry it with the same \
+                     write ID",
+                    self.timeout.as_millis()
+                );
+                Err(Failure::new(FailureCode::TimedOut, text))
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The parts that all front ends share. A front end is a crate that serves one API over HTTP.
+//!
+//! ```text
+//!   Listener --> Router (a front end) --> data model --> NodeItemStore --> ShardClient --> Backend (the node)
+//! ```
+//!
+//! A front end reaches the node only through [`Backend`], so its handlers can be tested without shards or storage. It
+//! owns its error format, caches and background tasks. [`Backend`] and [`Router`] are trait objects, so the connection
+//! code is compiled once here, and the handlers once in their own crate.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `backend` | The interface to the node |
+//! | `shard_client` | Requests to the node's shards, with their checks and retries |
+//! | `item_store` | The `ItemStore` on which the data models run inside a node |
+//! | `listener`, `limits` | Sockets, connections, and their memory budgets, limits and timeouts |
+//! | [`body`] | Reading of request bodies within size and time limits |
+//! | `identity` | The client identity, to which quotas apply |
+//! | [`audit`] | Administrative actions in progress |
+//! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
+//! | [`system`] | The local wall clock and operating system entropy |
+//! | `fake_node` | An in-memory node for tests, with the feature `test-util` |
+
+pub mod audit;
+mod backend;
+pub mod body;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fake_node;
+mod identity;
+mod item_store;
+mod limits;
+mod listener;
+mod log_limit;
+mod shard_client;
+mod stats;
+pub mod system;
+
+pub use backend::{Backend, PendingReply, ShardRequest};
+pub use identity::{ClientIdentity, HttpPeer};
+pub use item_store::{NodeItemStore, StoreAccounting};
+pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, HttpTimeouts};
+pub use listener::bind_error::BindError;
+pub use listener::body_budget::BodyBudget;
+pub use listener::connection::{LINGER, Listener};
+pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+pub use listener::{BoundSocket, ListenerOptions, Router, Service, TlsSource};
+pub use log_limit::RateLimitedLog;
+pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};
+pub use stats::{HttpCounters, HttpStats, RouteStats};

@@ -1,0 +1,301 @@
+//! Requests to the node's own shards: encoding, retries and the verification of replies.
+//!
+//! This is one end of I5 (checksums are end to end): no version that fails its checksum is returned.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_model::item_store::{Attempt, drop_corrupt_items};
+use quorate_model::registers::{OpenAttempts, RegisterSession, WriteError};
+use quorate_protocol::merkle::PartitionUsage;
+use quorate_protocol::types::{Address, TableName, TableOwner, backoff};
+use quorate_protocol::wire::{
+    Body as _, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
+    ScanReply, ScanRequest, UpdateReply, UpdateRequest, UsageRequest, decode_control, decode_usage_reply,
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use crate::{Backend, ClientIdentity, PendingReply, ShardRequest, body};
+
+/// The delay before the first retry under [`RetryPolicy::FailFast`]: about the duration of one Paxos round.
+const FAST_DELAY_MIN: Duration = Duration::from_millis(10);
+/// The cap on the delay between such retries. It allows several retries within the default timeout.
+const FAST_DELAY_MAX: Duration = Duration::from_millis(200);
+/// Minimum delay before a retry under [`RetryPolicy::Persistent`]. The shard can ask for a longer one.
+const PERSISTENT_DELAY_MIN: Duration = Duration::from_millis(50);
+/// Maximum delay before such a retry, even if the shard asks for a longer one.
+const PERSISTENT_DELAY_MAX: Duration = Duration::from_secs(2);
+/// Time limit of one such attempt, so that a request to a failed owner can be retried on the other owners.
+const PERSISTENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Persistent requests above this size, mainly object chunks, queue for admission instead of being rejected under load.
+const SMALL_REQUEST_BYTES: usize = 64 * 1024;
+/// Maximum number of requests in flight for all anonymous clients. Their client quota alone would let them queue
+/// thousands of requests ahead of signed ones.
+const ANONYMOUS_REQUESTS_MAX: usize = 32;
+/// The time that an anonymous request waits for its turn.
+const ANONYMOUS_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The start of the message of a [`malformed_reply`]. Failure codes belong to the wire format, which has none for this.
+const MALFORMED_REPLY: &str = "the node's reply is malformed";
+
+/// The rule by which a [`ShardClient`] retries a request within its timeout. Retries of a write keep its write ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryPolicy {
+    /// Leaves retries to the client, which can choose another node. Only linearizable writes are retried, mainly to
+    /// learn their outcome, and even those fail at once on a full disk or an overloaded node.
+    FailFast,
+    /// Retries every retryable failure, for operations that consist of many requests and are costly to start again.
+    Persistent,
+}
+
+impl RetryPolicy {
+    /// Returns the time limit of the attempt that follows `retries` earlier ones.
+    fn attempt_timeout(self, kind: Kind, retries: u32, remaining: Duration) -> Duration {
+        match self {
+            // If the first attempt times out, there is time left for a repeat to learn its outcome.
+            Self::FailFast if kind == Kind::Update && retries == 0 => remaining / 2,
+            Self::FailFast => remaining,
+            Self::Persistent => remaining.min(PERSISTENT_ATTEMPT_TIMEOUT),
+        }
+    }
+
+    fn should_retry(self, kind: Kind, code: FailureCode, attempts: Option<&OpenAttempts>) -> bool {
+        match (self, code) {
+            (_, FailureCode::Stopping) | (Self::FailFast, FailureCode::Uninitialized | FailureCode::DiskFull) => false,
+            (Self::FailFast, _) if kind != Kind::Update => false,
+            // An overloaded node sheds a write, unless that would leave its outcome unknown.
+            (Self::FailFast, FailureCode::Overloaded) => attempts.is_some_and(|attempts| attempts.may_apply()),
+            _ => code.is_retryable(),
+        }
+    }
+
+    /// Returns the delay before the next attempt, or `None` if too little time remains.
+    fn delay(self, failure: &Failure, retries: u32, remaining: Duration) -> Option<Duration> {
+        match self {
+            Self::FailFast => {
+                let delay = backoff(FAST_DELAY_MIN, retries, FAST_DELAY_MAX);
+                // The next attempt gets at least as much time as the delay.
+                (2 * delay < remaining).then_some(delay)
+            }
+            Self::Persistent => {
+                let suggested = Duration::from_millis(failure.retry_after_ms.into());
+                let delay = suggested.clamp(PERSISTENT_DELAY_MIN, PERSISTENT_DELAY_MAX);
+                (delay < remaining).then_some(delay)
+            }
+        }
+    }
+}
+
+/// Sends the requests of a front end or a background task to the node's shards. The caller must have checked grants.
+///
+/// The data models use it through a [`NodeItemStore`](crate::NodeItemStore). A handler that sends a single request can
+/// call it directly, which saves a copy of the client identity.
+#[derive(Debug)]
+pub struct ShardClient {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) session: RegisterSession,
+    retries: RetryPolicy,
+    pub(crate) owner: TableOwner,
+    anonymous_slots: Semaphore,
+}
+
+impl ShardClient {
+    /// Creates a client that may read every table, and write those of `owner`.
+    pub fn new(backend: Arc<dyn Backend>, retries: RetryPolicy, owner: TableOwner) -> Arc<Self> {
+        let anonymous_slots = Semaphore::new(ANONYMOUS_REQUESTS_MAX);
+        Arc::new(Self { backend, session: RegisterSession::default(), retries, owner, anonymous_slots })
+    }
+
+    /// Reads an item. Fails with `Unreadable` if any version does not match its checksum.
+    pub async fn get(
+        &self,
+        client: &ClientIdentity,
+        request: &GetRequest,
+        timeout: Duration,
+    ) -> Result<GetReply, Failure> {
+        let message = ShardRequest::new(client, Kind::Get, request.to_body(), timeout);
+        self.call(message, None, Kind::GetReply, |body| decode_item(&request.address, body)).await
+    }
+
+    /// Writes or deletes an item.
+    pub async fn put(
+        &self,
+        client: &ClientIdentity,
+        request: PutRequest,
+        attempt: Attempt,
+        timeout: Duration,
+    ) -> Result<PutReply, Failure> {
+        self.check_writable(request.address.table())?;
+        let limit = self.backend.value_bytes_max();
+        if self.owner == TableOwner::Application && request.value.len() > limit {
+            return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
+        }
+        let message = ShardRequest::new(client, Kind::Put, request.to_body(), timeout);
+        // Otherwise, an object chunk would be in memory twice until the reply arrives.
+        drop(request);
+        let decode = |body| PutReply::decode(body).map_err(malformed_reply);
+        self.call(message, Some(&mut OpenAttempts::new(attempt)), Kind::PutReply, decode).await
+    }
+
+    /// Writes a linearizable item.
+    pub(crate) async fn update(
+        &self,
+        client: &ClientIdentity,
+        request: &UpdateRequest,
+        attempt: Attempt,
+        timeout: Duration,
+    ) -> Result<UpdateReply, WriteError<Failure>> {
+        self.check_writable(request.address.table()).map_err(WriteError::NotApplied)?;
+        let message = ShardRequest::new(client, Kind::Update, request.to_body(), timeout);
+        let mut attempts = OpenAttempts::new(attempt);
+        let decode = |body| UpdateReply::decode_for(request, body).map_err(malformed_reply);
+        let reply = self.call(message, Some(&mut attempts), Kind::UpdateReply, decode).await;
+        reply.map_err(|failure| attempts.classify(request.write_id, Some(failure.code), failure))
+    }
+
+    /// Reads a page of the items of one key.
+    pub(crate) async fn range(
+        &self,
+        client: &ClientIdentity,
+        request: &RangeRequest,
+        timeout: Duration,
+    ) -> Result<RangeReply, Failure> {
+        let message = ShardRequest::new(client, Kind::Range, request.to_body(), timeout);
+        let decode = |body| RangeReply::decode(body).map_err(malformed_reply);
+        let mut reply = self.call(message, None, Kind::RangeReply, decode).await?;
+        drop_corrupt_items(request, &mut reply);
+        Ok(reply)
+    }
+
+    /// Lists a page of the items of one partition.
+    pub async fn scan(
+        &self,
+        client: &ClientIdentity,
+        request: &ScanRequest,
+        timeout: Duration,
+    ) -> Result<ScanReply, Failure> {
+        let message = ShardRequest::new(client, Kind::Scan, request.to_body(), timeout);
+        let decode = |body| ScanReply::decode_for(request, body).map_err(malformed_reply);
+        self.call(message, None, Kind::ScanReply, decode).await
+    }
+
+    /// Returns the size of each table in one partition.
+    pub async fn usage(
+        &self,
+        client: &ClientIdentity,
+        request: &UsageRequest,
+        timeout: Duration,
+    ) -> Result<PartitionUsage, Failure> {
+        let message = ShardRequest::new(client, Kind::Usage, request.to_body(), timeout);
+        self.call(message, None, Kind::UsageReply, |body| decode_usage_reply(&body).map_err(malformed_reply)).await
+    }
+
+    fn check_writable(&self, table: &TableName) -> Result<(), Failure> {
+        if TableOwner::of(table.as_bytes()) == self.owner {
+            return Ok(());
+        }
+        // This error names the command to use instead.
+        table.require_directly_writable()?;
+        let text = format!("table {table:?} cannot be written through this API; use another table");
+        Err(Failure::new(FailureCode::NotAllowed, text))
+    }
+
+    /// Sends `request` until `decode` accepts a reply of the `expected` kind, or the retry policy gives up. The timeout
+    /// of `request` covers all attempts, which are tracked in `attempts` if it is a write.
+    async fn call<T>(
+        &self,
+        mut request: ShardRequest<'_>,
+        mut attempts: Option<&mut OpenAttempts>,
+        expected: Kind,
+        decode: impl Fn(Bytes) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let ShardRequest { client, kind, timeout, .. } = request;
+        let _slot = self.anonymous_slot(client).await?;
+        let mut deadline = Instant::now() + timeout;
+        let mut remaining = timeout;
+        let mut retries = 0;
+        loop {
+            request.attempt = attempts.as_deref_mut().map_or(Attempt::First, OpenAttempts::start);
+            request.timeout = self.retries.attempt_timeout(kind, retries, remaining);
+            let submitted = match self.retries {
+                RetryPolicy::Persistent if retries == 0 && request.body.len() > SMALL_REQUEST_BYTES => {
+                    // Time in the admission queue does not count against the deadline.
+                    self.backend.submit_queued(&request).await.inspect(|_| deadline = Instant::now() + timeout)
+                }
+                _ => self.backend.submit(&request),
+            };
+            let was_sent = submitted.is_ok();
+            let failure = match receive_body(submitted, expected).await.and_then(&decode) {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => failure,
+            };
+            // Once a write is sent, only a valid reply to a linearizable one can rule out that it applies.
+            if let Some(attempts) = &mut attempts
+                && (!was_sent || kind == Kind::Update && !is_malformed_reply(&failure))
+            {
+                attempts.record_failure(failure.code);
+            }
+            match self.retries.delay(&failure, retries, deadline.saturating_duration_since(Instant::now())) {
+                Some(delay) if self.retries.should_retry(kind, failure.code, attempts.as_deref()) => {
+                    tokio::time::sleep(delay).await;
+                }
+                _ => return Err(failure),
+            }
+            remaining = deadline.saturating_duration_since(Instant::now());
+            retries += 1;
+        }
+    }
+
+    /// Waits for the turn of an anonymous request. Returns `None` at once for every other client.
+    async fn anonymous_slot(&self, client: &ClientIdentity) -> Result<Option<SemaphorePermit<'_>>, Failure> {
+        if *client != ClientIdentity::Anonymous {
+            return Ok(None);
+        }
+        let slot = tokio::time::timeout(ANONYMOUS_QUEUE_TIMEOUT, self.anonymous_slots.acquire()).await;
+        slot.map(Result::ok).map_err(|_| {
+            self.backend.counters().rejected().fetch_add(1, Ordering::Relaxed);
+            let text = "too many anonymous requests; retry with backoff, or sign the request";
+            Failure::new(FailureCode::Overloaded, text)
+        })
+    }
+}
+
+async fn receive_body(submitted: Result<PendingReply, Failure>, expected: Kind) -> Result<Bytes, Failure> {
+    let reply = submitted?.receive().await?;
+    match reply.kind() {
+        Some(kind) if kind == expected => Ok(reply.body),
+        Some(Kind::Error) => Err(decode_control(&reply.body, "error").unwrap_or_else(malformed_reply)),
+        _ => Err(malformed_reply(format_args!("frame kind {} instead of {expected:?}", reply.header.kind))),
+    }
+}
+
+fn decode_item(address: &Address, body: Bytes) -> Result<GetReply, Failure> {
+    let reply = GetReply::decode(body).map_err(malformed_reply)?;
+    if let Some(corrupt) = reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
+        let dot = corrupt.dot;
+        tracing::error!(?address, %dot, "rejected a version that fails its end-to-end checksum");
+        let text = format!(
+            "version {dot} does not match its checksum: it was corrupted in transit; retry on this or another node"
+        );
+        return Err(Failure::new(FailureCode::Unreadable, text));
+    }
+    Ok(reply)
+}
+
+/// Logs a reply that cannot be decoded. The failure is retryable, because another owner may send an intact one.
+fn malformed_reply(error: impl Display) -> Failure {
+    tracing::error!(%error, "received a malformed reply from a local shard");
+    Failure::new(FailureCode::Unreadable, format!("{MALFORMED_REPLY} ({error}); please report this bug"))
+}
+
+/// Returns whether `failure` stands for a reply that could not be decoded, and so says nothing about the request.
+#[must_use]
+pub fn is_malformed_reply(failure: &Failure) -> bool {
+    failure.code == FailureCode::Unreadable && failure.message.starts_with(MALFORMED_REPLY)
+}
+
+#[cfg(test)]
+mod tests;

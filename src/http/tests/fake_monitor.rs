@@ -1,0 +1,68 @@
+//! Fixed status and metrics for the in-memory node.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_frontend::fake_node::node;
+use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::types::{BootGeneration, NodeId};
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{Frame, NodeStatus, PeerStatus};
+
+use crate::{MemberQuery, Monitor};
+
+/// A [`Monitor`] whose member queries all fail.
+#[derive(Debug, Default)]
+pub(super) struct FakeMonitor {
+    pub(super) view: Option<Arc<View>>,
+    pub(super) member_queries: AtomicU64,
+    pub(super) not_ready: OnceLock<String>,
+}
+
+impl Monitor for FakeMonitor {
+    fn status(&self) -> NodeStatus {
+        let peer = |number: u16, error: Option<&str>| PeerStatus {
+            liveness: "alive".to_owned(),
+            node: node(u128::from(number)),
+            name: format!("n{number}"),
+            address: ([127, 0, 0, 1], 7400 + number).into(),
+            connected: error.is_none(),
+            error: error.map(str::to_owned),
+        };
+        NodeStatus {
+            node: node(1),
+            cluster: self.view.as_ref().map(|view| view.cluster),
+            layout: self.view.as_ref().map(|view| view.layout.id()),
+            role: if self.view.is_some() { "member" } else { "waiting" }.to_owned(),
+            partitions: 8,
+            partitions_total: 8,
+            hints: 4,
+            hint_bytes: 5_000,
+            generation: BootGeneration::new(3),
+            peers: vec![peer(2, None), peer(3, Some("connection refused"))],
+            ..NodeStatus::sample()
+        }
+    }
+
+    fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
+        self.view.as_ref().map(|view| Arc::new(ClusterMetadata::initial(&view.roster, view.layout.clone()).unwrap()))
+    }
+
+    fn query_member(&self, _: NodeId, _: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
+        self.member_queries.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async { Err("timed out".to_owned()) })
+    }
+
+    fn readiness(&self) -> Result<(), String> {
+        self.not_ready.get().cloned().map_or(Ok(()), Err)
+    }
+
+    fn metrics(&self) -> Bytes {
+        Bytes::from_static(
+            b"# TYPE quorate_puts_total counter\nquorate_puts_total 1\n\
+              bytes{bucket=\"photos\"} 1\nbytes{bucket=\"payroll\"} 1\nbytes{bucket=\"(other)\"} 1\n",
+        )
+    }
+}

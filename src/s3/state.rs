@@ -1,0 +1,70 @@
+//! The connection of the S3 API to its node, with its budgets, caches and counters.
+
+use std::sync::Arc;
+
+use quorate_config::server::S3Config;
+use quorate_frontend::{
+    Backend, ClientIdentity, MemoryCharge, NodeItemStore, RetryPolicy, ShardClient, StoreAccounting,
+};
+use quorate_model::objects::BucketName;
+use quorate_protocol::types::{Address, TableOwner};
+use tokio::sync::watch;
+
+use crate::buckets::BucketConfigCache;
+use crate::stats::{ObjectCounters, ObjectStats};
+use crate::transfer::budget::{BufferUse, TransferBudget};
+
+/// The state that a node's S3 requests and background tasks share.
+#[derive(Debug)]
+pub struct S3Shared {
+    pub(crate) backend: Arc<dyn Backend>,
+    shards: Arc<ShardClient>,
+    pub(crate) config: Option<S3Config>,
+    pub(crate) transfers: TransferBudget,
+    pub(crate) counters: ObjectCounters,
+    pub(crate) bucket_configs: BucketConfigCache,
+    /// The bucket whose lifecycle rules were last changed through this node.
+    pub(crate) lifecycle_changed: watch::Sender<Option<BucketName>>,
+}
+
+impl S3Shared {
+    /// Creates the state. `config` is `None` on a node without an S3 listener.
+    pub fn new(backend: Arc<dyn Backend>, config: Option<S3Config>) -> Arc<Self> {
+        let transfer_bytes = config.as_ref().map_or(0, |config| config.transfer_memory.as_bytes());
+        let transfer_bytes = usize::try_from(transfer_bytes).unwrap_or(usize::MAX);
+        Arc::new(Self {
+            shards: ShardClient::new(backend.clone(), RetryPolicy::Persistent, TableOwner::ObjectStore),
+            transfers: TransferBudget::new(transfer_bytes, backend.counters().rejected().clone()),
+            backend,
+            config,
+            counters: ObjectCounters::default(),
+            bucket_configs: BucketConfigCache::default(),
+            lifecycle_changed: watch::Sender::new(None),
+        })
+    }
+
+    /// Returns a snapshot of the counters.
+    pub fn stats(&self) -> ObjectStats {
+        self.counters.stats(self.transfers.used())
+    }
+
+    /// Returns an item store whose requests count against the quotas of `client`.
+    pub(crate) fn store(self: &Arc<Self>, client: ClientIdentity) -> NodeItemStore {
+        NodeItemStore::new(self.shards.clone(), client, NodeItemStore::DEFAULT_TIMEOUT).with_accounting(self.clone())
+    }
+
+    /// Returns an item store for work that belongs to no client.
+    pub(crate) fn node_store(self: &Arc<Self>) -> NodeItemStore {
+        NodeItemStore::for_node(self.shards.clone()).with_accounting(self.clone())
+    }
+}
+
+impl StoreAccounting for S3Shared {
+    fn try_reserve_write(&self, client: &ClientIdentity, bytes: usize) -> Option<MemoryCharge> {
+        self.transfers.try_reserve(client, bytes, BufferUse::Concurrency)
+    }
+
+    fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
+        self.counters.record_undecodable(address, error);
+    }
+}

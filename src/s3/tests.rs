@@ -1,0 +1,83 @@
+//! Tests of the router against an in-memory node.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use axum::body::{Body, to_bytes};
+use axum::http::{Request, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_config::ByteSize;
+use quorate_config::server::{S3Config, S3Tls};
+use quorate_frontend::HttpPeer;
+use quorate_frontend::audit::AuditOutcome;
+use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN};
+use quorate_frontend::system::wall_clock;
+use quorate_model::objects::{BucketName, ObjectStore};
+use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::FailureCode;
+use ring::hmac;
+
+use crate::S3Shared;
+use crate::response::url_encode;
+
+fn open() -> (FakeBackend, Arc<S3Shared>) {
+    let listen = (Ipv4Addr::LOCALHOST, 0).into();
+    let config = S3Config { listen, tls: S3Tls::Off, domain: None, transfer_memory: ByteSize::new(32 << 20) };
+    let node = FakeBackend::new();
+    (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
+}
+
+/// Sends a request with a presigned URL of version 2, which is the simplest signature.
+async fn send(s3: &Arc<S3Shared>, method: &str, path: &str, body: &str) -> Response<String> {
+    let expires = wall_clock().as_millis() / 1_000 + 3_600;
+    let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, SECRET.as_bytes());
+    let signature = STANDARD.encode(hmac::sign(&key, format!("{method}\n\n\n{expires}\n{path}").as_bytes()));
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("{path}?AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={}", url_encode(&signature)))
+        .header("host", "localhost")
+        .header("content-length", body.len())
+        .body(Body::from(body.to_owned()));
+    let peer = HttpPeer::from_ip(Ipv4Addr::LOCALHOST.into());
+    let (parts, body) = s3.router(Box::new(|| true)).route(peer, request.unwrap()).await.into_parts();
+    Response::from_parts(parts, String::from_utf8(to_bytes(body, usize::MAX).await.unwrap().into()).unwrap())
+}
+
+#[tokio::test]
+async fn put_stores_an_object_despite_transient_failures() {
+    let (node, s3) = open();
+    let content = "too long for a manifest ".repeat(1_000);
+    for (path, body, code) in [("/photos", "", FailureCode::DiskFull), ("/photos/cat", &content, FailureCode::TimedOut)]
+    {
+        node.fail(code, "once", Vec::new());
+        let response = send(&s3, "PUT", path, body).await;
+        assert!(response.status() == 200 && !node.is_scripted(), "{response:?}");
+        assert_eq!(send(&s3, "HEAD", path, "").await.headers()["content-length"], body.len().to_string());
+    }
+    assert_eq!(*send(&s3, "GET", "/photos/cat", "").await.body(), content);
+    assert_eq!(s3.stats().received_bytes, content.len() as u64);
+}
+
+#[tokio::test]
+async fn denied_request_reaches_no_shard_and_is_audited_if_administrative() {
+    let (node, s3) = open();
+    node.revoke_grants();
+    for (method, path) in [("PUT", "/payroll/june"), ("DELETE", "/payroll")] {
+        let response = send(&s3, method, path, "").await;
+        assert!(response.status() == 403 && response.body().contains("<Code>AccessDenied</Code>"), "{response:?}");
+    }
+    assert_eq!(node.submitted(), 0);
+    let [event] = &node.audit_events()[..] else { panic!("{:?}", node.audit_events()) };
+    assert_eq!((&*event.action, &*event.target, event.outcome), ("bucket.delete", "payroll", AuditOutcome::Denied));
+}
+
+#[tokio::test]
+async fn stored_times_follow_the_corrected_clock() {
+    let (node, s3) = open();
+    let corrected = WallTime::from_millis(wall_clock().as_millis() - 3_600_000);
+    node.set_time(corrected);
+    assert_eq!(send(&s3, "PUT", "/photos", "").await.status(), 200);
+    let created = ObjectStore::new(s3.node_store()).find_bucket(&BucketName::new("photos").unwrap()).await;
+    assert_eq!(created.unwrap(), corrected);
+}

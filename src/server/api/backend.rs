@@ -1,0 +1,147 @@
+//! The node's implementation of [`Backend`], and the item store of its own background tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_frontend::{Backend, HttpCounters, NodeItemStore, PendingReply, RetryPolicy, ShardClient, ShardRequest};
+use quorate_pki::Role;
+use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::ring::{KeyHash, partition_of};
+use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{
+    Failure, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
+};
+use tokio::sync::oneshot;
+
+use crate::audit::{self, AuditEvent};
+use crate::limits::admission::AdmissionPermit;
+use crate::shard::inbox::{ReplyTo, ShardInput};
+use crate::state::NodeShared;
+
+/// The longest wait for connections to the other members after startup. Earlier writes would become hints.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Backend for NodeShared {
+    fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
+        let permit = self.admission.for_http_client(request.client).admit(request.body.len())?;
+        self.enqueue(request, permit)
+    }
+
+    fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>> {
+        Box::pin(async {
+            let permit = self.admission.for_http_client(request.client).admit_queued(request.body.len()).await?;
+            self.enqueue(request, permit)
+        })
+    }
+
+    fn node(&self) -> NodeId {
+        self.node
+    }
+
+    fn view(&self) -> Option<Arc<View>> {
+        Self::view(self)
+    }
+
+    fn value_bytes_max(&self) -> usize {
+        self.config.value_bytes_max
+    }
+
+    fn now(&self) -> WallTime {
+        self.peer_clocks.corrected_wall_time(self.clock.now())
+    }
+
+    fn is_clock_confirmed(&self) -> bool {
+        self.peer_clocks.confirm(self.clock.now())
+    }
+
+    fn instant(&self) -> Instant {
+        self.clock.instant()
+    }
+
+    fn authenticate(&self, token: &str) -> Result<Role, Failure> {
+        self.access.authenticate_token(token, self.clock.now().wall_time).map_err(|denial| self.explain(denial))
+    }
+
+    fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
+        self.access.access_key(id)
+    }
+
+    fn require_policy(&self) -> Result<(), Failure> {
+        self.access.require_policy()
+    }
+
+    fn authorize(&self, principal: &Role, resource: Resource<'_>, level: AccessLevel) -> Result<(), Failure> {
+        self.access.authorize(principal, resource, level).map_err(|denial| self.explain(denial))
+    }
+
+    fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool {
+        self.access.allows(principal, resource, AccessLevel::Read)
+    }
+
+    fn audit(&self, time: WallTime, event: AuditEvent) {
+        audit::record(self, time, event);
+    }
+
+    fn counters(&self) -> &HttpCounters {
+        &self.http
+    }
+}
+
+impl NodeShared {
+    /// Returns an item store for the tables that only nodes write.
+    pub(crate) fn item_store(self: &Arc<Self>) -> NodeItemStore {
+        NodeItemStore::for_node(ShardClient::new(self.clone(), RetryPolicy::Persistent, TableOwner::Node))
+    }
+
+    /// Like [`Self::item_store`], but first waits until the node is a member and has had time to reach the others.
+    pub(crate) async fn item_store_when_connected(self: &Arc<Self>) -> NodeItemStore {
+        while self.view().is_none() || !self.is_admitted() {
+            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+        }
+        let deadline = self.instant().after(CONNECT_TIMEOUT);
+        while self.status().peers.iter().any(|peer| !peer.connected) && self.instant() < deadline {
+            tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
+        }
+        self.item_store()
+    }
+
+    /// Passes an admitted request to a local shard, as if it had arrived over QUIC.
+    fn enqueue(&self, request: &ShardRequest<'_>, permit: AdmissionPermit) -> Result<PendingReply, Failure> {
+        let ShardRequest { kind, ref body, attempt, timeout, .. } = *request;
+        let layout = &self.require_view()?.layout;
+        // Shards forward misrouted requests and reject malformed ones.
+        let partition = match address_of(kind, body) {
+            Some(address) => {
+                Some(partition_of(KeyHash::of(&address, layout.parameters().hash_seed), layout.partition_bits()))
+            }
+            None if kind == Kind::Scan => ScanRequest::decode(body.clone()).ok().map(|scan| scan.partition),
+            None => None,
+        };
+        let inbox = &self.inboxes[partition.map_or(0, |partition| partition.as_index() % self.inboxes.len())];
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
+        let frame = Frame::new(attempt.mark(Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted()), body.clone());
+        let (sender, receiver) = oneshot::channel();
+        let input = ShardInput::Request { reply_to: ReplyTo::Local(sender, permit), frame, arrived: self.instant() };
+        Ok(PendingReply::new(request, receiver, inbox.push_batched(input)))
+    }
+
+    /// Replaces a denial with its cause if the node has no cluster, and therefore no access policy.
+    fn explain(&self, denial: Failure) -> Failure {
+        self.require_view().err().unwrap_or(denial)
+    }
+}
+
+/// Returns the address in a request, or `None` if the request has none or is malformed.
+fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
+    match kind {
+        Kind::Get => GetRequest::decode(body.clone()).ok().map(|request| request.address),
+        Kind::Put => PutRequest::decode(body.clone()).ok().map(|request| request.address),
+        Kind::Update => UpdateRequest::decode(body.clone()).ok().map(|request| request.address),
+        Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
+        _ => None,
+    }
+}
