@@ -121,9 +121,6 @@ impl ItemStore for NodeItemStore {
     }
 
     fn now(&self) -> WallTime {
-        if self.shards.owner == quorate_protocol::types::TableOwner::Application {
-            return crate::system::wall_clock();
-        }
         self.shards.backend.now()
     }
 

@@ -98,7 +98,7 @@ pub struct ShardClient {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) session: RegisterSession,
     retries: RetryPolicy,
-    pub(crate) owner: TableOwner,
+    owner: TableOwner,
     anonymous_slots: Semaphore,
 }
 

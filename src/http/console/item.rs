@@ -4,7 +4,6 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_frontend::system::wall_clock;
 use quorate_model::item_store::{ItemStore as _, ItemsPage, read_page};
 use quorate_model::records::Attributes;
 use quorate_model::{row, set};
@@ -43,7 +42,8 @@ pub(super) async fn page(request: &DataRequest) -> Result<Page, ApiError> {
     // The copies are inspected first, because reading the item can repair them.
     let inspection = inspect(request, &address).await;
     let ((reply, mut values), items) = tokio::join!(read(request, &address), key_items(request, &address, &key_link));
-    let (items, now) = (items?, wall_clock());
+    let items = items?;
+    let now = request.state.backend.now();
     let title = match &reply {
         Some(reply) if reply.versions.len() > 1 => format!("{} siblings", reply.versions.len()),
         _ => "Value".to_owned(),

@@ -33,7 +33,6 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY}
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method};
 use axum::response::Response;
-use quorate_frontend::system::wall_clock;
 use quorate_frontend::{ClientIdentity, NodeItemStore};
 use quorate_model::json::format_time;
 use quorate_pki::Role;
@@ -169,7 +168,7 @@ fn render_into(
         Some(Role::Client(name) | Role::Admin(name)) => name.clone(),
         Some(Role::Node(_)) | None => String::new(),
     };
-    let time = format_time(wall_clock()).get(11..19).unwrap_or_default().to_owned();
+    let time = format_time(state.backend.now()).get(11..19).unwrap_or_default().to_owned();
     let has_session = session::find(state, parts).is_some();
     let html = Document { page, node: state.monitor.status().name, user, has_session, time }.to_string();
     let client = principal.map_or(ClientIdentity::Anonymous, ClientIdentity::Principal);

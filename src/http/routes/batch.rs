@@ -307,7 +307,7 @@ impl Operation<'_> {
             Self::Delete(_) if is_ordinary => true,
             _ => return Box::pin(self.write_linearizable(state, client, address, timeout)).await,
         };
-        let write_id = fields.write_id()?.unwrap_or_else(new_write_id);
+        let write_id = fields.write_id()?.unwrap_or_else(|| new_write_id(state.backend.now()));
         let attempt = if fields.write_id.is_some() { Attempt::Repeat } else { Attempt::First };
         let request = fields.to_put(address, is_delete, write_id, state.backend.value_bytes_max());
         let result = match request {

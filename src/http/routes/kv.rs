@@ -22,9 +22,9 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use quorate_frontend::body::BufferedBody;
-use quorate_frontend::system::{random, wall_clock};
+use quorate_frontend::system::random;
 use quorate_model::item_store::Attempt;
-use quorate_protocol::types::{Address, Expiry, WriteId};
+use quorate_protocol::types::{Address, Expiry, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutRequest, WriteMode};
 
@@ -70,7 +70,7 @@ pub(super) fn item_response(state: &AppState, parts: &Parts, reply: GetReply) ->
 }
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_new(&parts.headers)?;
+    let write_id = write_id_or_new(state, &parts.headers)?;
     let address = path::parse_address(parts.uri.path()).map_err(|error| error.with_write_id(write_id))?;
     if address.table().is_linearizable() {
         return Box::pin(register::write(state, parts, address, body)).await;
@@ -151,13 +151,13 @@ pub(crate) fn write_mode(is_delete: bool, has_no_context: bool, sibling: bool) -
 }
 
 /// Returns the write ID that the client supplied, or a new one.
-pub(crate) fn write_id_or_new(headers: &HeaderMap) -> Result<WriteId, ApiError> {
-    Ok(write_id_header(headers)?.unwrap_or_else(new_write_id))
+pub(crate) fn write_id_or_new(state: &AppState, headers: &HeaderMap) -> Result<WriteId, ApiError> {
+    Ok(write_id_header(headers)?.unwrap_or_else(|| new_write_id(state.backend.now())))
 }
 
 /// Generates a time-ordered write ID.
-pub(crate) fn new_write_id() -> WriteId {
-    WriteId::generate(wall_clock(), u64::from_be_bytes(random()))
+pub(crate) fn new_write_id(now: WallTime) -> WriteId {
+    WriteId::generate(now, u64::from_be_bytes(random()))
 }
 
 /// Classifies a write as a possible retry if the client supplied the write ID, because it may have sent that ID before.

@@ -79,7 +79,7 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
 }
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_new(&parts.headers)?;
+    let write_id = write_id_or_new(state, &parts.headers)?;
     write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 

@@ -12,7 +12,7 @@
 //! row without cells returns an empty list.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::request::Parts;
@@ -105,7 +105,7 @@ async fn read(state: &AppState, parts: &Parts, query: &parameter_names::QuerySpe
 }
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_new(&parts.headers)?;
+    let write_id = write_id_or_new(state, &parts.headers)?;
     write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
@@ -122,10 +122,10 @@ async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: Wr
     let family = ColumnFamily::new(family, versions)?;
     let family = if let Some(ttl) = params.ttl { family.with_ttl(ttl) } else { family };
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
-    let (times, value) = ((params.time, SystemTime::now().into()), buffered.value.clone());
+    let times = (params.time, state.backend.precise_now().into());
     let reply = params
         .cells(state.store(client, params.timeout).with_supplied_id(write_id_header(&parts.headers)?))
-        .put((&family, name.clone()), times, value, write_id)
+        .put((&family, name.clone()), times, buffered.value.clone(), write_id)
         .await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }

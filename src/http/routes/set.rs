@@ -62,7 +62,7 @@ struct SetParams {
 pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts).await,
-        Method::POST => match write_id_or_new(&parts.headers) {
+        Method::POST => match write_id_or_new(&state, &parts.headers) {
             Ok(write_id) => write(&state, &parts, body, write_id).await.map_err(|error| error.with_write_id(write_id)),
             Err(error) => Err(error),
         },

@@ -3,6 +3,7 @@
 mod auth;
 mod batches;
 mod client;
+mod clock;
 mod console;
 mod fake_monitor;
 mod headers;

@@ -1,6 +1,7 @@
 //! Requests for the items of linearizable tables.
 
 use quorate_frontend::fake_node::ScriptedReply;
+use quorate_frontend::system::wall_clock;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::wire::{FailureCode, UpdateRequest};
@@ -77,7 +78,8 @@ fn list_of_tags_is_evaluated_again_after_a_concurrent_write() {
     let server = TestServer::open();
     for (change, status) in [(Change::put("other"), 200), (Change::Delete, 412)] {
         server.send(&put(ITEM, "old"));
-        let other = UpdateRequest::new(parse_address(ITEM).unwrap(), new_write_id(), Condition::None, change);
+        let other =
+            UpdateRequest::new(parse_address(ITEM).unwrap(), new_write_id(wall_clock()), Condition::None, change);
         server.backend.script(ScriptedReply::Overtaken(other));
         server.send(&put(ITEM, "new").header("If-Match", "*").header("If-None-Match", "\"1\"")).assert_status(status);
     }
@@ -124,7 +126,7 @@ fn failed_write_says_whether_it_may_apply() {
 #[test]
 fn options_that_would_have_no_effect_are_rejected() {
     let server = TestServer::open();
-    let id = new_write_id().to_string();
+    let id = new_write_id(wall_clock()).to_string();
     for (request, expected) in [
         (get(format!("{ITEM}?r=2")), "quorums"),
         (get("/v1/range/t.cas/k?quorum=sloppy"), "sloppy"),
@@ -152,7 +154,7 @@ fn options_that_would_have_no_effect_are_rejected() {
 fn batch_supports_conditions_additions_and_resolves() {
     let server = TestServer::open();
     let revision = server.send(&put(ITEM, "x")).json()["revision"].clone();
-    let (id, code, invalid) = (new_write_id().to_string(), "/error/code", || json!("bad_input"));
+    let (id, code, invalid) = (new_write_id(wall_clock()).to_string(), "/error/code", || json!("bad_input"));
     for (name, mut fields, pointer, expected) in [
         ("get", json!({}), "/revision", revision.clone()),
         ("put", json!({"value": "", "if_absent": true}), "/error/current/revision", revision.clone()),

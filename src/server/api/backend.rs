@@ -1,7 +1,7 @@
 //! The node's implementation of [`Backend`], and the item store of its own background tasks.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -52,6 +52,12 @@ impl Backend for NodeShared {
 
     fn now(&self) -> WallTime {
         self.peer_clocks.corrected_wall_time(self.clock.now())
+    }
+
+    fn precise_now(&self) -> SystemTime {
+        let offset_ms = self.peer_clocks.excessive_offset_ms(self.clock.now()).unwrap_or(0);
+        let offset = Duration::from_millis(offset_ms.unsigned_abs());
+        if offset_ms > 0 { SystemTime::now() - offset } else { SystemTime::now() + offset }
     }
 
     fn is_clock_confirmed(&self) -> bool {

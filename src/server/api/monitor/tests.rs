@@ -1,10 +1,11 @@
 //! Tests of status and metrics on a node without shard threads or a store, which shows that both only read memory.
 
 use quorate_config::ServerConfig;
+use quorate_frontend::Backend as _;
 use quorate_pki::{Authority, CertTime, Credentials, ReloadableCredentials, Role};
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::types::{
-    BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, TableName,
+    BootGeneration, ClusterId, DiskId, Histogram, Instant as Stopwatch, NodeId, PartitionId, TableName, WallTime,
 };
 use quorate_protocol::wire::ClusterSpec;
 use quorate_shard::{Counters, RequestStats};
@@ -165,4 +166,23 @@ fn ages_keep_growing_without_new_reports() {
     assert!(in_sync_ages.iter().all(|(_, age)| *age == Some(Duration::from_secs(60))));
     let without = ShardReport { hints: (0, 0), oldest_hint: Duration::ZERO, ..published };
     assert_eq!(without.stats(later).oldest_hint, Duration::ZERO, "the age must stay zero without hints");
+}
+
+#[test]
+fn backend_corrects_a_clock_that_status_reports_as_wrong() {
+    for offset_ms in [-3_600_000, 3_600_000] {
+        let monitor = monitor(1);
+        let shared = &monitor.shared;
+        let now = shared.clock.now();
+        let theirs = now.wall_time.as_millis().saturating_sub_signed(offset_ms);
+        for node in [2, 3].map(NodeId::new) {
+            shared.peer_clocks.record_ping(node, now.instant);
+            shared.peer_clocks.record_pong(node, WallTime::from_millis(theirs), now.instant);
+        }
+        assert_eq!(monitor.status().clock_skew_ms.signum(), offset_ms.signum());
+        let precise = shared.precise_now().duration_since(std::time::UNIX_EPOCH).unwrap();
+        for ours in [precise, Duration::from_millis(shared.now().as_millis())] {
+            assert!(ours.abs_diff(Duration::from_millis(theirs)) < HOUR / 2, "{offset_ms}");
+        }
+    }
 }
