@@ -16,10 +16,12 @@ use change::{ChangeArgs, PauseArgs, ResumeArgs, UndoArgs};
 pub(super) use change::{change_unconfirmed, ensure_reachable};
 use clap::{Args, Subcommand};
 pub(super) use desired::DesiredChange;
+use enable_formats::EnableFormatsArgs;
 use name_value::{NameValue, last_value};
 use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Member, RingParameters, Roster, partitions_for};
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, HostPort, TableName};
@@ -38,6 +40,7 @@ mod admin;
 mod change;
 mod desired;
 mod diff;
+mod enable_formats;
 mod members;
 mod name_value;
 mod plan;
@@ -65,6 +68,7 @@ enum ClusterCommand {
     Resume(ResumeArgs),
     Undo(UndoArgs),
     RotateTokens(RotateTokensArgs),
+    EnableFormats(EnableFormatsArgs),
 }
 
 /// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
@@ -323,6 +327,7 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
         ClusterCommand::Resume(args) => return args.run(connector),
         ClusterCommand::Undo(args) => return args.run(connector),
         ClusterCommand::RotateTokens(args) => return tokens::run(args),
+        ClusterCommand::EnableFormats(args) => return enable_formats::run(args, connector),
     };
     let plan = args.validate()?;
     let credentials = args.admin.credentials()?;
@@ -346,11 +351,20 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         None => None,
     };
     let mut report = format!("cluster {}, layout {}\n", spec.cluster, spec.layout);
+    let level = controls.iter().map(|control| control.hello().supported_level()).min().unwrap_or_default();
+    if metadata.is_none() && level < FormatLevel::LATEST {
+        writeln!(
+            report,
+            "format level {level}, because some nodes run quorate {}; upgrade them, and run `quorate cluster \
+             enable-formats`",
+            level.release()
+        )?;
+    }
     let mut outcome = CommandOutcome::Success;
     for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
         let result = match &state.spec {
             Some(_) => "already a member".to_owned(),
-            None => match bootstrap_node(control, &spec, metadata.as_ref()).await {
+            None => match bootstrap_node(control, &spec, level, metadata.as_ref()).await {
                 Ok(_) => "joined".to_owned(),
                 Err(error) => {
                     outcome = CommandOutcome::Failed;
@@ -377,11 +391,12 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
 async fn bootstrap_node(
     control: &AdminClient,
     spec: &ClusterSpec,
+    level: FormatLevel,
     metadata: Option<&ClusterMetadata>,
 ) -> Result<NodeState, ClientError> {
     match metadata {
         Some(metadata) => control.join(spec, metadata).await,
-        None => control.create(spec).await,
+        None => control.create(spec, level).await,
     }
 }
 

@@ -394,6 +394,10 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ("cluster resume", &[("quorate cluster resume", "Continue a paused rebalance")]),
     ("cluster undo", &[("quorate cluster undo", "Return to the owners from before the last change")]),
     (
+        "cluster enable-formats",
+        &[("quorate cluster enable-formats", "Finish an upgrade; nodes can no longer be rolled back")],
+    ),
+    (
         "cluster rotate-tokens",
         &[(
             "quorate cluster rotate-tokens 10.0.0.1:7400 --admin alice",

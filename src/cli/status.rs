@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_client::{AdminClient, ClientError, ClientOptions};
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::{HostPort, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use quorate_report::condition::NodeCondition;
-use quorate_report::findings::{backup_lines, horizon_line, is_member, last_backups, problems};
+use quorate_report::findings::{
+    backup_lines, cluster_formats, format_line, horizon_line, is_member, last_backups, problems,
+};
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -144,7 +147,8 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
         let text = format!("hidden columns: {}; widen the terminal or use --json", omitted.join(", ").to_lowercase());
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
-    for (style, text) in horizon_line(members).into_iter().chain(backup_lines(members)).chain(problems(view, members)) {
+    let summary = format_line(members).into_iter().chain(horizon_line(members)).chain(backup_lines(members));
+    for (style, text) in summary.chain(problems(view, members)) {
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }
     lines.join("\n") + "\n"
@@ -223,6 +227,7 @@ fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
         "replicas": view.map(|view| view.parameters.replicas),
         "read_quorum": view.map(|view| view.read_quorum),
         "write_quorum": view.map(|view| view.write_quorum),
+        "format_level": cluster_formats(rows).map(ClusterFormats::enabled),
         "backups": last_backups(rows),
         "nodes": nodes.collect::<Vec<_>>(),
     })
@@ -242,6 +247,11 @@ fn status_json(status: &NodeStatus) -> Json {
     let mut json = json!(NodeCondition::from(status.clone()));
     json["layout"] = json!(status.layout.map(|layout| layout.to_string()));
     json["partitions_total"] = json!(status.partitions_total);
+    json["format_levels"] = json!({
+        "supported": status.formats.supported,
+        "prepared": status.formats.cluster.prepared(),
+        "enabled": status.formats.cluster.enabled(),
+    });
     json["peers"] = status.peers.iter().map(peer).collect();
     json
 }

@@ -9,12 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_pki::Credentials;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{
-    ClusterSpec, CompactRequest, CompactionProgress, Hello, Kind, NodeMoves, NodeState, NodeStatsReply, NodeStatus,
-    ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, ViewReply, WireError,
-    decode_control, decode_with_layout, encode_control, encode_with_layout,
+    ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Hello, Kind, NodeMoves,
+    NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
+    TableAdminCheck, TableChange, ViewReply, WireError, decode_control, decode_with_layout, encode_control,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
@@ -121,7 +122,8 @@ impl AdminClient {
 
     /// Returns the node's status, including the state of its peers.
     pub async fn status(&self) -> Result<NodeStatus, ClientError> {
-        self.call_decoded(Kind::Status, Bytes::new(), Kind::StatusReply, "status").await
+        let body = self.call(Kind::Status, Bytes::new(), Kind::StatusReply).await?;
+        NodeStatus::decode(&body).map_err(|source| self.malformed(source))
     }
 
     /// Returns the counters that the node's shards have accumulated since they started.
@@ -136,15 +138,18 @@ impl AdminClient {
 
     /// Initializes the node as a member of the new cluster that `spec` defines. Requires an admin certificate.
     ///
+    /// All initial members must get the same format `level`.
     /// Repeating the request with the same `spec` succeeds. A different one is rejected.
     ///
     /// # Errors
     /// Returns [`ClientError::Layout`] if the partition layout ID in `spec` does not match its member list and
     /// parameters, and other errors if the request fails.
-    pub async fn create(&self, spec: &ClusterSpec) -> Result<NodeState, ClientError> {
+    pub async fn create(&self, spec: &ClusterSpec, level: FormatLevel) -> Result<NodeState, ClientError> {
+        self.check_supported(level)?;
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
-        let body = encode_with_layout(spec, &layout);
+        let body =
+            CreateRequest { spec: spec.clone(), level, layout: &layout.to_record() }.encode(self.rpc.peer().version());
         self.call_decoded(Kind::Create, body, Kind::Created, "created").await
     }
 
@@ -153,6 +158,7 @@ impl AdminClient {
     /// The node receives its partitions from their current owners. A node that is already a member keeps its data.
     /// The access policy in `metadata` is not sent, because the node fetches it from the members.
     pub async fn join(&self, spec: &ClusterSpec, metadata: &ClusterMetadata) -> Result<NodeState, ClientError> {
+        self.check_supported(metadata.formats().prepared())?;
         let body = [encode_control(spec), metadata.without_access().to_record().into()].concat();
         self.call_decoded(Kind::Join, body.into(), Kind::Created, "created").await
     }
@@ -175,6 +181,18 @@ impl AdminClient {
     ) -> Result<ClusterMetadata, ClientError> {
         let body = [encode_control(&expected), metadata.without_access().to_record().into()].concat();
         self.call_metadata(Kind::Change, body.into()).await
+    }
+
+    /// Applies one phase of raising the format level to this node, and returns the resulting metadata. Requires an
+    /// admin certificate. See [`quorate_protocol::formats`] for the order that the caller must keep.
+    pub async fn enable_formats(&self, phase: FormatPhase) -> Result<ClusterMetadata, ClientError> {
+        self.call_metadata(Kind::EnableFormats, encode_control(&phase)).await
+    }
+
+    /// Fails if the node is too old to be a member of a cluster at this format level.
+    pub fn check_supported(&self, level: FormatLevel) -> Result<(), ClientError> {
+        let supported = level.check_supported(self.hello().supported_level());
+        supported.map_err(|mismatch| ClientError::Local(Failure::new(FailureCode::Unsupported, mismatch.to_string())))
     }
 
     async fn call_metadata(&self, kind: Kind, body: Bytes) -> Result<ClusterMetadata, ClientError> {
@@ -310,6 +328,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::ChangeTable => "the table settings change",
         Kind::Reach => "the reachability check",
         Kind::RecordBackup => "the request to record the backup",
+        Kind::EnableFormats => "the request to enable formats",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
         Kind::ChangeAccess => "the access policy change",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::{Credentials, ExpectedNode, Role, TlsError};
 use quorate_protocol::types::{BootGeneration, DiskId, HostPort, NodeId};
-use quorate_protocol::wire::{Hello, PROTOCOL_VERSION};
+use quorate_protocol::wire::{Hello, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use quorate_transport::{
     BindError, CloseCode, ConnectionPurpose, SegmentationOffload, Session, SessionOptions, TransportStats, connect,
     resolve, try_each,
@@ -91,7 +91,7 @@ impl Dialer {
     /// Returns the handshake message with which the client introduces itself to a node.
     pub(crate) fn hello(&self) -> Hello {
         Hello {
-            version_min: PROTOCOL_VERSION,
+            version_min: PROTOCOL_VERSION_MIN,
             version_max: PROTOCOL_VERSION,
             cluster: Some(self.credentials.cluster()),
             node: None,

@@ -17,6 +17,7 @@
 //! | [`ring`] | Partitions, layouts, the roster, cluster metadata and ownership (Dynamo 4.2) |
 //! | [`wire`] | Frames and the encoding of messages |
 //! | [`access`] | Principals, grants and credentials, and the access that a request needs |
+//! | [`formats`] | Format levels, and the rules for enabling one |
 //! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
 //! | [`latency`] | Ranking of peers by latency, and the timing and budget of hedges |
 //! | [`replica`] | One node's copy of a partition, and the storage interface |
@@ -28,6 +29,7 @@
 
 pub mod access;
 pub mod epoch;
+pub mod formats;
 pub mod latency;
 pub mod membership;
 pub mod merkle;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::types::{BootGeneration, Expiry, Hlc, NodeId, WriteId};
 use crate::version::{Dot, Version};
-use crate::wire::NodeStatus;
+use crate::wire::{NodeFormats, NodeStatus};
 
 impl Version {
     /// Returns an empty value that never expires. Its timestamp and checksum are zero.
@@ -57,6 +57,7 @@ impl NodeStatus {
             uptime_s: 5,
             resolve_errors: Vec::new(),
             s3_plain_http: false,
+            formats: NodeFormats::default(),
             backups: None,
             purge: None,
             generation: BootGeneration::new(1),

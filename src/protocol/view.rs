@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::formats::ClusterFormats;
 use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
 use crate::types::{ClusterId, Expiry, NodeId, TableName, WallTime};
 use crate::version::{ConflictPolicy, TokenKeys};
@@ -55,6 +56,8 @@ pub struct View {
     pub read_quorum: u8,
     /// The default W: acknowledgments needed by a write that does not specify a quorum.
     pub write_quorum: u8,
+    /// The format levels, which decide the encodings that this node may write.
+    pub formats: ClusterFormats,
     /// The table settings at cluster creation. They are identical on all members and never change.
     initial_tables: Tables,
     /// The latest table settings known to this node.
@@ -90,6 +93,7 @@ impl View {
             token_keys: spec.token_keys,
             read_quorum: quorums.0.clamp(1, n),
             write_quorum: quorums.1.clamp(1, n),
+            formats: ClusterFormats::default(),
             tables: initial_tables.clone(),
             initial_tables,
             nodes: Vec::new(),
@@ -116,13 +120,14 @@ impl View {
         self
     }
 
-    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout and table
-    /// settings.
+    /// Returns a copy of this snapshot of the cluster state, updated with new members, partition layout, table
+    /// settings and format levels.
     #[must_use]
     pub fn with_metadata(&self, metadata: &ClusterMetadata) -> Self {
         let (roster, registry) = (metadata.roster(), metadata.registry().clone());
         let tables = self.tables.clone().join(metadata.tables().clone());
-        Self { roster, registry, tables, ..self.clone() }.with_new_layout(metadata.layout().clone())
+        Self { roster, registry, tables, formats: metadata.formats(), ..self.clone() }
+            .with_new_layout(metadata.layout().clone())
     }
 
     /// Returns whether the layout requires this node to hand over its data and leave the cluster.

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::types::HostPort;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::wire::{NodeStatus, ViewReply};
@@ -50,6 +51,33 @@ pub fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     };
     let style = if is_late { TextStyle::Warn } else { TextStyle::Dim };
     Some((style, format!("purge horizon: {horizon} (purge_after {}){cause}", age(purge.purge_after_ms))))
+}
+
+/// Returns the highest format levels that any member reports, or `None` if no member responds.
+#[must_use]
+pub fn cluster_formats(members: &[MemberStatus]) -> Option<ClusterFormats> {
+    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    reports.filter(|status| status.cluster.is_some()).map(|status| status.formats.cluster).reduce(ClusterFormats::join)
+}
+
+/// Returns the status line that shows the format level and, during an upgrade, the next step.
+#[must_use]
+pub fn format_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
+    let formats = cluster_formats(members)?;
+    let latest = FormatLevel::LATEST;
+    let mut parts = vec![format!("format level: {} (quorate {})", formats.enabled(), formats.enabled().release())];
+    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    let outdated: Vec<_> = reports.filter(|it| it.formats.supported < latest).map(|it| it.name.as_str()).collect();
+    if !outdated.is_empty() {
+        parts.push(format!("upgrade {} to quorate {}", outdated.join(", "), latest.release()));
+    }
+    if formats.enabled() < formats.prepared() {
+        parts.push(format!("level {} is only prepared: repeat `quorate cluster enable-formats`", formats.prepared()));
+    } else if formats.enabled() < latest {
+        parts.push("once no rollback is needed, run `quorate cluster enable-formats`".to_owned());
+    }
+    let is_incomplete = formats.prepared() == latest && parts.len() > 1;
+    Some((if is_incomplete { TextStyle::Warn } else { TextStyle::Dim }, parts.join("; ")))
 }
 
 /// Returns the newest backup of each repository that any node reports, or `None` if no node has read them.

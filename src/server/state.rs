@@ -10,12 +10,13 @@ use quorate_config::ServerConfig;
 use quorate_config::server::S3Config;
 use quorate_frontend::HttpCounters;
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Hello, NodeDetails, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy,
-    PeerStatus, PurgeSummary,
+    Failure, FailureCode, Hello, NodeDetails, NodeFormats, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION,
+    PartitionCopy, PeerStatus, PurgeSummary,
 };
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
@@ -26,6 +27,7 @@ use crate::access::AccessControl;
 use crate::audit::AuditLog;
 use crate::backups::BackupCache;
 use crate::clock::Clock;
+use crate::cluster::format_gate::FormatGate;
 use crate::cluster::member_queries::MemberQueries;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
@@ -90,6 +92,8 @@ pub(crate) struct NodeShared {
     pub(crate) access: Arc<AccessControl>,
     /// The number of other members whose access policy this node has merged, counted until it is synchronized.
     pub(crate) merged_policies: AtomicUsize,
+    /// The check of sessions against the format levels.
+    pub(crate) format_gate: FormatGate,
     /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
     /// The unanswered requests of the web console to other members.
@@ -151,6 +155,7 @@ impl NodeShared {
             admission: Admission::default(),
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
+            format_gate: FormatGate::default(),
             peer_clocks: PeerClocks::default(),
             member_queries: MemberQueries::default(),
             budgets: SessionBudgets {
@@ -191,7 +196,9 @@ impl NodeShared {
 
     /// Publishes new cluster metadata to all threads. The caller must have persisted it.
     pub(crate) fn set_metadata(&self, metadata: ClusterMetadata) {
-        // The policy comes first, because administrators read the metadata to confirm that a revocation is in effect.
+        // Older nodes must be disconnected before any thread can use a new format.
+        self.format_gate.set_formats(metadata.formats());
+        // The policy comes next, because administrators read the metadata to confirm that a revocation is in effect.
         self.access.set_policy(metadata.access());
         *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
     }
@@ -327,7 +334,7 @@ impl NodeShared {
     pub(crate) fn hello(&self) -> Hello {
         let port = |shard| self.config.shard_advertise(shard).map_or(self.shard_address(shard).port(), |it| it.port());
         Hello {
-            version_min: PROTOCOL_VERSION,
+            version_min: self.format_gate.prepared_level().protocol_version(),
             version_max: PROTOCOL_VERSION,
             cluster: Some(self.cluster),
             node: Some(self.node),
@@ -400,6 +407,10 @@ impl NodeShared {
             clock_skew_ms: self.peer_clocks.offset_ms(self.clock.now()),
             uptime_s: self.clock.uptime().as_secs(),
             generation: self.generation,
+            formats: NodeFormats {
+                supported: FormatLevel::LATEST,
+                cluster: view.as_ref().map(|view| view.formats).unwrap_or_default(),
+            },
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
             s3_plain_http: self.config.s3.as_ref().is_some_and(S3Config::exposes_plain_http),
             resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),

@@ -21,11 +21,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::column_family::CfName;
 use crate::database::{Database, DiskFailure};
+use crate::format_file;
 
 /// An error from reading or writing a record of the node's local metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +68,12 @@ pub struct MetaWriter(Arc<Database>);
 impl MetaWriter {
     pub(crate) fn new(database: Arc<Database>) -> Self {
         Self(database)
+    }
+
+    /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered.
+    pub fn raise_format(&self, level: FormatLevel) -> Result<(), MetaError> {
+        format_file::raise(self.0.db().path(), level)
+            .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })
     }
 
     /// Writes all `records` atomically, with one fsync.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::KeyKind;
 use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
@@ -11,7 +12,7 @@ use crate::blob_file::BlobFile;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::DirectoryError;
-use crate::format_file;
+use crate::format_file::{self, FORMAT_MAX};
 use crate::meta::{self, MetaError, MetaStore};
 use crate::rebuild::{RebuildError, Rebuilder};
 use crate::space::load_replaced;
@@ -37,7 +38,7 @@ pub enum OpenError {
     Corrupt { path: PathBuf, message: String },
     /// The database has a newer format than this build supports. RocksDB has not opened it.
     #[error(
-        "{} has storage format {found}, but this version supports only format {FORMAT}; a newer quorate wrote it, so \
+        "{} has storage format {found}, but this version supports at most {FORMAT_MAX}; a newer quorate wrote it, so \
          use that version or a later one; the data is unchanged", path.display()
     )]
     FormatNewer { path: PathBuf, found: u16 },
@@ -143,7 +144,7 @@ pub(crate) fn open_database(
     check_watermark(&database, synced)?;
     rebuild_corrupt_families(&database)?;
     check_formats(&database)?;
-    format_file::create(path)?;
+    format_file::raise(path, FormatLevel::V1)?;
     load_replaced(&database);
     Ok(database)
 }

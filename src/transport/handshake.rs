@@ -17,9 +17,12 @@ use bytes::Buf;
 use quinn::{Connection, RecvStream, SendStream};
 use quorate_pki::tls::SERVER_NAME;
 use quorate_pki::{Identity, PeerError, Role};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{Frame, FrameDecoder, Header, Hello, Kind, SenderRole, WireError, encode_control};
+use quorate_protocol::wire::{
+    Frame, FrameDecoder, Header, Hello, Kind, PROTOCOL_VERSION_MIN, SenderRole, WireError, encode_control,
+};
 use tokio::time::{Instant, timeout_at};
 
 use crate::close_code::describe_close;
@@ -91,6 +94,7 @@ async fn accept_until(
         policy.authorize(&identity).map_err(SessionError::Unauthorized)?;
         let (mut send, mut receive) = connection.accept_bi().await.map_err(lost)?;
         let (header, hello) = read_hello(&mut receive).await?;
+        let our_hello = &hello_for(&identity.role, our_hello);
         let version = negotiate(our_hello, &hello, &identity)?;
         policy.authorize_hello(&identity, &hello, connection.remote_address()).map_err(SessionError::Unauthorized)?;
         write_hello(&mut send, our_hello, options.purpose).await?;
@@ -104,6 +108,14 @@ async fn accept_until(
         options.purpose = ConnectionPurpose::Data;
     }
     Ok(Session { peer, options, send, receive, quotas: None, reloads: None })
+}
+
+/// Adapts a node's `Hello` to the peer's role. A format level raises the lowest version only for other nodes.
+fn hello_for(role: &Role, ours: &Hello) -> Hello {
+    match role {
+        Role::Node(_) => ours.clone(),
+        Role::Client(_) | Role::Admin(_) => Hello { version_min: PROTOCOL_VERSION_MIN, ..ours.clone() },
+    }
 }
 
 /// Connects to `address` and performs the handshake. Closes the connection on failure.
@@ -199,6 +211,7 @@ fn read_error(error: quinn::ReadExactError) -> SessionError {
 
 /// Validates the peer's handshake message and returns the highest protocol version that both sides support.
 fn negotiate(ours: &Hello, theirs: &Hello, identity: &Identity) -> Result<u8, SessionError> {
+    FormatLevel::of_protocol(ours.version_min).check_supported(theirs.supported_level())?;
     let version = ours.version_max.min(theirs.version_max);
     if version < ours.version_min.max(theirs.version_min) {
         return Err(SessionError::VersionMismatch {

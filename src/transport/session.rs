@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -75,6 +75,18 @@ impl PeerCertificate {
 #[derive(Clone)]
 pub struct Peer(Arc<PeerInner>);
 
+/// A handle to a [`Peer`] that does not keep its connection open.
+#[derive(Debug, Clone)]
+pub struct WeakPeer(Weak<PeerInner>);
+
+impl WeakPeer {
+    /// Returns the peer, unless its session has been dropped.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<Peer> {
+        self.0.upgrade().map(Peer)
+    }
+}
+
 /// The connection and handshake results shared by the clones of a `Peer`.
 struct PeerInner {
     connection: quinn::Connection,
@@ -95,6 +107,12 @@ impl Peer {
             Role::Admin(_) => SenderRole::Admin,
         };
         Self(Arc::new(PeerInner { connection, chain, identity, not_after, sender, hello, version }))
+    }
+
+    /// Returns a handle that does not keep the connection open.
+    #[must_use]
+    pub fn downgrade(&self) -> WeakPeer {
+        WeakPeer(Arc::downgrade(&self.0))
     }
 
     /// Returns the underlying QUIC connection, which provides statistics, the round-trip time and the remote address.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_pki::{CertTime, PeerError, Role};
+use quorate_protocol::formats::FormatMismatch;
 use quorate_protocol::types::{ClusterId, NodeId};
 use quorate_protocol::wire::WireError;
 
@@ -48,6 +49,9 @@ pub enum SessionError {
         theirs.0, theirs.1, ours.0, ours.1
     )]
     VersionMismatch { ours: (u8, u8), theirs: (u8, u8) },
+    /// The cluster's format level rules out a session between the two nodes.
+    #[error(transparent)]
+    Formats(#[from] FormatMismatch),
     /// The cluster IDs differ, because an address or a data directory belongs to another cluster.
     #[error("the peer belongs to cluster {theirs}, this process to {ours}; check the address and the data directory")]
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
@@ -104,6 +108,7 @@ impl SessionError {
                 Some(CloseCode::TimedOut)
             }
             Self::VersionMismatch { .. }
+            | Self::Formats(_)
             | Self::ClusterMismatch { .. }
             | Self::HashSeedMismatch
             | Self::IdentityMismatch { .. }

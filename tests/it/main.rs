@@ -35,7 +35,9 @@
 //! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `rejoin` | Members that return with an empty disk |
-//! | `readiness` | `/readyz`, rolling restarts and upgrades |
+//! | `readiness` | `/readyz` and rolling restarts |
+//! | `formats` | Format levels and `quorate cluster enable-formats` |
+//! | `upgrade` | Upgrades from the binary of the previous release, and rollbacks to it |
 //! | `port_mapping` | Clients that reach only one port of a seed |
 //! | `addresses` | Host names, members that change their addresses, and the reachability check |
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
@@ -101,6 +103,7 @@ mod deletes;
 mod dev_command;
 mod disk_restore;
 mod file_permissions;
+mod formats;
 mod full_disk;
 mod hinted_handoff;
 mod http_examples;
@@ -136,6 +139,7 @@ mod status_output;
 mod systemd_units;
 mod tables;
 mod ttl;
+mod upgrade;
 
 use std::time::{Duration, Instant};
 

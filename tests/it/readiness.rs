@@ -5,10 +5,9 @@ use std::sync::{Arc, RwLock};
 use std::thread;
 
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
-use crate::support::command::shell;
 use crate::support::fault_proxy::{FaultProxy, NodePorts};
 use crate::support::http::{HttpClient, HttpResponse};
-use crate::support::process::{PROGRAM, Signal};
+use crate::support::process::Signal;
 use crate::support::workload::address;
 use crate::wait_for;
 
@@ -63,17 +62,11 @@ fn node_is_not_ready_until_its_peers_have_connected_to_it() {
 }
 
 /// HTTP requests are never retried, and go to every node that was ready when it was last probed.
-///
-/// If `OLD_QUORATE` is the absolute path of an earlier binary, the cluster starts with that one, is upgraded, and is
-/// then rolled back.
 #[test]
 fn rolling_restart_that_waits_for_readyz_fails_no_request() {
     const KEYS: u64 = 16;
     let mut cluster = TestCluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::SMALL });
     cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_DRAIN_TIME", "1m"));
-    let old = std::env::var("OLD_QUORATE").ok();
-    let first = old.as_deref().unwrap_or(PROGRAM);
-    cluster.nodes.iter_mut().for_each(|node| node.set_program(first));
     cluster.launch();
     let runtime = runtime();
     let client = cluster.client(&runtime);
@@ -107,20 +100,16 @@ fn rolling_restart_that_waits_for_readyz_fails_no_request() {
                 }
             });
         }
-        let programs = [PROGRAM].into_iter().chain(old.as_deref());
-        for (program, node) in programs.flat_map(|program| (0..3).map(move |node| (program, node))) {
-            let backend = &balancer[node];
+        for (node, backend) in balancer.iter().enumerate() {
             cluster.nodes[node].signal(Signal::TERM);
             wait_for_readyz(&cluster.http(node), "shutting down");
             *backend.write().unwrap() = None;
             cluster.nodes[node].signal(Signal::TERM);
             assert!(cluster.nodes[node].wait().success());
-            cluster.nodes[node].set_program(program);
             cluster.nodes[node].start();
             wait_for_readyz(&cluster.http(node), "ready\n").expect(200);
             *backend.write().unwrap() = Some(cluster.http(node));
-            shell(&format!("'{first}' --profile client.toml add 0-0 1 --table t.cas"), &cluster.path(""))
-                .expect_code(0);
+            cluster.quorate().args("add 0-0 1 --table t.cas".split(' ')).run().expect_code(0);
             added.fetch_add(1, Ordering::Relaxed);
         }
     });

@@ -4,6 +4,7 @@ use std::fs;
 
 use quorate_client::AdminClient;
 use quorate_pki::Role;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::wire::ClusterSpec;
 
@@ -86,7 +87,9 @@ fn seed_does_not_preempt_a_slow_cluster_create() {
     let parameters = RingParameters { partitions: 4, replicas: 1, hash_seed: 1 };
     let spec = ClusterSpec::initial(admin.cluster(), roster, parameters, [7; 16]).unwrap();
     let create = |node| {
-        let request = async { AdminClient::connect(&admin, member(node).address, DEADLINE).await?.create(&spec).await };
+        let request = async {
+            AdminClient::connect(&admin, member(node).address, DEADLINE).await?.create(&spec, FormatLevel::LATEST).await
+        };
         runtime().block_on(request).unwrap();
     };
     create(0);

@@ -168,6 +168,8 @@ fn released_data_directories_open_and_accept_writes() {
         assert_eq!(site.run("get cart").text(), "merged");
         let revision = fixture.expected["alice_etag"].as_str().unwrap();
         http.request("PUT", "/v1/kv/names.cas/alice", &[("if-match", revision)], b"19").expect(200);
+        site.run("cluster enable-formats");
+        fixture.assert_readable(&site);
         assert_writable(&site);
         // Repair from another replica must not hide an unreadable file. Only the copied directory is a known error.
         let logs: String = site.cluster.nodes.iter().map(Process::log).collect();

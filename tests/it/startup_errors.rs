@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::{Authority, CertTime, Role};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Layout, RingParameters};
 use quorate_protocol::wire::{ClusterSpec, FailureCode};
 
@@ -206,13 +207,14 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     // Repeating the same spec succeeds, through both the CLI and the client library.
     let again = cluster.create().expect_code(0);
     assert!(again.text().contains("already a member"), "{again}");
-    let same = runtime.block_on(administrator.create(&spec)).expect("repeating the same spec succeeds");
+    let same =
+        runtime.block_on(administrator.create(&spec, FormatLevel::LATEST)).expect("repeating the same spec succeeds");
     assert_eq!(same.spec.as_ref(), Some(&spec));
     // A different spec is rejected through both interfaces, and the node's error names both layout IDs.
     let parameters = RingParameters { hash_seed: spec.parameters.hash_seed ^ 1, ..spec.parameters };
     let layout = Layout::initial(&spec.roster, parameters).expect("the parameters are valid").id();
     let other = ClusterSpec { parameters, layout, ..spec.clone() };
-    let rejected = runtime.block_on(administrator.create(&other));
+    let rejected = runtime.block_on(administrator.create(&other, FormatLevel::LATEST));
     let Err(ClientError::Rejected { failure, .. }) = rejected else { panic!("{rejected:?}") };
     assert_eq!(failure.code, FailureCode::Conflict, "{failure}");
     for id in [spec.layout.to_string(), layout.to_string()] {
@@ -223,7 +225,9 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     let output = CliCommand::new().current_dir(&cluster.path("")).args(admin).args(nodes).run().expect_code(1);
     output.expect_stderr(&["nothing was changed", "partitions (currently 64)", &spec.layout.to_string()]);
     // A client may neither create the cluster nor read the state, which contains secrets.
-    for rejected in [runtime.block_on(client.create(&spec)).err(), runtime.block_on(client.state()).err()] {
+    for rejected in
+        [runtime.block_on(client.create(&spec, FormatLevel::LATEST)).err(), runtime.block_on(client.state()).err()]
+    {
         let Some(ClientError::Rejected { failure, .. }) = rejected else { panic!("{rejected:?}") };
         assert_eq!(failure.code, FailureCode::NotAllowed, "{failure}");
     }

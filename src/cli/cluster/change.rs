@@ -211,6 +211,10 @@ async fn change(
     let control = dial_any(&nodes, &credentials, timeout).await?;
     let current = control.metadata().await?;
     let new_nodes = connect_new_nodes(&desired.add, &credentials, timeout).await?;
+    for JoiningNode { name, control, .. } in &new_nodes {
+        let supported = control.check_supported(current.formats().prepared());
+        supported.with_context(|| format!("cannot add {name}; nothing was changed"))?;
+    }
     let states: Vec<NodeState> = new_nodes.iter().map(|new_node| new_node.state.clone()).collect();
     let next = desired.apply(&current, &states, admin_name(&credentials)?)?;
     if let (Some(next), Confirmation::Layout(name)) = (&next, confirmation) {

@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use quorate_pki::Role;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::version::{TokenKey, TokenKeys};
 use quorate_protocol::wire::{ClusterSpec, FailureCode, Kind};
 
@@ -106,7 +107,7 @@ async fn bootstrap_requests_require_an_admin_certificate() {
 
     let admin = dial(Role::admin("ops").unwrap()).await;
     assert_eq!(admin.state().await.unwrap().spec, None);
-    assert_eq!(admin.create(&spec).await.unwrap().spec, Some(spec.clone()));
+    assert_eq!(admin.create(&spec, FormatLevel::LATEST).await.unwrap().spec, Some(spec.clone()));
     assert_eq!(admin.state().await.unwrap().spec, Some(spec));
     admin.close().await;
 }

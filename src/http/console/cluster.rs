@@ -7,7 +7,7 @@ use quorate_protocol::types::plural;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::NodeStatus;
 use quorate_report::cell::{TableCell, TextStyle};
-use quorate_report::findings::{BACKUP_LATE_AGE, horizon_line, last_backups, problems};
+use quorate_report::findings::{BACKUP_LATE_AGE, format_line, horizon_line, last_backups, problems};
 use quorate_report::member_status::{COLUMNS, MemberStatus, member_row};
 use quorate_report::progress::{ChangeProgress, ProgressTrend, settled_partitions};
 use quorate_report::units;
@@ -46,7 +46,8 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
         Some(row)
     });
     let mut nodes = vec![Element::table(&COLUMNS, rows)];
-    nodes.extend(horizon_line(&snapshot.members).map(|(style, text)| Element::finding(style, &text)));
+    let lines = format_line(&snapshot.members).into_iter().chain(horizon_line(&snapshot.members));
+    nodes.extend(lines.map(|(style, text)| Element::finding(style, &text)));
     let panels = [
         Panel::new("", findings(snapshot, view, metadata, &progress)).with_class("bare"),
         Panel::new("", vec![Element::Tiles(tiles(&snapshot.members))]).with_class("bare"),

@@ -83,11 +83,11 @@ async fn poll(monitor: &dyn Monitor, view: Arc<View>, metadata: Arc<ClusterMetad
 }
 
 async fn poll_member(monitor: &dyn Monitor, node: NodeId) -> Result<(NodeStatus, NodeMoves, NodeDetails), String> {
-    tokio::try_join!(
-        query(monitor, node, MemberQuery::Status),
-        query(monitor, node, MemberQuery::Moves),
-        query(monitor, node, MemberQuery::Details),
-    )
+    let status = async {
+        let reply = monitor.query_member(node, MemberQuery::Status).await?;
+        NodeStatus::decode(&reply.body).map_err(|error| error.to_string())
+    };
+    tokio::try_join!(status, query(monitor, node, MemberQuery::Moves), query(monitor, node, MemberQuery::Details))
 }
 
 async fn query<T: DeserializeOwned>(monitor: &dyn Monitor, node: NodeId, query: MemberQuery) -> Result<T, String> {

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::formats::FormatLevel;
 use crate::types::{TableClass, TableGrant, TableName, TableOwner};
 
 /// The principal that stands for all principals, and the suffix that makes a pattern match by prefix.
@@ -142,6 +143,14 @@ impl ResourcePattern {
 
     const fn all(kind: ResourceKind) -> Self {
         Self { kind, name: String::new(), is_prefix: true }
+    }
+
+    /// Returns the format level that introduced this kind of resource. An earlier release cannot decode the pattern.
+    #[must_use]
+    pub const fn format_level(&self) -> FormatLevel {
+        match self.kind {
+            ResourceKind::Table | ResourceKind::Bucket => FormatLevel::V1,
+        }
     }
 
     /// Returns whether some resource matches both patterns.

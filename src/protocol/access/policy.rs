@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, TokenHash, Verifier};
 use super::grant::{AccessLevel, Principal, ResourcePattern};
+use crate::formats::FormatLevel;
 use crate::types::{Hlc, WallTime};
 
 /// The encoded size up to which a policy accepts additions: about 25,000 grants or 12,000 credentials. The cluster
@@ -188,6 +189,12 @@ impl AccessPolicy {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.grants.is_empty() && self.credentials.is_empty()
+    }
+
+    /// Returns the lowest format level at which every entry can be decoded.
+    #[must_use]
+    pub fn format_level(&self) -> FormatLevel {
+        self.grants.keys().map(|(_, pattern)| pattern.format_level()).max().unwrap_or_default()
     }
 
     /// Returns a hash of the policy, or 0 if it has no entries.

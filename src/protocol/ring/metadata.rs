@@ -1,11 +1,16 @@
-//! The cluster metadata that members replicate: membership, layout, table settings and the access policy.
+//! The cluster metadata that members replicate: membership, layout, table settings, access policy and format levels.
 //!
 //! The [`MemberRegistry`] only grows, the greater of two layouts wins, and the later settings of a table win. Members
 //! therefore converge without a leader, regardless of the order of updates. The metadata describes the *desired*
 //! placement; a partition's actual owners are in its [`ReplicaConfig`](super::ReplicaConfig).
 
-use super::{Layout, LayoutError, Member, MemberRegistry, RegistryError, Roster, Tables, TablesError};
+mod record;
+
+pub use record::MetadataError;
+
+use super::{Layout, LayoutError, Member, MemberRegistry, Roster, Tables};
 use crate::access::AccessPolicy;
+use crate::formats::ClusterFormats;
 use crate::types::{HostPort, NodeId};
 
 /// The cluster-wide state that every node stores: members, the newest partition layout, changed table settings and
@@ -18,36 +23,11 @@ pub struct ClusterMetadata {
     previous_layout: Option<Layout>,
     tables: Tables,
     access: AccessPolicy,
+    formats: ClusterFormats,
 }
-
-/// An error from decoding cluster metadata that came from a peer or from disk. No state has changed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MetadataError {
-    /// The metadata has an unknown format version, probably from a newer release.
-    #[error("cluster metadata format version {0} is not supported; upgrade quorate")]
-    Format(u8),
-    /// The bytes cannot be decoded as cluster metadata.
-    #[error("cannot decode the cluster metadata: the record is malformed")]
-    Malformed,
-    /// The member registry is invalid.
-    #[error(transparent)]
-    Registry(#[from] RegistryError),
-    /// The layout is invalid.
-    #[error(transparent)]
-    Layout(#[from] LayoutError),
-    /// The table settings are invalid.
-    #[error(transparent)]
-    Tables(#[from] TablesError),
-}
-
-/// The format version, stored in the first byte of encoded cluster metadata.
-const FORMAT: u8 = 2;
-/// The prefix of encoded cluster metadata: format version, registry, layout, previous layout and access policy. The
-/// table settings follow it.
-type EncodedMetadata = (u8, Vec<u8>, Vec<u8>, Option<Vec<u8>>, AccessPolicy);
 
 impl ClusterMetadata {
-    /// Creates cluster metadata without table settings. Fails if `layout` refers to a node that is not in `registry`.
+    /// Creates cluster metadata at format level 1. Fails if `layout` refers to a node that is not in `registry`.
     pub fn new(registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let mut named = layout.nodes().iter().chain(layout.leaving());
         match named.find(|node| registry.member(**node).is_none()) {
@@ -58,6 +38,7 @@ impl ClusterMetadata {
                 previous_layout: None,
                 tables: Tables::default(),
                 access: AccessPolicy::default(),
+                formats: ClusterFormats::default(),
             }),
         }
     }
@@ -71,13 +52,8 @@ impl ClusterMetadata {
     /// node.
     pub fn next(&self, registry: MemberRegistry, layout: Layout) -> Result<Self, LayoutError> {
         let previous = (layout.parent() == self.layout.id()).then(|| self.layout.clone());
-        let (tables, access) = (self.tables.clone(), self.access.clone());
-        Ok(Self {
-            previous_layout: previous,
-            tables,
-            access,
-            ..Self::new(self.registry.clone().join(registry), layout)?
-        })
+        let Self { registry, layout, .. } = Self::new(self.registry.clone().join(registry), layout)?;
+        Ok(Self { registry, layout, previous_layout: previous, ..self.clone() })
     }
 
     /// Returns the metadata with the settings in `tables` merged in.
@@ -98,6 +74,19 @@ impl ClusterMetadata {
     pub fn with_access(mut self, change: AccessPolicy) -> Self {
         self.access = self.access.join(change);
         self
+    }
+
+    /// Returns the metadata with `formats` merged in.
+    #[must_use]
+    pub fn with_formats(mut self, formats: ClusterFormats) -> Self {
+        self.formats = self.formats.join(formats);
+        self
+    }
+
+    /// Returns the format levels.
+    #[must_use]
+    pub const fn formats(&self) -> ClusterFormats {
+        self.formats
     }
 
     /// Returns a copy with an empty access policy, as a `Change` or a `Join` carries it.
@@ -145,8 +134,14 @@ impl ClusterMetadata {
             .into_iter()
             .chain(other.previous_layout)
             .find(|previous| previous.id() == layout.parent());
-        let (registry, tables) = (self.registry.join(other.registry), self.tables.join(other.tables));
-        Self { registry, layout, previous_layout: previous, tables, access: self.access.join(other.access) }
+        Self {
+            registry: self.registry.join(other.registry),
+            layout,
+            previous_layout: previous,
+            tables: self.tables.join(other.tables),
+            access: self.access.join(other.access),
+            formats: self.formats.join(other.formats),
+        }
     }
 
     /// Returns the current members. A removed node is included as long as the newest layout assigns partitions to it,
@@ -166,37 +161,10 @@ impl ClusterMetadata {
                 ^ self.registry.removals_digest()
                 ^ self.registry.addresses_digest()
                 ^ self.tables.digest()
-                ^ self.access.digest(),
+                ^ self.access.digest()
+                ^ self.formats.digest(),
             self.layout.id().hash_prefix(),
         )
-    }
-
-    /// Encodes the cluster metadata for storage or transmission.
-    #[must_use]
-    pub fn to_record(&self) -> Vec<u8> {
-        let previous = self.previous_layout.as_ref().map(Layout::to_record);
-        let parts = (FORMAT, self.registry.to_record(), self.layout.to_record(), previous, &self.access);
-        let mut record = postcard::to_allocvec(&parts).expect("metadata is always serializable");
-        record.extend_from_slice(&self.tables.to_record());
-        record
-    }
-
-    /// Decodes and validates metadata that [`ClusterMetadata::to_record`] encoded.
-    pub fn from_record(record: &[u8]) -> Result<Self, MetadataError> {
-        match record.first() {
-            Some(&FORMAT) => {}
-            Some(&other) => return Err(MetadataError::Format(other)),
-            None => return Err(MetadataError::Malformed),
-        }
-        let read = postcard::take_from_bytes::<EncodedMetadata>(record).map_err(|_| MetadataError::Malformed)?;
-        let ((_, registry, layout, previous, access), rest) = read;
-        let tables = Tables::from_record(rest)?;
-        let metadata = Self::new(MemberRegistry::from_record(&registry)?, Layout::from_record(&layout)?)?;
-        let previous = previous.map(|record| Layout::from_record(&record)).transpose()?;
-        match &previous {
-            Some(previous) if previous.id() != metadata.layout.parent() => Err(MetadataError::Malformed),
-            _ => Ok(Self { previous_layout: previous, tables, access, ..metadata }),
-        }
     }
 }
 
@@ -205,6 +173,7 @@ mod tests {
     use core::time::Duration;
 
     use super::*;
+    use crate::formats::{FormatLevel, FormatPhase};
     use crate::ring::{AddressAnnouncer, LayoutNode, Removal, RemovedBy, RingParameters, TableSettings};
     use crate::types::{ConflictPolicy, Instant, TableName, WallTime};
 
@@ -218,7 +187,7 @@ mod tests {
         }
     }
 
-    fn initial() -> ClusterMetadata {
+    pub(super) fn initial() -> ClusterMetadata {
         let roster = Roster::new([1, 2, 3].map(member).to_vec()).unwrap();
         let parameters = RingParameters { partitions: 16, replicas: 3, hash_seed: 1 };
         let layout = Layout::initial(&roster, parameters).unwrap();
@@ -319,10 +288,25 @@ mod tests {
     }
 
     #[test]
+    fn each_format_phase_changes_the_digest_and_survives_concurrent_changes() {
+        let mut before = initial();
+        for phase in [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)] {
+            let raised = before.clone().with_formats(before.formats().apply(phase).unwrap());
+            assert_ne!(raised.digests().0, before.digests().0);
+            for later in [grown(&raised, 4), grown(&before, 4).join(raised.clone()), raised.clone().join(before)] {
+                assert_eq!(later.formats(), raised.formats());
+                assert_eq!(ClusterMetadata::from_record(&later.to_record()), Ok(later));
+            }
+            before = raised;
+        }
+    }
+
+    #[test]
     fn truncated_padded_or_inconsistent_metadata_is_rejected() {
         let name = TableName::new("carts".into()).unwrap();
         let dropped = initial().tables().change(&name, None, "ann", WallTime::from_millis(1)).unwrap();
-        for record in [initial(), initial().with_tables(dropped)].map(|metadata| metadata.to_record()) {
+        let enabled = grown(&initial(), 4).with_formats(ClusterFormats::at(FormatLevel::V2));
+        for record in [initial(), initial().with_tables(dropped), enabled].map(|metadata| metadata.to_record()) {
             for length in 0..record.len() {
                 assert!(ClusterMetadata::from_record(&record[..length]).is_err(), "{length} of {} bytes", record.len());
             }

@@ -17,13 +17,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatPhase};
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata};
 use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeReport, PurgeState, PurgeStatus};
 use quorate_protocol::register::{
     Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
 };
 use quorate_protocol::replica::{DueIndex, ItemKey, RecentWrites};
-use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings};
+use quorate_protocol::ring::{
+    ClusterMetadata, KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings,
+};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, Consistency, DiskId, Expiry, Hlc, NodeId, PartitionId, WallTime,
     WriteId,
@@ -464,7 +468,7 @@ fn control() {
         drop(Hello::decode(bytes));
         drop(decode_control::<Failure>(bytes, "error"));
         drop(decode_control::<NodeState>(bytes, "state"));
-        drop(decode_control::<NodeStatus>(bytes, "status"));
+        drop(NodeStatus::decode(bytes));
         drop(decode_control::<NodeStatsReply>(bytes, "stats"));
         drop(decode_control::<EpochCheckReply>(bytes, "epoch check reply"));
         drop(decode_control::<EpochCheck>(bytes, "epoch check"));
@@ -477,6 +481,31 @@ fn control() {
         if let Ok((spec, record)) = decode_with_layout::<ClusterSpec>(bytes, "create") {
             drop(Layout::resolve(spec.layout, record, &spec.roster, spec.parameters));
         }
+    });
+}
+
+#[test]
+fn format_levels() {
+    let spec = cluster_spec();
+    let layout = Layout::initial(&spec.roster, spec.parameters).unwrap();
+    let first = ClusterMetadata::initial(&spec.roster, layout.clone()).unwrap();
+    let paused = first.next(first.registry().clone(), layout.with_pause(true, "ann").unwrap()).unwrap();
+    let metadata = paused.with_access(AccessPolicy::full_access(&"app".parse().unwrap()));
+    let create = wire::CreateRequest { spec, level: FormatLevel::V1, layout: &layout.to_record() };
+    assert_eq!(create.encode(7), encode_with_layout(&create.spec, &layout));
+    let phases = [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)];
+    let corpus = [
+        metadata.to_record(),
+        metadata.clone().with_formats(metadata.formats().apply(phases[0]).unwrap()).to_record(),
+        create.encode(8).into(),
+        node_status().encode(8).into(),
+        encode_control(&phases).into(),
+    ];
+    fuzz("format_levels", &corpus, |bytes| {
+        drop(ClusterMetadata::from_record(bytes));
+        drop(wire::CreateRequest::decode(bytes, 8));
+        drop(NodeStatus::decode(bytes));
+        drop(decode_control::<FormatPhase>(bytes, "format phase"));
     });
 }
 
@@ -542,7 +571,7 @@ fn administrative_messages_are_pinned() {
         encode_control(&[wire::CompactRequest::Start, wire::CompactRequest::Progress]),
         encode_control(&progress),
         encode_control(&PurgeReport { members: 2, wall_time: WallTime::from_millis(3), disturbed: true }),
-        encode_control(&node_status()),
+        node_status().encode(7),
         encode_control(&wire::NodeDetails { settings: vec![(name(), name())], round_trips: vec![(name(), timeout)] }),
     ];
     assert_pinned("administration", &corpus.map(Vec::from));
@@ -597,5 +626,6 @@ fn node_status() -> NodeStatus {
         s3_plain_http: false,
         purge: Some(wire::PurgeSummary { admitted: true, purge_after, horizon_age, status }),
         backups: Some(vec![backup]),
+        formats: wire::NodeFormats { supported: FormatLevel::V2, cluster: ClusterFormats::at(FormatLevel::V1) },
     }
 }

@@ -2,12 +2,18 @@
 
 use bytes::{Buf, Bytes};
 
+use crate::formats::FormatLevel;
 use crate::ring::ReplicaConfigError;
 use crate::types::{Address, AddressError};
 use crate::version::{Dot, RecordError};
 
-/// The wire protocol version of this build.
-pub const PROTOCOL_VERSION: u8 = 7;
+/// The highest wire protocol version of this build.
+pub const PROTOCOL_VERSION: u8 = FormatLevel::LATEST.protocol_version();
+/// The lowest wire protocol version of this build, which is that of the previous minor release.
+pub const PROTOCOL_VERSION_MIN: u8 = FormatLevel::V1.protocol_version();
+/// The version in every frame header. It does not follow the negotiated version, so that a frame can be encoded once
+/// for several peers.
+pub(super) const HEADER_VERSION: u8 = 7;
 
 /// A failure to decode a frame that a client or peer sent. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,8 +32,8 @@ pub enum WireError {
         /// The maximum length in bytes.
         limit: usize,
     },
-    /// The frame has an unsupported protocol version.
-    #[error("protocol version {0} is not supported; this node uses version {PROTOCOL_VERSION}")]
+    /// The frame has an unsupported header version.
+    #[error("frame version {0} is not supported; this node uses version {HEADER_VERSION}")]
     Version(u8),
     /// A field has an invalid value.
     #[error("the frame has an invalid {what}: {found}")]

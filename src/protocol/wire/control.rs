@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{BackupStatus, WireError};
+use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, HostPort, NodeId, PartitionId};
@@ -16,7 +17,7 @@ use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 /// The handshake message with which each side of a connection identifies itself and its protocol versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The lowest protocol version that the sender supports.
+    /// The lowest protocol version that the sender accepts. Between nodes, it is that of the prepared format level.
     pub version_min: u8,
     /// The highest protocol version that the sender supports.
     pub version_max: u8,
@@ -50,6 +51,12 @@ impl Hello {
     /// so a later version can extend it only by appending fields.
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
         postcard::from_bytes(body).map_err(|_| WireError::Control("hello"))
+    }
+
+    /// Returns the highest format level that both the sender and this build support.
+    #[must_use]
+    pub const fn supported_level(&self) -> FormatLevel {
+        FormatLevel::of_protocol(self.version_max)
     }
 
     /// Returns the identity of the process that sent this message.
@@ -123,6 +130,39 @@ impl ClusterSpec {
         let layout = Layout::initial(&roster, parameters)?.id();
         let token_keys = TokenKeys { current: TokenKey::new(1, secret), previous: None };
         Ok(Self { cluster, roster, parameters, layout, token_keys, tables: Vec::new() })
+    }
+}
+
+/// An administrator's request that a node become an initial member of a new cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CreateRequest<'a> {
+    /// The definition of the cluster.
+    pub spec: ClusterSpec,
+    /// The cluster's first format level. Protocol version 7 lacks this field, and implies level 1.
+    pub level: FormatLevel,
+    /// The encoded initial layout.
+    pub layout: &'a [u8],
+}
+
+impl<'a> CreateRequest<'a> {
+    /// Encodes the request for a session with this protocol version, which must support the level.
+    #[must_use]
+    pub fn encode(&self, version: u8) -> Bytes {
+        let fields = match FormatLevel::of_protocol(version) {
+            FormatLevel::V1 => encode_control(&self.spec),
+            FormatLevel::V2 => encode_control(&(&self.spec, self.level)),
+        };
+        [&fields, self.layout].concat().into()
+    }
+
+    /// Decodes a request from a session with this protocol version.
+    pub fn decode(body: &'a [u8], version: u8) -> Result<Self, WireError> {
+        let (spec, rest) = decode_with_layout(body, "create")?;
+        let (level, layout) = match FormatLevel::of_protocol(version) {
+            FormatLevel::V1 => (FormatLevel::V1, rest),
+            FormatLevel::V2 => decode_with_layout(rest, "create")?,
+        };
+        Ok(Self { spec, level, layout })
     }
 }
 
@@ -387,6 +427,37 @@ pub struct NodeStatus {
     pub purge: Option<PurgeSummary>,
     /// The last verified backup of each repository, newest first, or `None` until the node has read them.
     pub backups: Option<Vec<BackupStatus>>,
+    /// The node's format levels. [`NodeStatus::encode`] appends them from protocol version 8 on.
+    #[serde(skip)]
+    pub formats: NodeFormats,
+}
+
+impl NodeStatus {
+    /// Encodes the report for a session with this protocol version.
+    #[must_use]
+    pub fn encode(&self, version: u8) -> Bytes {
+        match FormatLevel::of_protocol(version) {
+            FormatLevel::V1 => encode_control(self),
+            FormatLevel::V2 => encode_control(&(self, self.formats)),
+        }
+    }
+
+    /// Decodes a report of any supported protocol version.
+    pub fn decode(body: &[u8]) -> Result<Self, WireError> {
+        match decode_with_layout(body, "status")? {
+            (status, []) => Ok(status),
+            (status, rest) => Ok(Self { formats: decode_control(rest, "status")?, ..status }),
+        }
+    }
+}
+
+/// The format levels in a node's status report. The default describes a node of release 0.2.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodeFormats {
+    /// The highest level that the node supports.
+    pub supported: FormatLevel,
+    /// The levels of the cluster, as far as the node knows.
+    pub cluster: ClusterFormats,
 }
 
 /// A member's purge progress, as shown in its status report.

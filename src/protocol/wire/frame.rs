@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::WireError;
 use super::body::Body;
-use super::codec::PROTOCOL_VERSION;
+use super::codec::HEADER_VERSION;
 use super::kind::Kind;
 use crate::purge::PurgeEpoch;
 use crate::ring::LayoutId;
@@ -200,7 +200,7 @@ impl Header {
     pub fn encode(&self, body_bytes: usize, out: &mut impl BufMut) {
         let length = HEADER_BYTES - LENGTH_BYTES + body_bytes;
         out.put_u32(u32::try_from(length).expect("a frame is bounded by 64 MiB"));
-        out.put_u8(PROTOCOL_VERSION);
+        out.put_u8(HEADER_VERSION);
         out.put_u8(self.kind);
         out.put_u16(self.flags);
         out.put_u64(self.correlation);
@@ -216,7 +216,7 @@ impl Header {
     fn decode(bytes: &mut impl Buf) -> Result<Self, WireError> {
         bytes.advance(LENGTH_BYTES);
         let version = bytes.get_u8();
-        if version != PROTOCOL_VERSION {
+        if version != HEADER_VERSION {
             return Err(WireError::Version(version));
         }
         Ok(Self {

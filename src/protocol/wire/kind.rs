@@ -215,6 +215,8 @@ kinds! {
     Details = 98,
     /// A [`super::NodeDetails`].
     DetailsReply = 99,
+    /// Applies a [`crate::formats::FormatPhase`]. The reply has the cluster metadata. Since protocol version 8.
+    EnableFormats = 100,
 }
 
 impl Kind {
@@ -261,6 +263,7 @@ impl Kind {
             | Self::Rekey
             | Self::Change
             | Self::ChangeAccess
+            | Self::EnableFormats
             | Self::Join
             | Self::Reach
             | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),

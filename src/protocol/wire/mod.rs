@@ -32,12 +32,12 @@ mod vote;
 
 pub use backup::{BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};
-pub use codec::{PROTOCOL_VERSION, WireError};
+pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
-    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, DiskEpoch, EpochCheck, EpochCheckReply, Hello,
-    NodeDetails, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest,
-    ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch, EpochCheck,
+    EpochCheckReply, Hello, NodeDetails, NodeFormats, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus,
+    ProcessId, PurgeSummary, ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange,
+    TableRecord, ViewReply, decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,
@@ -113,7 +113,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<RecordBackupRequest>(body, "backup").is_ok(),
         decode_control::<ViewReply>(body, "view").is_ok(),
         decode_control::<crate::access::AccessPolicy>(body, "access policy").is_ok(),
-        decode_control::<NodeStatus>(body, "status").is_ok(),
+        NodeStatus::decode(body).is_ok(),
+        CreateRequest::decode(body, PROTOCOL_VERSION).is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
         decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),

@@ -4,6 +4,7 @@
 
 use quorate_model::json::format_time;
 use quorate_protocol::access::{AccessPolicy, CredentialKind};
+use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
@@ -49,6 +50,10 @@ pub(super) fn rekey(body: &[u8]) -> Option<Vec<Action>> {
     let RekeyRequest { keys, .. } = decode_control(body, "rekey").ok()?;
     let accepted = keys.previous.map(|key| format!(", accept key {}", key.id())).unwrap_or_default();
     Some(vec![Action::new("cluster.rotate_tokens", format!("sign with key {}{accepted}", keys.current.id()))])
+}
+
+pub(super) fn enable_formats(body: &[u8]) -> Option<Vec<Action>> {
+    Some(vec![format_phase(decode_control(body, "format phase").ok()?)])
 }
 
 pub(super) fn compact(body: &[u8]) -> Option<Vec<Action>> {
@@ -119,11 +124,24 @@ fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Act
     // The CLI changes no tables with this request, but another client could.
     let tables = merged.tables().entries().filter(|(name, entry)| ours.tables().entry(name) != Some(entry));
     actions.extend(tables.map(|(name, entry)| table(name, entry.settings)));
+    if merged.formats().enabled() != ours.formats().enabled() {
+        actions.push(format_phase(FormatPhase::Enable(merged.formats().enabled())));
+    } else if merged.formats() != ours.formats() {
+        actions.push(format_phase(FormatPhase::Prepare(merged.formats().prepared())));
+    }
     if !theirs.access().is_empty() {
         // The node refuses such a request.
         actions.push(Action::new("access.change", "-"));
     }
     actions
+}
+
+fn format_phase(phase: FormatPhase) -> Action {
+    let target = match phase {
+        FormatPhase::Prepare(level) => format!("prepare level {level}"),
+        FormatPhase::Enable(level) => format!("enable level {level}"),
+    };
+    Action::new("cluster.enable_formats", target)
 }
 
 fn has_share(metadata: &ClusterMetadata, node: NodeId) -> bool {

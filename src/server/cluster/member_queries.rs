@@ -10,7 +10,9 @@ use quorate_frontend::{Backend as _, ClientIdentity, ShardRequest};
 use quorate_http::MemberQuery;
 use quorate_pki::Role;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{Body as _, Failure, Frame, Header, Kind, decode_control, encode_control};
+use quorate_protocol::wire::{
+    Body as _, Failure, Frame, Header, Kind, PROTOCOL_VERSION, decode_control, encode_control,
+};
 use quorate_transport::StreamClass;
 use tokio::sync::oneshot;
 
@@ -65,7 +67,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
     let frame = |kind, correlation, body| Frame::new(Header::new(kind, correlation, TIMEOUT_MS, layout), body);
     let reply = if node == shared.node {
         match query {
-            MemberQuery::Status => frame(Kind::StatusReply, 0, encode_control(&shared.status())),
+            MemberQuery::Status => frame(Kind::StatusReply, 0, shared.status().encode(PROTOCOL_VERSION)),
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
             MemberQuery::Inspect(request) => inspect(shared, node, request.to_body()).await.map_err(|it| it.message)?,

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `rpc` | The control endpoint, and the control links between members |
 //! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
+//! | `format_gate` | Refusal of the sessions and requests that the format level rules out |
 //! | `membership` | The membership state machine behind a lock |
 //! | `gossip` | The driver of that state machine, which sends its datagrams over the control links |
 //! | `member_queries` | Read-only requests to other members, for the web console |
@@ -16,6 +17,7 @@
 pub(crate) mod authorize;
 pub(crate) mod clock_skew;
 pub(crate) mod epoch;
+pub(crate) mod format_gate;
 pub(crate) mod gossip;
 pub(crate) mod member_queries;
 pub(crate) mod membership;

@@ -8,13 +8,15 @@ use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials, Role};
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    CompactRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind, NodeState,
-    RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout, encode_control, encode_with_layout,
+    CompactRequest, CreateRequest, EpochCheck, EpochCheckReply, Failure, FailureCode, Frame, Header, Hello, Kind,
+    NodeState, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout, encode_control,
+    encode_with_layout,
 };
 use quorate_transport::{
     AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
@@ -22,6 +24,7 @@ use quorate_transport::{
 };
 use tokio::sync::{mpsc, oneshot};
 
+use super::format_gate::outdated_client;
 use super::peer_clocks::PeerClocks;
 use crate::audit::{self, AuditOutcome, PendingActions};
 use crate::limits::accept::{AcceptPolicy, SessionHandler};
@@ -49,17 +52,18 @@ pub(crate) enum ControlCommand {
     EpochCheck(NodeId, EpochCheck, oneshot::Sender<EpochCheckReply>),
     /// Handle a peer's reply on whether this node's disk has been rolled back.
     EpochCheckReply(NodeId, EpochCheckReply),
-    /// Apply new members or a new layout, provided that the current layout has the given ID. The reply is the resulting
-    /// cluster metadata.
-    ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<Bytes, Failure>>),
+    /// Apply new members or a new layout, provided that the current layout has the given ID.
+    ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<(), Failure>>),
     /// Change a table's settings on behalf of the named author. The reply has the settings of all tables.
     ChangeTable(String, TableChange, oneshot::Sender<Result<Tables, Failure>>),
     /// Merge and persist a member's cluster metadata. The optional reply is the merged metadata.
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Merge and persist the cluster metadata with which a member replied to this node's.
     MetadataReply(NodeId, Box<ClusterMetadata>),
-    /// Merge and persist a change of the access policy. The reply is the resulting cluster metadata.
-    ChangeAccess(AccessPolicy, oneshot::Sender<Result<Bytes, Failure>>),
+    /// Merge and persist a change of the access policy.
+    ChangeAccess(AccessPolicy, oneshot::Sender<Result<(), Failure>>),
+    /// Apply and persist one phase of raising the format level.
+    EnableFormats(FormatPhase, oneshot::Sender<Result<(), Failure>>),
     /// Record the purge progress that another member announced.
     PurgeGossip(NodeId, PurgeGossip),
     /// Send this node's purge state to a member whose gossip connection has come up.
@@ -109,6 +113,9 @@ impl SessionHandler for ControlContext {
             }
             session.peer().close(CloseCode::Done, "this node has not started its shards yet; retry later");
             return SessionError::Done;
+        }
+        if let Err(mismatch) = self.shared.format_gate.admit(session.peer(), ConnectionPurpose::Control) {
+            return mismatch.into();
         }
         self.accept_policy.authorizer.register_session(session.peer());
         self.shared.on_peer_connected(session.peer());
@@ -183,7 +190,7 @@ impl ControlHandler {
         let role = &peer.identity().role;
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
-            Some(Kind::Status) => Ok(Some((Kind::StatusReply, encode_control(&shared.status())))),
+            Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status().encode(peer.version())))),
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
@@ -194,15 +201,12 @@ impl ControlHandler {
                 self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata)));
                 Ok(None)
             }
-            Some(Kind::Metadata) => {
-                let metadata = shared.metadata().ok_or_else(uninitialized)?;
-                Ok(Some((Kind::MetadataReply, metadata.to_record().into())))
-            }
+            Some(Kind::Metadata) => metadata_reply(shared, peer).map(Some),
             Some(Kind::Change) => {
                 let (expected, record) = decode_with_layout(&frame.body, "change").map_err(bad_input)?;
                 let metadata = decode_admin_metadata(record)?;
                 let command = |reply_tx| ControlCommand::ChangeLayout(expected, Box::new(metadata), reply_tx);
-                self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
+                self.submit_change(peer, responder, command);
                 Ok(None)
             }
             Some(Kind::Tables) => {
@@ -229,12 +233,8 @@ impl ControlHandler {
                 self.submit(responder, ControlCommand::State, |state| Ok((Kind::StateReply, encode_control(&state))));
                 Ok(None)
             }
-            Some(kind @ (Kind::Create | Kind::Join)) => {
-                let (spec, record) = decode_with_layout(&frame.body, "create").map_err(bad_input)?;
-                let bootstrap = match kind {
-                    Kind::Join => Bootstrap::joining(&spec, decode_admin_metadata(record)?),
-                    _ => Bootstrap::new(spec, record).map_err(bad_input)?,
-                };
+            Some(Kind::Create | Kind::Join) => {
+                let bootstrap = decode_bootstrap(peer, frame)?;
                 let command = |reply_tx| ControlCommand::Create(Box::new(bootstrap), reply_tx);
                 self.submit(responder, command, |state| Ok((Kind::Created, encode_control(&state?))));
                 Ok(None)
@@ -252,7 +252,12 @@ impl ControlHandler {
             Some(Kind::ChangeAccess) => {
                 let change = decode_control(&frame.body, "access policy").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::ChangeAccess(change, reply_tx);
-                self.submit(responder, command, |metadata| Ok((Kind::MetadataReply, metadata?)));
+                self.submit_change(peer, responder, command);
+                Ok(None)
+            }
+            Some(Kind::EnableFormats) => {
+                let phase = decode_control(&frame.body, "format phase").map_err(bad_input)?;
+                self.submit_change(peer, responder, |reply_tx| ControlCommand::EnableFormats(phase, reply_tx));
                 Ok(None)
             }
             Some(Kind::Members) => {
@@ -343,6 +348,18 @@ impl ControlHandler {
         Ok(())
     }
 
+    /// Queues a change of the cluster metadata, and replies with the resulting metadata.
+    fn submit_change(
+        &self,
+        peer: &Peer,
+        responder: &mut Responder,
+        command: impl FnOnce(oneshot::Sender<Result<(), Failure>>) -> ControlCommand,
+    ) {
+        let shared = self.0.shared.clone();
+        let peer = peer.clone();
+        self.submit(responder, command, move |result| result.and_then(|()| metadata_reply(&shared, &peer)));
+    }
+
     /// Queues a command for the control loop and sends its result to the peer when it completes.
     fn submit<T: Send + 'static>(
         &self,
@@ -366,6 +383,18 @@ impl ControlHandler {
             responder.send(&shared, reply);
         });
     }
+}
+
+/// Returns the cluster metadata in a format that `peer` can decode.
+fn metadata_reply(shared: &NodeShared, peer: &Peer) -> Result<(Kind, Bytes), Failure> {
+    let metadata = shared.metadata().ok_or_else(uninitialized)?;
+    let prepared = metadata.formats().prepared();
+    let level = prepared.min(peer.hello().supported_level());
+    // Omitting the newer grants would hide them from an administrator who reviews or revokes access.
+    if metadata.access().format_level() > level {
+        return Err(outdated_client("read the grants", prepared));
+    }
+    Ok((Kind::MetadataReply, metadata.to_record_at(level).into()))
 }
 
 pub(crate) fn uninitialized() -> Failure {
@@ -406,6 +435,16 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
     }
 }
 
+/// Decodes a `Create` or a `Join`.
+fn decode_bootstrap(peer: &Peer, frame: &Frame) -> Result<Bootstrap, Failure> {
+    if frame.kind() == Some(Kind::Create) {
+        let request = CreateRequest::decode(&frame.body, peer.version()).map_err(bad_input)?;
+        return Bootstrap::new(request).map_err(bad_input);
+    }
+    let (spec, record) = decode_with_layout(&frame.body, "join").map_err(bad_input)?;
+    Ok(Bootstrap::joining(&spec, decode_admin_metadata(record)?))
+}
+
 /// Decodes the metadata of a `Change` or a `Join`, which must have no access policy. A joining node could not tell
 /// which entries are new, so gossip would spread them without an audit entry.
 fn decode_admin_metadata(record: &[u8]) -> Result<ClusterMetadata, Failure> {
@@ -431,7 +470,8 @@ impl LinkOwner for ControlLink {
     }
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
-        self.cx.accept_policy.authorizer.authorize_hello(remote.identity(), remote.hello(), remote.address())
+        self.cx.accept_policy.authorizer.authorize_hello(remote.identity(), remote.hello(), remote.address())?;
+        self.cx.shared.format_gate.admit(remote, ConnectionPurpose::Control).map_err(|mismatch| mismatch.to_string())
     }
 
     fn on_up(&self, remote: &Peer) {

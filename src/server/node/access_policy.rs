@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{Instant, NodeId};
@@ -35,16 +34,16 @@ pub(super) enum PolicyFetch {
 }
 
 impl ControlPlane {
-    /// Persists and applies an administrator's change, and sends it to all members. Returns the encoded metadata.
-    pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<Bytes, Failure> {
+    /// Persists and applies an administrator's change, and sends it to all members.
+    pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
+        metadata.formats().require(change.format_level(), "a grant on this kind of resource")?;
         let capacity = metadata.access().check_capacity(&change);
         capacity.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
         let next = ClusterMetadata::clone(&metadata).with_access(change);
-        let record = next.to_record();
         self.merge_metadata(next).await.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         self.shared.links().keys().for_each(|member| send_metadata(&self.shared, *member));
-        Ok(record.into())
+        Ok(())
     }
 
     /// Requests the policies that this node still needs from the members that it reaches.

@@ -7,10 +7,11 @@
 //! The stored spec is updated with the current members and layout, so that a node that joins later does not receive the
 //! initial ones.
 
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{ClusterSpec, encode_control};
+use quorate_protocol::wire::{ClusterSpec, CreateRequest, encode_control};
 use quorate_storage::{MetaError, Store};
 
 use crate::error::NodeError;
@@ -24,10 +25,10 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Creates the bootstrap state for a new cluster. `record` is the encoded initial layout.
-    pub(crate) fn new(spec: ClusterSpec, record: &[u8]) -> Result<Self, LayoutError> {
-        let layout = Layout::resolve(spec.layout, record, &spec.roster, spec.parameters)?;
-        let metadata = ClusterMetadata::initial(&spec.roster, layout)?;
+    /// Creates the bootstrap state for a new cluster.
+    pub(crate) fn new(CreateRequest { spec, level, layout }: CreateRequest<'_>) -> Result<Self, LayoutError> {
+        let layout = Layout::resolve(spec.layout, layout, &spec.roster, spec.parameters)?;
+        let metadata = ClusterMetadata::initial(&spec.roster, layout)?.with_formats(ClusterFormats::at(level));
         Ok(Self { spec, metadata, is_new_cluster: true })
     }
 
@@ -52,12 +53,15 @@ impl Bootstrap {
         let invalid = |error: &dyn std::fmt::Display| NodeError::InvalidMetadata(error.to_string());
         let record = store.meta().record(METADATA_RECORD)?.ok_or_else(|| invalid(&"the metadata record is missing"))?;
         let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
+        // A `FORMAT` file that was lost has been recreated at the lowest level.
+        store.meta_writer().raise_format(metadata.formats().prepared())?;
         Ok(Self::joining(spec, metadata))
     }
 
     /// Stores each partition's replica sets, then the cluster's definition and metadata. If the order were reversed, a
     /// crash between the two steps would force the node to learn its partitions' owners from its peers.
     pub(crate) fn persist(&self, store: &Store, me: NodeId) -> Result<(), MetaError> {
+        store.meta_writer().raise_format(self.metadata.formats().prepared())?;
         let layout = self.metadata.layout();
         store.put_replica_configs(layout.partitions().map(|partition| {
             let config = match self.is_new_cluster {
@@ -70,7 +74,8 @@ impl Bootstrap {
     }
 }
 
-/// Returns the key-value entries that must be stored atomically when the cluster metadata changes.
+/// Returns the key-value entries that must be stored atomically when the cluster metadata changes. The caller must
+/// first raise the `FORMAT` file to the prepared level, so that an older release never finds them.
 pub(crate) fn records(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Vec<(&'static str, bytes::Bytes)> {
     vec![(METADATA_RECORD, metadata.to_record().into()), (SPEC_RECORD, encode_control(spec))]
 }
@@ -89,6 +94,7 @@ const SPEC_RECORD: &str = "cluster-spec";
 mod tests {
     use std::time::Duration;
 
+    use quorate_protocol::formats::FormatLevel;
     use quorate_protocol::replica::Storage;
     use quorate_protocol::ring::{LayoutNode, Member, MemberRegistry, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, Durability};
@@ -150,7 +156,8 @@ mod tests {
         let (dir, spec) = (tempfile::tempdir().unwrap(), spec());
         let store = store(dir.path());
         let record = Layout::initial(&spec.roster, spec.parameters).unwrap().to_record();
-        let first = Bootstrap::new(spec.clone(), &record).unwrap();
+        let first =
+            Bootstrap::new(CreateRequest { spec: spec.clone(), level: FormatLevel::LATEST, layout: &record }).unwrap();
         // Simulate the leftovers of an abandoned attempt to create a cluster.
         first.persist(&store, ME).unwrap();
         let nodes = (1..5).map(|id| LayoutNode { node: NodeId::new(id), zone: String::new(), weight: 1 }).collect();

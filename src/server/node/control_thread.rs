@@ -365,7 +365,6 @@ impl ControlPlane {
                     skew_max: HLC_AHEAD_MAX,
                     receipt_window: HLC_AHEAD_MAX,
                 },
-                hello: self.shared.hello(),
                 accept_policy: self.cx.accept_policy.clone(),
                 ready,
             });

@@ -1,4 +1,4 @@
-//! Changes to the cluster metadata: members, layout and table settings.
+//! Changes to the cluster metadata: members, layout, table settings and format levels.
 //!
 //! ```text
 //!   an administrator's Change, at any member --+
@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
@@ -21,7 +22,7 @@ use super::bootstrap;
 use super::control_thread::ControlPlane;
 use crate::cluster::epoch;
 use crate::cluster::gossip::send_metadata;
-use crate::cluster::rpc::sync_member_links;
+use crate::cluster::rpc::{sync_member_links, uninitialized};
 use crate::error::NodeError;
 
 /// The interval at which a leaving node checks whether it still holds data and, if not, announces its departure.
@@ -29,12 +30,13 @@ const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ControlPlane {
     /// Applies an administrator's change of the members or layout, provided that the current layout is `expected`.
-    /// Repeating an applied change succeeds. Returns the encoded metadata.
-    pub(super) async fn change_layout(&mut self, expected: LayoutId, next: ClusterMetadata) -> Result<Bytes, Failure> {
+    /// Repeating an applied change succeeds.
+    pub(super) async fn change_layout(&mut self, expected: LayoutId, next: ClusterMetadata) -> Result<(), Failure> {
         let Some(ours) = self.shared.metadata() else {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
             return Err(Failure::new(FailureCode::Uninitialized, text));
         };
+        check_new_members(&ours, &next)?;
         let (current, wanted) = (ours.layout(), next.layout());
         if current.id() != wanted.id() {
             if current.id() != expected || wanted.parent() != expected {
@@ -53,8 +55,14 @@ impl ControlPlane {
             }
         }
         let unreadable = |error: MetaError| Failure::new(FailureCode::Unreadable, error.to_string());
-        self.merge_metadata(next).await.map_err(unreadable)?;
-        Ok(self.shared.metadata().map(|metadata| metadata.to_record().into()).unwrap_or_default())
+        self.merge_metadata(next).await.map_err(unreadable)
+    }
+
+    /// Applies one phase of raising the format level. The administrator sends it to every member.
+    pub(super) async fn enable_formats(&mut self, phase: FormatPhase) -> Result<(), Failure> {
+        let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
+        let next = ClusterMetadata::clone(&metadata).with_formats(metadata.formats().apply(phase)?);
+        self.merge_metadata(next).await.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))
     }
 
     /// Applies a change of a table's settings, unless they were modified concurrently. Returns the settings
@@ -122,6 +130,12 @@ impl ControlPlane {
             return Ok(());
         }
         let spec = bootstrap::current_spec(spec, &next);
+        let formats = next.formats();
+        if formats.prepared() > ours.formats().prepared() {
+            let writer = store.meta_writer();
+            let raised = tokio::task::spawn_blocking(move || writer.raise_format(formats.prepared())).await;
+            raised.unwrap_or_else(|panicked| std::panic::resume_unwind(panicked.into_panic()))?;
+        }
         epoch::persist_records(store, bootstrap::records(&spec, &next)).await?;
         self.spec = Some(spec);
         if next.layout() != ours.layout() || next.registry() != ours.registry() {
@@ -136,6 +150,9 @@ impl ControlPlane {
         }
         if next.access() != ours.access() {
             tracing::info!(grants = next.access().grants().count(), "access policy changed");
+        }
+        if formats != ours.formats() {
+            tracing::info!(prepared = %formats.prepared(), enabled = %formats.enabled(), "format level raised");
         }
         self.shared.set_metadata(next.clone());
         self.shared.update_view(|view| view.with_metadata(&next));
@@ -213,4 +230,20 @@ impl ControlPlane {
         }
         Ok(false)
     }
+}
+
+/// Refuses to add members by a plan that ignores the current format level, because its author has not checked that they
+/// support the level. The plan is older than the level, or comes from an older command line.
+fn check_new_members(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(), Failure> {
+    let level = ours.formats().prepared();
+    let adds_members = plan.registry().members().any(|member| ours.registry().member(member.id).is_none());
+    if adds_members && plan.formats().prepared() < level {
+        let text = format!(
+            "cannot add nodes by a plan that predates format level {level}; nothing was changed; repeat the command \
+             with quorate {} or later",
+            level.release()
+        );
+        return Err(Failure::new(FailureCode::Conflict, text));
+    }
+    Ok(())
 }

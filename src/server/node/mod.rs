@@ -13,10 +13,13 @@ use std::time::Duration;
 
 use access_policy::PolicyFetch;
 use control_thread::ControlPlane;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, RekeyRequest, encode_control};
+use quorate_protocol::wire::{
+    ClusterSpec, CreateRequest, Failure, FailureCode, NodeState, RekeyRequest, encode_control,
+};
 use quorate_storage::MetaError;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -101,7 +104,9 @@ impl Node {
     /// Makes the node an initial member of a new cluster, like an administrator's `Create` request.
     pub fn create(&self, spec: ClusterSpec) -> Result<NodeState, Failure> {
         let layout = Layout::initial(&spec.roster, spec.parameters);
-        let bootstrap = layout.and_then(|layout| Bootstrap::new(spec, &layout.to_record()));
+        let bootstrap = layout.and_then(|layout| {
+            Bootstrap::new(CreateRequest { spec, level: FormatLevel::LATEST, layout: &layout.to_record() })
+        });
         self.bootstrap(bootstrap.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?)
     }
 
@@ -287,6 +292,7 @@ impl ControlPlane {
                 self.poll_policy_sync();
             }
             ControlCommand::ChangeAccess(change, reply_tx) => drop(reply_tx.send(self.change_access(change).await)),
+            ControlCommand::EnableFormats(phase, reply_tx) => drop(reply_tx.send(self.enable_formats(phase).await)),
             ControlCommand::PurgeGossip(from, gossip) => {
                 self.update_purge(|tracker, now| tracker.handle_gossip(now, from, gossip)).await?;
             }

@@ -9,7 +9,7 @@ use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
-use quorate_protocol::wire::{Frame, Hello, ProcessId};
+use quorate_protocol::wire::{Frame, ProcessId};
 use quorate_transport::{
     ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, SegmentationOffload, SendError,
     SessionOptions, StreamClass, TransportStats, client_config,
@@ -17,13 +17,14 @@ use quorate_transport::{
 
 use super::inbox::{Inbox, ShardInput};
 use super::reachability::Reachability;
+use crate::state::NodeShared;
 
 /// The QUIC endpoint, credentials and input queue that all of a shard's outgoing connections to peers share.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkContext {
     pub(crate) endpoint: quinn::Endpoint,
     pub(crate) credentials: ReloadableCredentials,
-    pub(crate) hello: Hello,
+    pub(crate) shared: Arc<NodeShared>,
     pub(crate) stats: Arc<TransportStats>,
     pub(crate) inbox: Arc<Inbox>,
     /// The index of the local shard that owns the outgoing connections.
@@ -150,7 +151,11 @@ impl LinkOwner for ShardLink {
         let crypto = quic_client_config(&self.cx.credentials.current(), ExpectedNode::Node(self.node))
             .expect("credentials are validated for TLS when they are loaded");
         let config = client_config(crypto, ConnectionPurpose::Data, SegmentationOffload::On);
-        ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.hello.clone() }
+        ConnectOptions { endpoint: self.cx.endpoint.clone(), config, hello: self.cx.shared.hello() }
+    }
+
+    fn authorize(&self, remote: &Peer) -> Result<(), String> {
+        self.cx.shared.format_gate.admit(remote, ConnectionPurpose::Data).map_err(|mismatch| mismatch.to_string())
     }
 
     fn on_up(&self, _: &Peer) {

@@ -51,7 +51,6 @@ pub(crate) struct ShardStartup {
     pub(crate) view: Arc<View>,
     pub(crate) handle: ShardHandle,
     pub(crate) config: ShardConfig,
-    pub(crate) hello: Hello,
     pub(crate) accept_policy: AcceptPolicy,
     /// The channel on which the shard reports that it is serving or failed to load its state.
     pub(crate) ready: oneshot::Sender<Result<ShardSessionHandler, ReadError>>,
@@ -146,7 +145,7 @@ fn run(
 }
 
 async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: ShardStartup) -> ShardExit {
-    let ShardStartup { view, handle, config, hello, accept_policy, ready } = startup;
+    let ShardStartup { view, handle, config, accept_policy, ready } = startup;
     let mut storage = handle.storage();
     let shard = match Shard::new(config, view.clone(), crate::entropy::random(), &mut storage) {
         Ok(shard) => shard,
@@ -161,7 +160,7 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     let cx = LinkContext {
         endpoint: endpoint.clone(),
         credentials: options.credentials.clone(),
-        hello: hello.clone(),
+        shared: options.shared.clone(),
         stats: options.stats.clone(),
         inbox: inbox.clone(),
         shard: number,
@@ -170,7 +169,6 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     let acceptor = Acceptor::new(endpoint, ConnectionPurpose::Data, accept_policy);
     let handler = ShardSessionHandler {
         inbox,
-        hello,
         stats: options.stats.clone(),
         admission: options.admission.clone(),
         shared: options.shared.clone(),
@@ -203,7 +201,6 @@ pub(crate) async fn reload_server_config(
 #[derive(Debug, Clone)]
 pub(crate) struct ShardSessionHandler {
     inbox: Arc<Inbox>,
-    hello: Hello,
     stats: Arc<TransportStats>,
     admission: Admission,
     shared: Arc<NodeShared>,
@@ -213,19 +210,23 @@ pub(crate) struct ShardSessionHandler {
 
 impl SessionHandler for ShardSessionHandler {
     fn hello(&self) -> Hello {
-        self.hello.clone()
+        self.shared.hello()
     }
 
     /// Serves an incoming QUIC connection, applying access control and admission control to each request before it is
     /// queued for the shard.
     async fn serve(self, session: Session) -> SessionError {
+        if let Err(mismatch) = self.shared.format_gate.admit(session.peer(), ConnectionPurpose::Data) {
+            return mismatch.into();
+        }
         let admission = self.admission.for_role(&session.peer().identity().role);
         let Self { inbox, stats, clock, credentials, shared, .. } = self;
         let gate = Some(inbox.gate());
         let on_frame = move |peer: &Peer, sender: &FrameSender, frame: Frame| {
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
-            match authorized.and_then(|()| admission.admit(frame.body.len())) {
+            let supported = authorized.and_then(|()| shared.format_gate.check_request(peer, &frame));
+            match supported.and_then(|()| admission.admit(frame.body.len())) {
                 Ok(permit) => {
                     let reply_to = match frame.kind() {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{Lookup, ReadId, Storage};
 use quorate_protocol::types::BootGeneration;
 use rocksdb::WriteBatch;
@@ -225,6 +226,18 @@ fn database_of_another_format_is_rejected_without_changing_a_file() {
         let error = Store::open(options(temp_dir.path(), Durability::Os)).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
         assert!(files() == before, "format {format:?} changed the files");
+    }
+}
+
+#[test]
+fn format_file_rises_after_an_interrupted_attempt_and_never_falls() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("rocksdb/FORMAT");
+    for (level, expected) in [(FormatLevel::V1, "9\n"), (FormatLevel::V2, "10\n"), (FormatLevel::V1, "10\n")] {
+        let store = open(temp_dir.path(), Durability::Os);
+        std::fs::write(file.with_extension("new"), "a torn write").unwrap();
+        store.meta_writer().raise_format(level).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), expected);
     }
 }
 

@@ -140,7 +140,7 @@ async fn malformed_frames_end_their_own_session_only() {
         (Bytes::from_static(b"\xff\xff\xff\xffnonsense"), false, "a frame of 4294967295 bytes exceeds the limit"),
         (oversized.to_vec().into(), false, "exceeds the limit of 8519680"),
         (Bytes::from_static(&[0, 0, 0, 1, 0]), false, "the frame has an invalid length: 1"),
-        (version.into(), false, "protocol version 9 is not supported; this node uses version 7"),
+        (version.into(), false, "frame version 9 is not supported; this node uses version 7"),
         (full.slice(..90), true, "malformed frame: the frame is truncated in its body field"),
         (frame(Kind::Hello, 0, &b""[..]), false, "received a second hello frame"),
     ];

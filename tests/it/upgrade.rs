@@ -1,0 +1,350 @@
+//! Tests with the binary of the previous release, whose absolute path must be in `OLD_QUORATE`.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, RwLock};
+use std::thread;
+
+use quorate_client::Client;
+use quorate_protocol::formats::FormatLevel::V2;
+use quorate_protocol::formats::FormatPhase;
+use serde_json::Value as Json;
+use tokio::runtime::Runtime;
+
+use crate::formats::{TOO_OLD, admin, assert_prints, send_phase, storage_format};
+use crate::readiness::wait_for_readyz;
+use crate::rebalance::{change, progress};
+use crate::support::backup::{Repository, Site, assert_same, random_bytes};
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::command::{CliCommand, shell};
+use crate::support::http::HttpClient;
+use crate::support::process::{PROGRAM, Signal};
+use crate::support::s3::S3Client;
+use crate::support::workload::address;
+use crate::wait_for;
+
+/// The size of an object, which is too large to be stored in its manifest.
+const OBJECT_BYTES: usize = 8 << 10;
+
+fn old_program() -> String {
+    std::env::var("OLD_QUORATE").expect("set OLD_QUORATE to the previous release's binary, or run `make soak-system`")
+}
+
+/// The way in which one worker reaches the cluster.
+#[derive(Debug, Clone, Copy)]
+enum Api {
+    Quic,
+    /// QUIC, from the command line of the previous release.
+    OldQuic,
+    Http,
+    S3,
+}
+
+const APIS: [Api; 4] = [Api::Quic, Api::OldQuic, Api::Http, Api::S3];
+
+/// One worker per API. In each round, a worker writes a new key, increments its counter and reads the previous key.
+///
+/// HTTP and S3 requests are never retried. They go to the nodes in turn, as through a load balancer.
+struct Load {
+    client: Client,
+    runtime: Runtime,
+    old_command: CliCommand,
+    access_key: Json,
+    backends: [RwLock<Option<(HttpClient, S3Client)>>; 3],
+    /// The number of rounds that each worker has completed.
+    rounds: [AtomicU64; APIS.len()],
+    /// Each worker holds its lock during a round, so a failed request poisons it.
+    in_round: [Mutex<()>; APIS.len()],
+}
+
+impl Load {
+    fn new(cluster: &TestCluster) -> Self {
+        let runtime = runtime();
+        let load = Self {
+            client: cluster.client(&runtime),
+            runtime,
+            old_command: cluster.quorate().program(&old_program()),
+            access_key: cluster.access("key add app --json").expect_code(0).json(),
+            backends: Default::default(),
+            rounds: Default::default(),
+            in_round: Default::default(),
+        };
+        (0..3).for_each(|node| load.add_backend(cluster, node));
+        load.with_backend(0, |_, s3| s3.request("PUT", "/bucket", None, &[]).expect(200));
+        load
+    }
+
+    fn add_backend(&self, cluster: &TestCluster, node: usize) {
+        let clients = (cluster.http(node), S3Client::new(cluster.s3_address(node), &self.access_key));
+        *self.backends[node].write().expect("no writer panics") = Some(clients);
+    }
+
+    fn with_backend<T>(&self, round: u64, request: impl Fn(&HttpClient, &S3Client) -> T) -> T {
+        wait_for("a node is in the load balancer", || {
+            let mut backends = self.backends.iter().cycle().skip((round % 3) as usize).take(3);
+            let result = backends.find_map(|it| it.try_read().ok()?.as_ref().map(|(http, s3)| request(http, s3)));
+            result.ok_or_else(String::new)
+        })
+    }
+
+    fn completed(&self, api: Api) -> u64 {
+        self.rounds[api as usize].load(Ordering::Relaxed)
+    }
+
+    fn run_round(&self, api: Api) {
+        let _in_round = self.in_round[api as usize].lock();
+        let round = self.completed(api);
+        let counter = format!("{api:?}");
+        let key = format!("{api:?}-{round}");
+        match api {
+            Api::Quic => self.runtime.block_on(async {
+                self.client.put(address("t", &key), key.clone()).strict().send().await.expect("a put failed");
+                self.client.add(address("t.cas", &counter), 1).send().await.expect("an addition failed");
+            }),
+            Api::OldQuic => {
+                self.old_command.clone().args(["put", &key, &key, "--table", "t"]).run().expect_code(0);
+                self.old_command.clone().args(["add", &counter, "1", "--table", "t.cas"]).run().expect_code(0);
+            }
+            Api::Http => self.with_backend(round, |http, _| {
+                http.put(&format!("/v1/kv/t/{key}?quorum=strict"), None, key.as_bytes()).expect(200);
+                http.request("POST", &format!("/v1/kv/t.cas/{counter}?add=1"), &[], b"").expect(200);
+            }),
+            Api::S3 => self.with_backend(round, |_, s3| {
+                s3.request("PUT", &format!("/bucket/{key}"), None, &random_bytes(round, OBJECT_BYTES)).expect(200);
+            }),
+        }
+        self.assert_stored(api, round.saturating_sub(1));
+        self.rounds[api as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn assert_stored(&self, api: Api, round: u64) {
+        let key = format!("{api:?}-{round}");
+        match api {
+            Api::Quic | Api::OldQuic => {
+                let found = self.runtime.block_on(self.client.get(address("t", &key)).strict().send());
+                assert_eq!(found.expect("a get failed").single().expect("a write was lost").bytes, key);
+            }
+            Api::Http => self.with_backend(round + 1, |http, _| {
+                assert_eq!(http.get(&format!("/v1/kv/t/{key}?quorum=strict")).expect(200).body, key.as_bytes());
+            }),
+            Api::S3 => self.with_backend(round + 1, |_, s3| {
+                let found = s3.request("GET", &format!("/bucket/{key}"), None, &[]).expect(200);
+                assert!(found.body == random_bytes(round, OBJECT_BYTES), "{key} differs");
+            }),
+        }
+    }
+
+    /// Waits until every worker has started and completed a round.
+    fn wait_for_progress(&self) {
+        for (api, before) in APIS.map(|api| (api, self.completed(api))) {
+            wait_for("the load advances", || {
+                assert!(!self.in_round[api as usize].is_poisoned(), "a request over {api:?} failed");
+                (self.completed(api) > before + 1).then_some(()).ok_or(format!("{api:?}"))
+            });
+        }
+    }
+
+    /// Stops a node. It leaves the load balancer first, because an HTTP request cannot outlive its server.
+    fn stop(&self, cluster: &mut TestCluster, node: usize, signal: Signal) {
+        *self.backends[node].write().expect("no writer panics") = None;
+        // Release 0.2.0 can fail a forwarded request just as an owner shuts down, so its nodes get none then.
+        let old_nodes = (0..3).filter(|other| *other != node && cluster.nodes[*other].program() != Path::new(PROGRAM));
+        let paused: Vec<_> = old_nodes.map(|other| self.backends[other].write()).collect();
+        cluster.nodes[node].signal(signal);
+        cluster.nodes[node].wait();
+        drop(paused);
+        self.wait_for_progress();
+    }
+
+    fn start(&self, cluster: &mut TestCluster, node: usize, program: &str) {
+        start(cluster, node, program);
+        wait_for_readyz(&cluster.http(node), "ready\n").expect(200);
+        self.add_backend(cluster, node);
+        self.wait_for_progress();
+    }
+}
+
+fn start(cluster: &mut TestCluster, node: usize, program: &str) {
+    cluster.nodes[node].set_program(program);
+    cluster.start_node(node);
+}
+
+fn assert_old_program_refuses_the_directory(cluster: &mut TestCluster, node: usize) {
+    let node = &mut cluster.nodes[node];
+    node.set_program(&old_program());
+    node.start();
+    assert!(!node.wait().success());
+    assert!(node.log().contains("a newer quorate wrote it, so use that version or a later one"));
+}
+
+#[test]
+fn upgrade_rollback_and_enabling_under_load_fail_no_request() {
+    let old = old_program();
+    let mut cluster = TestCluster::prepare(ClusterOptions { shards: 2, partitions: 4, ..ClusterOptions::DURABLE });
+    for node in 0..3 {
+        let s3 = cluster.s3_address(node).to_string();
+        cluster.nodes[node].set_env("QUORATE_S3_LISTEN", s3);
+        cluster.nodes[node].set_env("QUORATE_S3_TLS", "off");
+        cluster.nodes[node].set_program(&old);
+    }
+    cluster.launch();
+    let load = &Load::new(&cluster);
+    thread::scope(|scope| {
+        // The workers stop when this is dropped, even by a panic.
+        let running = Arc::new(());
+        for api in APIS {
+            let running = Arc::downgrade(&running);
+            scope.spawn(move || {
+                while running.strong_count() > 0 {
+                    load.run_round(api);
+                }
+            });
+        }
+        for (pass, program) in [PROGRAM, &old, PROGRAM].into_iter().enumerate() {
+            for node in 0..3 {
+                load.stop(&mut cluster, node, Signal::TERM);
+                load.start(&mut cluster, node, program);
+                // Every node rewrites its metadata, which the other release must read.
+                admin(&cluster, &format!("access grant shop read table:t{pass}{node}")).run().expect_code(0);
+            }
+        }
+        enable_with_a_kill_at_each_stage(&mut cluster, load);
+    });
+    for api in APIS {
+        (0..load.completed(api)).for_each(|round| load.assert_stored(api, round));
+    }
+    for api in [Api::Quic, Api::OldQuic, Api::Http] {
+        assert_eq!(cluster.http(0).get(&format!("/v1/kv/t.cas/{api:?}")).json(), load.completed(api));
+    }
+    eprintln!("rounds: {:?}", APIS.map(|api| (api, load.completed(api))));
+}
+
+/// Sends the phases of the command one by one, so that each kill comes at a known stage.
+fn enable_with_a_kill_at_each_stage(cluster: &mut TestCluster, load: &Load) {
+    // Before the check.
+    load.stop(cluster, 2, Signal::KILL);
+    let output = admin(cluster, "cluster enable-formats --timeout 2s").run();
+    output.expect_code(1).expect_stderr(&["nothing was changed", "\n  n3: "]);
+    assert_eq!([0, 1, 2].map(|node| storage_format(cluster, node)), [9; 3]);
+    load.start(cluster, 2, PROGRAM);
+
+    // Between raising its FORMAT file and storing the metadata.
+    load.stop(cluster, 0, Signal::KILL);
+    fs::write(cluster.path("n1/rocksdb/FORMAT"), "10\n").expect("failed to write the file");
+    load.start(cluster, 0, PROGRAM);
+
+    // After the check, while the others are prepared. It is even rolled back, which its disk still allows.
+    load.stop(cluster, 1, Signal::KILL);
+    send_phase(cluster, 0, FormatPhase::Prepare(V2));
+    send_phase(cluster, 2, FormatPhase::Prepare(V2));
+    start(cluster, 1, &old_program());
+    cluster.nodes[1].wait_for_log("upgrade the older one");
+    load.wait_for_progress();
+    load.stop(cluster, 1, Signal::KILL);
+    load.start(cluster, 1, PROGRAM);
+
+    // After all are prepared, while another member is enabled.
+    load.stop(cluster, 2, Signal::KILL);
+    assert_old_program_refuses_the_directory(cluster, 2);
+    send_phase(cluster, 0, FormatPhase::Enable(V2));
+    load.start(cluster, 2, PROGRAM);
+
+    // After it was enabled itself.
+    load.stop(cluster, 0, Signal::KILL);
+    load.start(cluster, 0, PROGRAM);
+    assert_prints(admin(cluster, "cluster enable-formats"), "enabled on 3 members");
+    load.wait_for_progress();
+}
+
+#[test]
+fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
+    let old = old_program();
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 2, ..ClusterOptions::SMALL });
+    for (node, program) in [PROGRAM, &old, PROGRAM, &old].into_iter().enumerate() {
+        start(&mut cluster, node, program);
+    }
+    assert!(cluster.create_with_nodes(2, &[]).expect_code(0).text().contains("format level 1, because some nodes"));
+    change(&cluster, &["--add", &format!("n3={}", cluster.address(2))]);
+    wait_for("n3 has its partitions", || {
+        let progress = progress(&cluster);
+        if progress["done"] == true { Ok(()) } else { Err(progress.to_string()) }
+    });
+    // The new binary has created this directory.
+    cluster.nodes[2].kill();
+    start(&mut cluster, 2, &old);
+    cluster.wait_ready(&[0, 1, 2]);
+    for node in 0..2 {
+        assert!(!cluster.http(node).get("/console").expect(200).to_string().contains("not responding"));
+    }
+    assert_prints(admin(&cluster, "status"), "upgrade n2, n3");
+    let output = admin(&cluster, "cluster enable-formats").run().expect_code(1);
+    output.expect_stderr(&["nothing was changed", &format!("n2: {TOO_OLD}"), &format!("n3: {TOO_OLD}")]);
+    assert_eq!(storage_format(&cluster, 0), 9);
+
+    (1..3).for_each(|node| cluster.nodes[node].kill());
+    shell("cp -a n3 copy", &cluster.path("")).expect_code(0);
+    (1..3).for_each(|node| start(&mut cluster, node, PROGRAM));
+    cluster.wait_ready(&[0, 1, 2]);
+    assert_prints(admin(&cluster, "cluster enable-formats"), "format level 2 is now enabled on 3 members");
+
+    let add = admin(&cluster, &format!("cluster change --add n4={}", cluster.address(3)));
+    add.clone().run().expect_code(1).expect_stderr(&["cannot add n4; nothing was changed", TOO_OLD]);
+    let plan = add.clone().program(&old).run().expect_code(0).text();
+    let committed = add.program(&old).args(["--commit", plan.split_whitespace().last().unwrap()]).run();
+    committed.expect_stderr(&["nothing was changed; repeat the command with quorate 0.3"]);
+
+    cluster.nodes[2].kill();
+    assert_old_program_refuses_the_directory(&mut cluster, 2);
+    let seed = cluster.address(0).to_string();
+    cluster.nodes[2].set_env("QUORATE_SEEDS", seed);
+    for (replace_disk, remedy) in [("rm -r n3 && mv copy n3", "upgrade the older one"), ("rm -r n3", TOO_OLD)] {
+        shell(replace_disk, &cluster.path("")).expect_code(0);
+        cluster.start_node(2);
+        cluster.nodes[2].wait_for_log(remedy);
+        cluster.http(2).get("/readyz").expect(503);
+        cluster.nodes[2].kill();
+    }
+    start(&mut cluster, 2, PROGRAM);
+    cluster.wait_ready(&[0, 1, 2]);
+    assert_eq!(storage_format(&cluster, 2), 10);
+}
+
+#[test]
+fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afterward() {
+    let old = old_program();
+    let [mut source, target] = [(); 2].map(|()| {
+        let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
+        cluster.nodes[0].set_program(&old);
+        Site::launch(cluster, 2)
+    });
+    let restart = |site: &mut Site, program: &str| {
+        site.cluster.nodes[0].kill();
+        start(&mut site.cluster, 0, program);
+        site.cluster.wait_all_ready();
+    };
+    restart(&mut source, PROGRAM);
+    source.fill_with_every_kind();
+    source.run("compact");
+    let contents = source.contents();
+    let repository = Repository::local();
+    source.create(&repository);
+    target.backup(&repository, "restore latest --yes").program(&old).run().expect_code(0);
+    assert_same(&target.contents(), &contents);
+    // A single node has no replica whose repair could hide an unreadable record.
+    restart(&mut source, &old);
+    assert_same(&source.contents(), &contents);
+
+    restart(&mut source, PROGRAM);
+    let old_backup = source.backup(&repository, "create").program(&old);
+    old_backup.clone().run().expect_code(0);
+    source.run("cluster enable-formats");
+    old_backup.run().expect_code(1).expect_stderr(&["too old to scan all tables", "upgrade it to quorate 0.3"]);
+    for line in
+        ["status", "export --table default", "table create t", "access grant shop read table:t", "cluster pause"]
+    {
+        source.command(line).program(&old).run().expect_code(0);
+    }
+    assert_eq!(source.run("status --json").json()["format_level"], 2);
+    source.create(&repository);
+}
