@@ -92,11 +92,18 @@ pub enum SimBug {
     ExpireAnyRevision,
     /// A process announces its address only once, even if the members know a higher generation that its disk lacks.
     AnnounceAddressOnce,
+    /// Violates I22 (new formats reach only prepared nodes): an upgraded node encodes the cluster metadata in its
+    /// newest format, regardless of the level.
+    WriteNewFormatEarly,
+    /// Violates I22 (new formats reach only prepared nodes): a member is enabled before the next one is prepared.
+    EnableBeforeAllPrepared,
+    /// Violates I22 (new formats reach only prepared nodes): a handshake ignores the format levels.
+    SkipFormatGate,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 34] = [
+    const HARNESS_BUGS: [Self; 37] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -131,6 +138,9 @@ impl SimBug {
         Self::SkipRevisionBump,
         Self::ExpireAnyRevision,
         Self::AnnounceAddressOnce,
+        Self::WriteNewFormatEarly,
+        Self::EnableBeforeAllPrepared,
+        Self::SkipFormatGate,
     ];
 
     /// Returns all bugs that can be injected.

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::membership;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::replica_config_key;
@@ -31,6 +32,7 @@ use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
 use crate::report::SimStats;
 use crate::rng::SimRng;
+use crate::upgrades::Upgrade;
 use crate::workload::registers::attempts::RegisterRequests;
 use crate::workload::sessions::{TABLES, Workload};
 
@@ -66,6 +68,7 @@ pub(crate) struct SimCluster {
     pub(crate) nodes: Vec<SimNode>,
     /// The network address of each node. A clone has no entry.
     pub(crate) addresses: Vec<NodeAddress>,
+    pub(crate) upgrade: Upgrade,
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
     pub(crate) register_requests: RegisterRequests,
@@ -121,8 +124,10 @@ impl SimCluster {
                     view = view.with_new_layout(bad_layout);
                 }
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
-                let metadata =
-                    ClusterMetadata::new(registry, view.layout.clone()).expect("the layout contains only members");
+                view.formats = ClusterFormats::at(FormatLevel::LATEST);
+                let metadata = ClusterMetadata::new(registry, view.layout.clone())
+                    .expect("the layout contains only members")
+                    .with_formats(view.formats);
                 SimNode::new((Arc::new(view), metadata), *shards, &mut clock_rng, options.nemesis.clock_skew_ms_max)
             })
             .collect();
@@ -136,6 +141,7 @@ impl SimCluster {
             events: EventQueue::new(),
             addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
+            upgrade: Upgrade::new(seed),
             network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), seed),
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),

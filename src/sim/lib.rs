@@ -36,6 +36,7 @@
 //! | `run` | The phases of a run, and event dispatch |
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
 //! | `addresses` | Nodes that restart on other addresses, and their discovery |
+//! | `upgrades` | Nodes of two releases, rollbacks, and the enabling of a format level |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
@@ -79,6 +80,7 @@ mod run;
 pub mod scale;
 mod scenarios;
 mod trace;
+mod upgrades;
 mod workload;
 
 pub use bugs::SimBug;

@@ -16,7 +16,7 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{addresses, cloned_node, degraded, links, process, purge, recheck_script};
+use crate::{addresses, cloned_node, degraded, links, process, purge, recheck_script, upgrades};
 
 /// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -41,7 +41,10 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     // has no replica to compare with, so it would stay unverified until an operator accepts the loss.
     let near_epoch_limit = sim.nodes.iter().any(|node| node.incarnation as usize >= EPOCH_HISTORY_MAX * 3 / 4);
     if !(near_epoch_limit
-        && matches!(kind, Fault::Crash | Fault::ChangeAddress | Fault::PowerLoss | Fault::ClusterPowerLoss))
+        && matches!(
+            kind,
+            Fault::Crash | Fault::ChangeAddress | Fault::RollBack | Fault::PowerLoss | Fault::ClusterPowerLoss
+        ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
     }
@@ -127,6 +130,7 @@ pub(crate) fn inject_fault(
         Fault::ChangeLayout => admins.change_layout(sim, node_idx),
         Fault::ChangeTable => admins.change_table(sim, node_idx),
         Fault::ChangeAddress => addresses::change(sim, node_idx, duration_ns),
+        Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),
         Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
         Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
@@ -256,6 +260,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     sim.required_horizon = clocks.min().unwrap_or_default();
     sim.network.disable_faults();
     cloned_node::stop(sim, false);
+    upgrades::heal(sim);
     // Without an administrator's changes, the nodes must learn each other's addresses by themselves.
     if sim.options.has_rebalancing() || sim.options.has_table_changes() || !sim.options.has_address_changes() {
         layout_changes::converge_metadata(sim);

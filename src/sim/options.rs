@@ -323,11 +323,13 @@ pub enum Fault {
     RestoreLoop,
     /// A node restarts on another address, or swaps addresses with another node. It may forget earlier changes.
     ChangeAddress,
+    /// A node returns to the previous release while an administrator upgrades the cluster.
+    RollBack,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -359,6 +361,7 @@ impl Fault {
         Self::LosePurgeGossip,
         Self::RestoreLoop,
         Self::ChangeAddress,
+        Self::RollBack,
     ];
 }
 
@@ -463,8 +466,11 @@ impl SimOptions {
             nemesis: random_nemesis(&mut rng, seed, durability),
             bug: overrides.bug,
         };
-        // Injected bugs are detected without address changes, unless their scenario adds them.
-        options.nemesis.kinds.retain(|kind| *kind != Fault::ChangeAddress || overrides.bug.is_none());
+        // Injected bugs are detected without address changes and upgrades, unless their scenario adds them.
+        options
+            .nemesis
+            .kinds
+            .retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RollBack) || overrides.bug.is_none());
         delayed_attempts::adjust_options(&mut options);
         if nodes <= OBJECT_NODES_MAX && options.bug.is_none() && SimRng::new(seed, "purging").chance(300_000) {
             options.purge_under_load();
@@ -583,6 +589,11 @@ impl SimOptions {
     /// Returns whether nodes may restart on other addresses.
     pub(crate) fn has_address_changes(&self) -> bool {
         self.nemesis.kinds.contains(&Fault::ChangeAddress)
+    }
+
+    /// Returns whether the run starts at the previous format level.
+    pub(crate) fn has_upgrade(&self) -> bool {
+        self.nemesis.kinds.contains(&Fault::RollBack)
     }
 
     /// Returns how many replicas of a partition may lose their data at the same time. The durability guarantee allows
@@ -726,8 +737,9 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         Fault::RestoreLoop => later_rng.chance(30_000),
         Fault::ChangeLayout => changes,
         Fault::ChangeTable => tables,
-        // This residue includes no older regression seed, so those runs are unchanged.
+        // These residues include no older regression seed, so those runs are unchanged.
         Fault::ChangeAddress => seed % 11 == 2,
+        Fault::RollBack => seed % 14 == 8,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -20,7 +20,7 @@ use crate::workload::objects::{ItemResponse, ObjectWorkload};
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
-use crate::{addresses, gossip, links, nemesis, process, purge};
+use crate::{addresses, gossip, links, nemesis, process, purge, upgrades};
 
 /// The maximum duration of the simulated client workload. A run with a slow network or long process pauses can reach
 /// this limit.
@@ -65,6 +65,9 @@ impl Simulation {
     /// Runs until all phases are complete or a checker reports a violation.
     pub(crate) fn run(&mut self) {
         disk_state::check_owners(&mut self.sim);
+        if self.sim.options.has_upgrade() {
+            upgrades::start(&mut self.sim);
+        }
         (0..self.sim.options.nodes).for_each(|node_idx| process::start(&mut self.sim, node_idx));
         for session in 0..self.sim.workload.sessions.len() {
             self.sim.events.push(50 * MS, SimEvent::SessionStep { session });
@@ -165,13 +168,14 @@ impl Simulation {
                     process::start(sim, node);
                 }
             }
-            SimEvent::Metadata { from, node, metadata } => {
-                // If the path is cut, gossip spreads the metadata later.
-                if sim.network.is_connected(from, node) {
-                    layout_changes::receive_metadata(sim, node, &metadata);
-                }
+            // If the path is cut, gossip spreads the metadata later.
+            SimEvent::Metadata { from, node, .. } if !sim.network.is_connected(from, node) => {}
+            SimEvent::Metadata { from, node, metadata } if sim.options.has_upgrade() => {
+                upgrades::deliver_metadata(sim, from, node, &metadata);
             }
+            SimEvent::Metadata { node, metadata, .. } => layout_changes::receive_metadata(sim, node, &metadata),
             SimEvent::AddressTick => addresses::tick(sim),
+            SimEvent::UpgradeTick => upgrades::tick(sim),
             SimEvent::PurgeTick => purge::tick(sim),
             SimEvent::NextPhase => self.next_phase(),
         }

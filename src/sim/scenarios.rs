@@ -42,6 +42,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             (options.load.operations, options.load.response_loss, options.load.sloppy) = (100, 0, 0);
         }
         SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
+        SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
+            with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
+        }
         SimBug::IgnoreWalCorruption => with_faults(options, &[Fault::CorruptWal, Fault::Partition], Durability::Sync),
         SimBug::Purge(PurgeBug::AdmitStaleDisk) => with_purging(options, &[Fault::RestoreBackup]),
         SimBug::Purge(PurgeBug::IgnoreDisturbances) => with_purging(options, &[Fault::RestoreLoop]),

@@ -62,6 +62,8 @@ pub enum Checker {
     ///
     /// Scope: every committed proposal and every reply to a write, within the same limits.
     Consensus,
+    /// Checker 15: no node gets a format that its release cannot read, or for which it is not prepared.
+    Formats,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -104,6 +106,7 @@ impl Checker {
             Self::BlackBox => "as clients see it, no acknowledged strict write is lost or undone",
             Self::Linearizability => "as clients see it, every item of a .cas table is linearizable",
             Self::Consensus => "no proposal skips a chosen one, and a write has exactly the reported effect",
+            Self::Formats => "no node gets a format that its release cannot read, or for which it is not prepared",
         }
     }
 }

@@ -89,7 +89,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x112f_1127_695b_5d37;
+const OPTIONS_HASH: u64 = 0x607a_e897_0936_b4b5;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -200,6 +200,18 @@ fn members_find_each_other_after_address_changes() {
     for report in runs {
         assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
     }
+}
+
+#[test]
+fn i22_upgrades_and_rollbacks_cause_no_violation() {
+    let faults = Some(FaultSet::of(&[Fault::RollBack, Fault::Crash, Fault::Partition, Fault::ChangeLayout]));
+    let overrides = Overrides { nodes: Some(4), faults, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        stats.add(&report.stats);
+    }
+    assert!(stats.rollbacks > 10 && stats.formats_enabled > 10, "{stats:?}");
 }
 
 #[test]
@@ -440,6 +452,9 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 1, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),
     (SimBug::AnnounceAddressOnce, &[Checker::Detector], 0, 100),
+    (SimBug::WriteNewFormatEarly, &[Checker::Formats], 0, 60),
+    (SimBug::EnableBeforeAllPrepared, &[Checker::Formats], 0, 60),
+    (SimBug::SkipFormatGate, &[Checker::Formats], 0, 60),
     (SimBug::RepeatGossip, &[Checker::Detector], 0, 60),
     (SimBug::HideRecoveredPeers, &[Checker::Convergence, Checker::Termination], 13, 200),
     (SimBug::IgnoreWalCorruption, &[Checker::AckedWrites, Checker::Sessions, Checker::BlackBox], 12, 400),
