@@ -242,8 +242,7 @@ impl Forwarder {
             )
         {
             forward.last_failure = failure;
-            self.try_next_owner(replicator, cx, id);
-            return;
+            return self.on_owner_failed(replicator, cx, peer, id);
         }
         let lacks_receipt =
             forward.repeated && frame.kind().is_some_and(Kind::is_write_reply) && !frame.header.is_repeat();
@@ -260,6 +259,35 @@ impl Forwarder {
         cx.env_mut().reply(forward.source, Frame::new(header, body).to_bytes());
     }
 
+    /// Handles an owner that cannot serve the request by trying the next one.
+    ///
+    /// If none is left, the mere loss of this owner does not fail a request that a slower one may still answer.
+    pub(super) fn on_owner_failed(
+        &mut self,
+        replicator: &mut Replicator,
+        cx: &mut ShardContext<'_>,
+        peer: PeerIndex,
+        id: u64,
+    ) {
+        let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
+        let is_up = |owner: &PeerIndex| cx.env().peers.is_up(*owner);
+        forward.unanswered.push(forward.peer);
+        forward.unanswered.retain(|owner| *owner != peer && is_up(owner));
+        let should_wait = match &forward.last_failure {
+            Some(failure) => failure.code == FailureCode::Stopping,
+            // This node coordinates a sloppy request as a fallback instead.
+            None => forward.strictness == Strictness::Strict,
+        };
+        if should_wait
+            && !forward.candidates.iter().any(is_up)
+            && let Some(slower) = forward.unanswered.pop()
+        {
+            forward.peer = slower;
+            return;
+        }
+        self.try_next_owner(replicator, cx, id);
+    }
+
     /// Handles an owner's timeout by trying the next owner.
     ///
     /// A late reply from the slow owner is still accepted, unless this node has begun to coordinate as a fallback.
@@ -271,6 +299,7 @@ impl Forwarder {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
         let reachable = forward.candidates.iter().any(|peer| cx.env().peers.is_up(*peer));
         if reachable || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none()) {
+            forward.unanswered.push(forward.peer);
             self.try_next_owner(replicator, cx, id);
         }
     }

@@ -467,6 +467,8 @@ pub(crate) struct ForwardedRequest {
     pub(crate) peer: PeerIndex,
     /// The owner to which a read was hedged. It remains in `candidates`.
     pub(super) hedged_to: Option<PeerIndex>,
+    /// The owners that were tried before `peer`, and that have neither replied nor failed.
+    pub(super) unanswered: Vec<PeerIndex>,
     /// The owners that have not been tried yet. The next one is at the end.
     pub(crate) candidates: Vec<PeerIndex>,
     pub(crate) deadline: Instant,
@@ -562,6 +564,7 @@ impl ForwardedRequest {
             partition,
             peer,
             hedged_to: None,
+            unanswered: Vec::new(),
             candidates,
             deadline,
             strictness,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, Outcome};
-use quorate_protocol::types::{Durability, Expiry, WallTime};
-use quorate_protocol::wire::{Body, FailureCode, Frame, Header, Kind, MergeRequest, RangeRequest};
+use quorate_protocol::types::{Consistency, Durability, Expiry, WallTime};
+use quorate_protocol::wire::{Body, FailureCode, Frame, GetRequest, Header, Kind, MergeRequest, RangeRequest};
 
 use super::{ALL, Scenario, check, check_on, decision, number};
 use crate::InjectedBug;
@@ -118,6 +118,25 @@ fn unrouted_requests_go_to_the_first_owner_that_is_up() {
         }
         assert_eq!(rounds(&s, owners[first]), [0, 2 - first as u64, 1]);
         s.cluster.crash(owners[first]);
+    }
+}
+
+/// Regression test: during a rolling restart, a healthy node told its client that it was shutting down.
+#[test]
+fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
+    for (lost, is_graceful) in [(0, true), (1, true), (0, false), (1, false)] {
+        let mut s = Scenario::new(three_nodes(Durability::Os));
+        let owners = ranked_owners(&s.cluster, &s.k);
+        let body = GetRequest { address: s.k.clone(), consistency: Consistency::strict(0) }.to_body();
+        let id = s.cluster.send_with_header(owners[2], Kind::Get, body.into(), Header::as_unrouted);
+        // The first owner times out, so the second one also gets the request.
+        s.cluster.advance(Duration::from_secs(4));
+        match is_graceful {
+            true => s.cluster.nodes[owners[lost]].shard.as_mut().unwrap().start_shutdown(),
+            false => s.cluster.crash(owners[lost]),
+        }
+        s.deliver(id, &[Kind::Get, Kind::Error], &[owners[lost], owners[2]]);
+        assert_eq!(number(s.finish(id, &ALL)), Some(0));
     }
 }
 
