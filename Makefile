@@ -47,13 +47,17 @@ LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examp
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
-	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release
+	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release \
+	deps-run deps-previous
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-run: deps ## start three nodes in one process; ARGS go to `quorate dev`, such as ARGS=--ephemeral
-	@exec cargo run --release $(LOCKED) -- dev $(ARGS)
+run: deps-run ## start three nodes in one process; ARGS go to `quorate dev`, such as ARGS=--ephemeral
+	@cargo --config .cargo/run.toml build $(LOCKED)
+	# `make test` replaces debug/quorate with a slower binary.
+	install -D "$(or $(CARGO_TARGET_DIR),target)/debug/quorate" target/quorate
+	exec target/quorate dev $(ARGS)
 
 test: ## the quick tier: lints, unit tests, the simulator and quick process tests
 	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim
@@ -82,15 +86,17 @@ release: deps-release ## build the package, a tarball, the image and the Python 
 	rm -rf target/dist
 	deploy/release "$(or $(CARGO_TARGET_DIR),target)/release/quorate" target/dist
 
-deps: ## install missing compilers and compile RocksDB, once per machine
+deps: ## install missing compilers and compile the vendored RocksDB, once per machine
 	@.ci/deps build
 
-deps-compilers deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release:
+deps-compilers deps-run deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release \
+deps-previous:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
 
 clippy build-dev unit doctest process build-sim sim doc sim-system build-release: deps-test
+build-release: deps
 deny process-system: deps-system
 
 fmt:
@@ -163,9 +169,9 @@ manifests: deps-manifests ## validate the Kubernetes manifests with a real API s
 soak-sim: deps-compilers ## simulate fresh seeds until Ctrl-C; ARGS go to `quorate-sim`, such as ARGS='--minutes 30'
 	@exec cargo run --release $(LOCKED) --package quorate-sim -- --soak $(ARGS)
 
-soak-system: deps-system deps-go ## the tests that are too long for the system tier, and the quick ones in release mode
+soak-system: deps-system deps-go deps-previous ## long tests, upgrade tests, and the quick process tests in release mode
 	$(NEXTEST) $(SIM) $(ALL) --run-ignored all -E '$(LONG_SIM)'
-	$(NEXTEST) $(RELEASE) $(ALL) -E 'default() or $(LONG_PROCESS)'
+	OLD_QUORATE="$$(.ci/deps previous-path)" $(NEXTEST) $(RELEASE) $(ALL) -E 'default() or $(LONG_PROCESS)'
 
 soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites against the S3 API; ARGS select tests
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"
@@ -184,5 +190,5 @@ bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cl
 bench-moves: deps ## measure the speed of rebalancing and its effect on requests
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture rebalance_speed::
 
-clean: ## remove what was built in this checkout; the RocksDB archive stays in the cache
+clean: ## remove what was built in this checkout; RocksDB stays in the cache
 	rm -rf target .cargo/local.toml
