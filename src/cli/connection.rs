@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::future::LocalBoxFuture;
 use quorate_client::{Client, ClientOptions};
 use quorate_config::profile::PROFILE_PATH;
 use quorate_config::{PROFILE_VARIABLE, Profile};
@@ -72,10 +73,18 @@ impl Connector {
 
 /// Initializes logging and runs a command's future on a single-threaded runtime.
 pub(super) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let mut result = None;
+    run_to_completion(Box::pin(async { result = Some(work.await) }))?;
+    result.expect("the future has completed")
+}
+
+/// The part of [`block_on`] that is not generic, so that the scheduler is not compiled again for each command.
+fn run_to_completion(work: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
     let filter = EnvFilter::builder().with_env_var(LOG_VARIABLE).with_default_directive(tracing::Level::ERROR.into());
     let log = tracing_subscriber::fmt().with_env_filter(filter.from_env_lossy()).with_writer(std::io::stderr);
     // Keep the existing subscriber if one is already installed.
     log.try_init().unwrap_or_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.context("cannot start the async runtime")?.block_on(work)
+    runtime.context("cannot start the async runtime")?.block_on(work);
+    Ok(())
 }
