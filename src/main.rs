@@ -4,9 +4,6 @@ mod cli;
 
 use std::process::ExitCode;
 
-/// The commit that this binary was built from (see `build.rs`).
-const COMMIT: &str = env!("QUORATE_COMMIT");
-
 // Cargo unifies features across the packages of one build, so building this binary together with the simulator would
 // compile the injected bugs into it.
 const _: () = assert!(

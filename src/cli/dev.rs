@@ -12,6 +12,7 @@ use quorate_server::node::dev;
 use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 
 use super::access::AccessKeyArgs;
+use super::build_info::{self, BUILD, USE_RELEASE_BUILD};
 use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
 
@@ -116,7 +117,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         durability,
         purge_after,
         s3_key: args.s3_key.read()?,
-        commit: crate::COMMIT,
+        build: BUILD,
     };
     print(&format!("starting a cluster in {} ...\n", dir.display()));
     if !listen.is_loopback() {
@@ -222,6 +223,9 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
     let program = std::env::args().next().unwrap_or_else(|| "quorate".to_owned());
     let http = cluster.http.first().map(ToString::to_string).unwrap_or_default();
     line(format!("\n  console http://{http}/console"));
+    if build_info::is_debug(BUILD.version) {
+        line(format!("\n  this is not the optimized build; {USE_RELEASE_BUILD}"));
+    }
     line("\n  try these in another terminal:\n".to_owned());
     line(format!("    {program}{profile} put greeting 'hello, world'"));
     line(format!("    {program}{profile} get greeting"));

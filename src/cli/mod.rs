@@ -30,6 +30,7 @@ mod access;
 mod audit;
 mod backup;
 mod bench;
+mod build_info;
 mod cert;
 mod cluster;
 mod compact;

@@ -43,8 +43,14 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     quorate_storage::set_private_umask();
     let reloads = config_reloader(args.config.clone(), config.clone(), log);
     let (accept_loss, phases) = (args.accept_loss, PhaseReporter::default());
-    let options =
-        NodeOptions { config, open_http: false, accept_loss, phase_reporter: phases, nodes: 1, commit: crate::COMMIT };
+    let options = NodeOptions {
+        config,
+        open_http: false,
+        accept_loss,
+        phase_reporter: phases,
+        nodes: 1,
+        build: super::build_info::BUILD,
+    };
     let ready = |node: &Node| {
         let state =
             if node.is_member() { "member" } else { "waiting for `quorate cluster create` or `cluster change --add`" };

@@ -40,3 +40,12 @@ mod readiness;
 mod shard;
 mod state;
 mod systemd;
+
+/// The identity of a binary, for the node's status and the metric `quorate_build_info`.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BuildInfo {
+    /// The release number, followed by `+debug` unless this is the optimized build.
+    pub version: &'static str,
+    /// The commit that the binary was built from.
+    pub commit: &'static str,
+}

@@ -23,6 +23,7 @@ use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::oneshot;
 
+use crate::BuildInfo;
 use crate::access::AccessControl;
 use crate::audit::AuditLog;
 use crate::backups::BackupCache;
@@ -67,8 +68,7 @@ const PUBLIC_SETTINGS: &[&str] = &[
 /// The state that all threads of a node share.
 #[derive(Debug)]
 pub(crate) struct NodeShared {
-    /// The commit that the binary was built from.
-    pub(crate) commit: &'static str,
+    pub(crate) build: BuildInfo,
     pub(crate) config: ServerConfig,
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
@@ -135,12 +135,12 @@ impl NodeShared {
         (node, cluster): (NodeId, ClusterId),
         (generation, disk, disk_epoch): (BootGeneration, DiskId, u64),
         clock: Clock,
-        commit: &'static str,
+        build: BuildInfo,
     ) -> Self {
         let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
         Self {
-            commit,
+            build,
             config,
             node,
             cluster,
@@ -384,7 +384,7 @@ impl NodeShared {
         NodeStatus {
             node: self.node,
             name: self.config.name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: self.build.version.to_owned(),
             cluster: view.as_ref().map(|view| view.cluster),
             layout: view.as_ref().map(|view| view.layout.id()),
             role: if view.is_some() { "member" } else { "waiting" }.to_owned(),

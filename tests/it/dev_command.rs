@@ -168,6 +168,20 @@ fn client_example_merges_siblings_on_a_dev_cluster() {
 }
 
 #[test]
+fn banner_and_benchmark_warn_exactly_if_the_build_is_not_optimized() {
+    let mut dev = DevProcess::new(&["--nodes", "1", "--durability", "os"]);
+    let banner = dev.start();
+    let warning = "not the optimized build; for load tests, run `make build`";
+    assert_eq!(banner.contains(warning), cfg!(debug_assertions), "{banner}");
+
+    let program = crate::support::process::PROGRAM;
+    let output = dev.run(&format!("{program} bench run --keys 10 --rate 10 --warmup 0s --duration 1s 2>&1")).text();
+    let warning = format!("this command and the cluster are {warning}");
+    assert_eq!(output.contains(&warning), cfg!(debug_assertions), "{output}");
+    dev.stop();
+}
+
+#[test]
 fn start_cleans_up_a_node_that_left_just_before_the_process_was_killed() {
     let mut dev = DevProcess::new(&["--nodes", "2", "--durability", "os"]);
     dev.start();

@@ -18,7 +18,7 @@ use super::super::exit_code::{CommandOutcome, UsageError};
 use super::super::output;
 use super::super::output::{TextStyle, paint};
 use super::table::grid;
-use super::target::{connect, start, until_interrupted};
+use super::target::{connect, query_cluster, start, until_interrupted};
 
 /// Compare two reports or two builds and show significant differences.
 ///
@@ -124,6 +124,9 @@ impl CompareArgs {
         };
         let (mut before, mut after) = (start(&options(&self.before)).await?, start(&options(&self.after)).await?);
         let clients = [connect(&before, REQUEST_TIMEOUT).await?, connect(&after, REQUEST_TIMEOUT).await?];
+        for client in &clients {
+            query_cluster(client).await;
+        }
         let servers = [before.monitored_processes(), after.monitored_processes()];
         let mut pairs = Vec::new();
         for config in &configs {

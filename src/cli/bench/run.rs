@@ -5,6 +5,7 @@ use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::RunSettings;
 
+use super::super::build_info::BUILD;
 use super::super::connection::Connector;
 use super::super::exit_code::CommandOutcome;
 use super::load::LoadArgs;
@@ -63,7 +64,7 @@ pub(super) fn run(args: &RunArgs, connector: &Connector) -> anyhow::Result<Comma
             args.run_repetitions(target, &settings).await
         })?
     };
-    let report = Report::new(cluster, runs, crate::COMMIT);
+    let report = Report::new(cluster, runs, BUILD.commit);
     args.output.publish(&report, table::render)
 }
 

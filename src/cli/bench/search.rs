@@ -8,6 +8,7 @@ use quorate_bench::report::{ClusterInfo, Report, RunReport};
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::{Pacing, RunSettings};
 
+use super::super::build_info::BUILD;
 use super::super::connection::Connector;
 use super::super::exit_code::{CommandOutcome, UsageError};
 use super::super::output;
@@ -68,7 +69,7 @@ pub(super) fn run(args: &SearchArgs, connector: &Connector) -> anyhow::Result<Co
         settings.timeout = connector.options(args.load.timeout)?.timeouts.request;
         with_running_cluster(connector, args.load.timeout, async |target| args.search(target, &settings).await)?
     };
-    let report = Report::new(cluster, runs, crate::COMMIT);
+    let report = Report::new(cluster, runs, BUILD.commit);
     let bound = humantime::format_duration(args.p99);
     args.output.publish(&report, |report| {
         let found = match best {

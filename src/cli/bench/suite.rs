@@ -9,6 +9,7 @@ use quorate_bench::run::{Preparation, prepare, run as load};
 use quorate_bench::settings::RunSettings;
 use quorate_bench::suite::Suite;
 
+use super::super::build_info::BUILD;
 use super::super::exit_code::CommandOutcome;
 use super::super::output;
 use super::progress::ProgressDisplay;
@@ -61,7 +62,7 @@ pub(super) fn run(args: &SuiteArgs) -> anyhow::Result<CommandOutcome> {
     let Some(mut cluster) = cluster else { return Ok(CommandOutcome::Failed) };
     cluster.durability.sort();
     cluster.durability.dedup();
-    let report = Report::new(cluster, runs, crate::COMMIT);
+    let report = Report::new(cluster, runs, BUILD.commit);
     let (json, html) = (args.out_dir.join("report.json"), args.out_dir.join("report.html"));
     report_output::write(&report, Some(&json), Some(&html))?;
     output::print(table::render_suite(&report).as_bytes())?;

@@ -3,6 +3,7 @@
 //! A local cluster is removed when the command finishes, fails, or receives SIGINT, SIGTERM or SIGHUP.
 
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -17,6 +18,7 @@ use quorate_bench::settings::RunSettings;
 use quorate_client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::super::build_info::{self, BUILD};
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::UsageError;
 use super::super::output;
@@ -97,7 +99,7 @@ pub(super) fn with_running_cluster<T>(
 ) -> anyhow::Result<T> {
     let worker_command = build_worker_command(connector, timeout)?;
     connector.with_client(timeout, async |client| {
-        let cluster = ClusterInfo::query(client).await;
+        let cluster = query_cluster(client).await;
         let LocalServers { monitored, warnings } = LocalServers::discover(&client.view().roster);
         work(&BenchTarget { client, cluster, monitored, warnings, worker_command }).await
     })
@@ -141,8 +143,18 @@ pub(super) async fn local_target<'a>(
     timeout: Duration,
 ) -> anyhow::Result<BenchTarget<'a>> {
     let worker_command = build_worker_command(&Connector::new(Some(local.profile())), Some(timeout))?;
-    let cluster = ClusterInfo::query(client).await;
+    let cluster = query_cluster(client).await;
     Ok(BenchTarget { client, cluster, monitored: local.monitored_processes(), warnings: Vec::new(), worker_command })
+}
+
+/// Returns the cluster's size and settings. Warns, once per command, if a debug build distorts the measurement.
+pub(super) async fn query_cluster(client: &Client) -> ClusterInfo {
+    static WARNED: Once = Once::new();
+    let cluster = ClusterInfo::query(client).await;
+    if let Some(warning) = build_info::benchmark_warning(BUILD.version, &cluster.versions) {
+        WARNED.call_once(|| output::print_stderr(&warning));
+    }
+    cluster
 }
 
 /// Returns the command line that starts an additional load generator process.

@@ -8,6 +8,7 @@ use quorate_bench::report::Report;
 use quorate_bench::run::Preparation;
 use quorate_bench::settings::RunSettings;
 
+use super::super::build_info::BUILD;
 use super::super::connection::block_on;
 use super::super::exit_code::{CommandOutcome, UsageError};
 use super::load::LoadArgs;
@@ -90,7 +91,7 @@ impl TimelineArgs {
         let (_local, events) = injector.finish()?;
         let mut run = run?;
         run.events = events;
-        Ok(Report::new(cluster, vec![run], crate::COMMIT))
+        Ok(Report::new(cluster, vec![run], BUILD.commit))
     }
 }
 

@@ -116,7 +116,7 @@ impl NodeMonitor {
         let names = view.iter().flat_map(|view| view.nodes().iter().map(|node| view.roster.name_of(*node)));
         NodeStats {
             status: self.status(),
-            commit: self.shared.commit,
+            commit: self.shared.build.commit,
             shards: reports.map(|report| report.stats(now)).collect(),
             node_names: names.collect(),
             layout_loaded: u64::from(view.is_some()),

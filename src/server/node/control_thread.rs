@@ -22,6 +22,7 @@ use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, Tran
 use tokio::sync::{mpsc, oneshot};
 
 use super::access_policy::PolicyFetches;
+use crate::BuildInfo;
 use crate::api::thread::HttpThread;
 use crate::audit::{self, Action, AuditOutcome};
 use crate::clock::Clock;
@@ -57,8 +58,8 @@ pub struct NodeOptions {
     pub phase_reporter: PhaseReporter,
     /// The number of nodes in this process, which share its file descriptor limit.
     pub nodes: u16,
-    /// The commit that the binary was built from, for the metric `quorate_build_info`.
-    pub commit: &'static str,
+    /// The version and commit of the binary.
+    pub build: BuildInfo,
 }
 
 /// The name of the record that stores the secret for QUIC stateless resets.
@@ -99,7 +100,7 @@ impl ControlPlane {
         fd_limits: FdLimits,
         commands: mpsc::Sender<ControlCommand>,
     ) -> Result<Self, NodeError> {
-        let NodeOptions { config, open_http, accept_loss, phase_reporter, nodes: _, commit } = options;
+        let NodeOptions { config, open_http, accept_loss, phase_reporter, nodes: _, build } = options;
         phase_reporter.enter(NodePhase::ReadingCertificates);
         let files = config.tls.clone();
         let (reloader, credentials) = CertReloader::load(files.clone(), CertTime::now())?;
@@ -138,7 +139,7 @@ impl ControlPlane {
             ),
         };
         let process = (boot.generation, boot.disk, disk_epoch);
-        let mut shared = NodeShared::new(config, (node, cluster), process, clock, commit);
+        let mut shared = NodeShared::new(config, (node, cluster), process, clock, build);
         shared.storage_stats = store.stats();
         shared.compaction = store.compaction();
         let shared = Arc::new(shared);

@@ -30,6 +30,7 @@ use quorate_protocol::wire::{ClusterSpec, Failure};
 
 use super::startup_phase::PhaseReporter;
 use super::{Node, NodeError, NodeOptions};
+use crate::BuildInfo;
 use crate::clock::Clock;
 use crate::cluster::rpc::uninitialized;
 
@@ -69,8 +70,8 @@ pub struct DevOptions {
     pub purge_after: Duration,
     /// The S3 access key to add, instead of a random one.
     pub s3_key: Option<AccessKey>,
-    /// The commit that the binary was built from, for the metric `quorate_build_info`.
-    pub commit: &'static str,
+    /// The version and commit of the binary.
+    pub build: BuildInfo,
 }
 
 /// The addresses and credentials for connecting to a running development cluster.
@@ -214,7 +215,7 @@ impl DevRunner<'_> {
                 accept_loss: false,
                 phase_reporter: PhaseReporter::default(),
                 nodes,
-                commit: self.options.commit,
+                build: self.options.build,
             };
             match Node::start(options) {
                 Ok(node) => drop(self.nodes.insert(number, node)),

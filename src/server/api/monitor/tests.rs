@@ -32,7 +32,7 @@ fn monitor(shards: u16) -> NodeMonitor {
     let credentials = Credentials::from_leaf(&ca, &leaf, CertTime::now()).unwrap();
     let credentials = ReloadableCredentials::new(credentials);
     let boot = (BootGeneration::new(1), DiskId::new(1), 1);
-    let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), "test");
+    let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), crate::BuildInfo::default());
     let shared = Arc::new(shared);
     NodeMonitor::new(shared.clone(), S3Shared::new(shared, None), Arc::default(), credentials)
 }
