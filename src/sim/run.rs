@@ -15,8 +15,9 @@ use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::options::SimOptions;
 use crate::report::SimStats;
+use crate::workload::item_store::ItemResponse;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
-use crate::workload::objects::{ItemResponse, ObjectWorkload};
+use crate::workload::objects::ObjectWorkload;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
@@ -155,10 +156,10 @@ impl Simulation {
                 self.deliver(result);
             }
             SimEvent::Response { operation, attempt, bytes } => {
-                responses::handle_response(sim, &self.object_workload, operation, attempt, &bytes);
+                responses::handle_response(sim, operation, attempt, &bytes);
             }
             SimEvent::Timeout { operation, attempt } => {
-                responses::handle_timeout(sim, &self.object_workload, operation, attempt);
+                responses::handle_timeout(sim, operation, attempt);
             }
             SimEvent::InjectFault => nemesis::inject_random_fault(sim, &mut self.admins),
             SimEvent::Stutter { node, period, until } => nemesis::stutter(sim, node, period, until),
@@ -188,7 +189,7 @@ impl Simulation {
                 self.register_workload.handle_response(&mut self.sim, client, response);
             }
             Some((Sender::Session(session), response)) => {
-                self.object_workload.deliver_response(session, || response);
+                self.sim.workload.deliver_response(session, response);
                 requests::schedule_next_step(&mut self.sim, session);
             }
             None => {}

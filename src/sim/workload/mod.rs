@@ -7,9 +7,11 @@
 //! | `responses` | Checking of responses, handling of timeouts, and retries of failed writes |
 //! | `range` | Range reads and partition listings, and checks of their pages |
 //! | `registers` | Clients of a linearizable table, and their histories |
+//! | `item_store` | The `ItemStore` on which the production code of the data models runs |
 //! | `objects` | Object operations and garbage collection, using the production code |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
+pub(crate) mod item_store;
 pub(crate) mod layout_changes;
 pub(crate) mod objects;
 pub(crate) mod range;

@@ -13,34 +13,25 @@
 //!
 //! Simulated nodes do not accept values as large as a full chunk, so every object has a single small chunk.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{TryStreamExt as _, stream};
-use quorate_model::item_store::{Attempt, ItemStore};
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
     BucketName, Expiration, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels, ObjectName,
     ObjectStore, PartSelection, first_manifest_address,
 };
-use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant, WallTime};
-use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{
-    Failure, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, UpdateReply,
-    UpdateRequest,
-};
+use quorate_protocol::wire::RangeRequest;
 
-use super::registers::attempts::{self, RegisterRequest};
-use super::requests;
-use super::sessions::{OperationKind, SessionKind};
+use super::item_store::{ItemRequest, RequestFailed, SimItemStore, item_index};
+use super::sessions::SessionKind;
 use crate::bugs::SimBug;
 use crate::checkers::registers::is_within_tolerance;
 use crate::checkers::violation::Checker;
@@ -77,52 +68,9 @@ const PAUSE_US_MAX: u64 = 300_000;
 /// because another checker tests that items are readable.
 const AUDIT_ATTEMPTS_MAX: usize = 5;
 
-/// The error for a simulated request that failed or timed out.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("the simulated request failed or timed out")]
-pub(crate) struct RequestFailed;
-
-/// The simulated cluster's response to a request from the object store or a register client.
-#[derive(Debug)]
-pub(crate) enum ItemResponse {
-    Get(GetReply),
-    Put(PutReply),
-    Range(RangeReply),
-    Scan(ScanReply),
-    Update(Result<UpdateReply, WriteError<RequestFailed>>),
-    Failed,
-}
-
-/// A request from the object store to the simulated cluster.
-#[derive(Debug)]
-enum ItemRequest {
-    Get(GetRequest),
-    Put(PutRequest),
-    Range(RangeRequest),
-    Update(UpdateRequest, Attempt),
-}
-
-/// An [`ItemStore`] that queues its requests for the simulated cluster, so that async code can run in the simulator.
-#[derive(Debug, Clone)]
-struct SimItemStore(Arc<Mutex<RequestQueue>>, Arc<RegisterSession>);
-
-/// The requests and responses in transit between the async object store code and the simulated cluster.
-#[derive(Debug)]
-struct RequestQueue {
-    /// The requests that have not been sent yet, with their IDs.
-    waiting: VecDeque<(u64, ItemRequest)>,
-    /// The ID of the request that is awaiting its response.
-    in_flight: Option<u64>,
-    responses: BTreeMap<u64, ItemResponse>,
-    wakers: BTreeMap<u64, Waker>,
-    last_id: u64,
-    wall_time: WallTime,
-    rng: SimRng,
-    replicas: u8,
-    /// Whether to inject [`SimBug::SkipRevisionBump`].
-    skips_revision_bump: bool,
-    /// Whether to inject [`SimBug::ExpireAnyRevision`].
-    expires_any_revision: bool,
+/// The observations of an object task that the workload checks.
+#[derive(Debug, Default)]
+pub(super) struct ObjectFindings {
     /// An object that the task wrote, and that a lifecycle rule then deleted although it did not match.
     wrongly_expired: Option<ObjectName>,
     /// The ETag that the task's conditional write has matched, once that write is acknowledged.
@@ -134,121 +82,6 @@ struct RequestQueue {
 impl SimItemStore {
     fn objects(&self) -> ObjectStore<Self> {
         ObjectStore::with_grace_periods(self.clone(), GC_GRACE_PERIODS)
-    }
-
-    fn queue(&self) -> MutexGuard<'_, RequestQueue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn request(&self, request: ItemRequest) -> ItemResponse {
-        let id = {
-            let mut queue = self.queue();
-            queue.last_id += 1;
-            let id = queue.last_id;
-            queue.waiting.push_back((id, request));
-            id
-        };
-        std::future::poll_fn(|context| {
-            let mut queue = self.queue();
-            if let Some(response) = queue.responses.remove(&id) {
-                return Poll::Ready(response);
-            }
-            queue.wakers.insert(id, context.waker().clone());
-            Poll::Pending
-        })
-        .await
-    }
-
-    fn complete(&self, response: ItemResponse) {
-        let mut queue = self.queue();
-        let Some(id) = queue.in_flight.take() else { return };
-        queue.responses.insert(id, response);
-        if let Some(waker) = queue.wakers.remove(&id) {
-            waker.wake();
-        }
-    }
-}
-
-impl ItemStore for SimItemStore {
-    type Error = RequestFailed;
-
-    async fn get(&self, mut request: GetRequest) -> Result<GetReply, RequestFailed> {
-        // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
-        let majority = self.replicas() / 2 + 1;
-        request.consistency.required = request.consistency.required.max(majority);
-        match self.request(ItemRequest::Get(request)).await {
-            ItemResponse::Get(reply) => Ok(reply),
-            _ => Err(RequestFailed),
-        }
-    }
-
-    async fn put(&self, request: PutRequest) -> Result<PutReply, RequestFailed> {
-        match self.request(ItemRequest::Put(request)).await {
-            ItemResponse::Put(reply) => Ok(reply),
-            _ => Err(RequestFailed),
-        }
-    }
-
-    async fn range(&self, request: RangeRequest) -> Result<RangeReply, RequestFailed> {
-        match self.request(ItemRequest::Range(request)).await {
-            ItemResponse::Range(page) => Ok(page),
-            _ => Err(RequestFailed),
-        }
-    }
-
-    fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
-        unreachable!("the object store cannot decode its own record at {address:?}: {error}");
-    }
-
-    fn replicas(&self) -> u8 {
-        self.queue().replicas
-    }
-
-    fn now(&self) -> WallTime {
-        self.queue().wall_time
-    }
-
-    fn instant(&self) -> Instant {
-        unreachable!("the object store uses only the wall clock")
-    }
-
-    async fn sleep(&self, _: Duration) {
-        unreachable!("the object store uses only the wall clock")
-    }
-
-    fn random_id(&self) -> u128 {
-        let mut queue = self.queue();
-        u128::from(queue.rng.next_u64()) << 64 | u128::from(queue.rng.next_u64())
-    }
-}
-
-impl RegisterStore for SimItemStore {
-    async fn send_update(
-        &self,
-        request: &UpdateRequest,
-        attempt: Attempt,
-    ) -> Result<UpdateReply, WriteError<RequestFailed>> {
-        let mut request = request.clone();
-        if self.queue().skips_revision_bump && is_manifest(&request.address) {
-            // No item has this revision, so the write only reads the manifest.
-            request.condition = Condition::Revision(Revision::new(u64::MAX));
-        }
-        let is_expiration = request.change == Change::Delete && request.address.sort().starts_with(EXPIRING.as_bytes());
-        if self.queue().expires_any_revision && is_expiration {
-            request.condition = Condition::Present;
-        }
-        match self.request(ItemRequest::Update(request, attempt)).await {
-            ItemResponse::Update(result) => result,
-            other => unreachable!("an update was answered with {other:?}"),
-        }
-    }
-
-    fn session(&self) -> &RegisterSession {
-        &self.1
-    }
-
-    fn local_error(_: Failure) -> RequestFailed {
-        RequestFailed
     }
 }
 
@@ -315,7 +148,7 @@ impl ObjectWorkload {
         }
         let mut session_state = match self.sessions.remove(&session_idx) {
             Some(session_state) => session_state,
-            None => self.new_session(sim, session_idx),
+            None => self.new_session(sim),
         };
         if session_state.task.is_none() {
             if sim.phase != RunPhase::Load || !is_object_load_active(sim) {
@@ -324,16 +157,18 @@ impl ObjectWorkload {
             session_state.task = Some(self.choose_task(sim, session_idx, &session_state.store));
             session_state.requests_left = if self.rng.chance(200_000) { self.rng.between(1, 12) } else { u64::MAX };
         }
-        session_state.store.queue().wall_time = WallTime::from_millis(sim.wall_clock());
+        session_state.store.set_time(Instant::from_nanos(sim.now), WallTime::from_millis(sim.wall_clock()));
         let Some(task) = session_state.task.as_mut() else { return };
         let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(result) = polled {
             self.check_matched_etag(sim, &session_state.store);
-            if let Some(name) = session_state.store.queue().wrongly_expired.take().filter(|_| is_within_tolerance(sim))
+            if let Some(name) =
+                session_state.store.state().findings.wrongly_expired.take().filter(|_| is_within_tolerance(sim))
             {
                 sim.report_violation(Checker::AckedWrites, format!("a lifecycle rule deleted the new object {name}"));
             }
-            (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
+            session_state.task = None;
+            session_state.store = self.new_session(sim).store;
             match result {
                 Ok(chunks) => sim.stats.gc_chunks += chunks,
                 Err(message) => {
@@ -345,31 +180,32 @@ impl ObjectWorkload {
             self.sessions.insert(session_idx, session_state);
             return;
         }
-        let next = session_state.store.queue().waiting.pop_front();
-        let (id, request) = next.expect("a pending object task has a queued request");
+        let next = session_state.store.state().waiting.pop_front();
+        let (id, mut request) = next.expect("a pending object task has a queued request");
         let writes_manifest = matches!(&request, ItemRequest::Update(update, _) if is_manifest(&update.address));
         if writes_manifest && self.rng.chance(STALL_CHANCE) {
-            session_state.store.queue().waiting.push_front((id, request));
+            session_state.store.state().waiting.push_front((id, request));
             session_state.stalled_until = sim.now + self.rng.between(1, STALL_MS_MAX) * MS;
             sim.events.push(session_state.stalled_until, SimEvent::SessionStep { session: session_idx });
             self.sessions.insert(session_idx, session_state);
             return;
         }
-        session_state.store.queue().in_flight = Some(id);
         if let ItemRequest::Get(get) = &request {
-            let item = object_item(sim, &get.address);
-            session_state.store.queue().read_destroyed_item |= sim.oracle.items[item].destroyed;
+            let item = item_index(sim, &get.address);
+            session_state.store.state().findings.read_destroyed_item |= sim.oracle.items[item].destroyed;
         }
+        adjust_request(sim, sim.workload.sessions[session_idx].kind, &mut request);
+        session_state.store.send(sim, session_idx, id, request);
         session_state.requests_left -= 1;
         if session_state.requests_left == 0 {
-            (session_state.task, session_state.store) = (None, self.new_session(sim, session_idx).store);
+            session_state.task = None;
+            session_state.store = self.new_session(sim).store;
         }
         self.sessions.insert(session_idx, session_state);
-        send_request(sim, session_idx, request);
     }
 
     fn check_matched_etag(&mut self, sim: &mut SimCluster, store: &SimItemStore) {
-        let Some(etag) = store.queue().matched_etag.take() else { return };
+        let Some(etag) = store.state().findings.matched_etag.take() else { return };
         if let Some(etag) = self.matched_etags.replace(etag)
             && is_within_tolerance(sim)
         {
@@ -377,38 +213,9 @@ impl ObjectWorkload {
         }
     }
 
-    /// Passes a response to a simulated client's running object store task. Does nothing if the client does not use
-    /// objects.
-    pub(crate) fn deliver_response(&self, session: usize, response: impl FnOnce() -> ItemResponse) {
-        if let Some(session_state) = self.sessions.get(&session) {
-            session_state.store.complete(response());
-        }
-    }
-
-    fn new_session(&mut self, sim: &SimCluster, session_idx: usize) -> ObjectSession {
-        let session_kind = sim.workload.sessions[session_idx].kind;
-        let queue = RequestQueue {
-            waiting: VecDeque::new(),
-            in_flight: None,
-            responses: BTreeMap::new(),
-            wakers: BTreeMap::new(),
-            last_id: 0,
-            wall_time: WallTime::default(),
-            rng: SimRng::new(self.rng.next_u64(), "names"),
-            replicas: sim.options.n,
-            matched_etag: None,
-            expires_any_revision: sim.options.bug == Some(SimBug::ExpireAnyRevision),
-            wrongly_expired: None,
-            skips_revision_bump: session_kind == SessionKind::ObjectGc
-                && sim.options.bug == Some(SimBug::SkipRevisionBump),
-            read_destroyed_item: false,
-        };
-        ObjectSession {
-            store: SimItemStore(Arc::new(Mutex::new(queue)), Arc::default()),
-            task: None,
-            stalled_until: 0,
-            requests_left: u64::MAX,
-        }
+    fn new_session(&mut self, sim: &SimCluster) -> ObjectSession {
+        let store = SimItemStore::new(self.rng.next_u64(), sim.options.n);
+        ObjectSession { store, task: None, stalled_until: 0, requests_left: u64::MAX }
     }
 
     fn choose_task(&mut self, sim: &SimCluster, session_idx: usize, store: &SimItemStore) -> ObjectTask {
@@ -436,7 +243,7 @@ impl ObjectWorkload {
             return;
         }
         let session_idx = sim.workload.add_object_auditor();
-        let mut session_state = self.new_session(sim, session_idx);
+        let mut session_state = self.new_session(sim);
         session_state.task = Some(Box::pin(audit_objects(session_state.store.clone())));
         self.sessions.insert(session_idx, session_state);
         sim.events.push(sim.now + 1, SimEvent::SessionStep { session: session_idx });
@@ -453,35 +260,29 @@ pub(crate) fn is_object_load_active(sim: &SimCluster) -> bool {
     sim.options.load.object_clients > 0 && sim.now < OBJECT_LOAD_NS
 }
 
-fn send_request(sim: &mut SimCluster, session_idx: usize, request: ItemRequest) {
-    let mut send = |request| attempts::send_for_session(sim, session_idx, request);
-    let op_kind = match request {
-        ItemRequest::Update(update, attempt) => return send(RegisterRequest::Update(update, attempt)),
-        ItemRequest::Get(get) if get.address.table().is_linearizable() => {
-            return send(RegisterRequest::Get(get.address));
+/// Gives a request the quorum that the oracle can validate, and injects the bugs of the object store.
+fn adjust_request(sim: &SimCluster, session_kind: SessionKind, request: &mut ItemRequest) {
+    match request {
+        // One copy of a chunk is enough for a reader, but the oracle can only validate majority reads.
+        ItemRequest::Get(get) => get.consistency.required = get.consistency.required.max(sim.options.n / 2 + 1),
+        ItemRequest::Range(range) if !range.first.table().is_linearizable() => {
+            let RangeRequest { first, until, limit, .. } = range.clone();
+            *range = RangeRequest { until, limit, ..RangeRequest::from(first) };
         }
-        ItemRequest::Range(range) if range.first.table().is_linearizable() => {
-            return send(RegisterRequest::Range(range));
-        }
-        ItemRequest::Get(GetRequest { address, consistency }) => {
-            OperationKind::Get { item: object_item(sim, &address), r: consistency.required }
-        }
-        ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
-            let item = object_item(sim, &address);
-            // The checkers need the expiry time in advance, so the simulated client resolves the TTL of a read lease.
-            let expires_at = expires_at.resolve(WallTime::from_millis(sim.wall_clock()));
-            requests::new_write(sim, item, mode, write_id, token, value, expires_at)
-        }
-        ItemRequest::Range(RangeRequest { first, until, limit, .. }) => {
-            requests::new_range(sim, RangeRequest { until, limit, ..RangeRequest::from(first) })
-        }
-    };
-    let node = requests::choose_node(sim, session_idx);
-    requests::start_operation(sim, session_idx, op_kind, node);
-}
-
-fn object_item(sim: &mut SimCluster, address: &Address) -> usize {
-    sim.oracle.get_or_insert_item(address, &sim.nodes[0].view.layout, ConflictPolicy::Siblings)
+        ItemRequest::Update(update, _) => match sim.options.bug {
+            // No item has this revision, so the write only reads the manifest.
+            Some(SimBug::SkipRevisionBump) if session_kind == SessionKind::ObjectGc && is_manifest(&update.address) => {
+                update.condition = Condition::Revision(Revision::new(u64::MAX));
+            }
+            Some(SimBug::ExpireAnyRevision)
+                if update.change == Change::Delete && update.address.sort().starts_with(EXPIRING.as_bytes()) =>
+            {
+                update.condition = Condition::Present;
+            }
+            _ => {}
+        },
+        _ => {}
+    }
 }
 
 fn bucket() -> BucketName {
@@ -541,7 +342,7 @@ async fn put(
     let etag = || Ok(content_id.to_string());
     store.objects().put((&bucket(), name), &condition, ObjectLabels::default(), content(content_id), etag).await?;
     if let ObjectCondition::ETag(etag) = condition {
-        store.queue().matched_etag = Some(etag);
+        store.state().findings.matched_etag = Some(etag);
     }
     Ok(())
 }
@@ -565,7 +366,7 @@ async fn put_during_expiration(store: &SimItemStore, content_id: u64) -> Result<
     let (expired, replaced) = join(objects.lifecycle_step(&bucket, &mut LifecycleCursor::default()), put("new")).await;
     replaced?;
     if !objects.delete(&bucket, &name, &ObjectCondition::None).await? {
-        store.queue().wrongly_expired = Some(name);
+        store.state().findings.wrongly_expired = Some(name);
     }
     expired.map(drop)
 }
@@ -597,9 +398,9 @@ fn content(content_id: u64) -> impl futures_util::Stream<Item = io::Result<Bytes
 
 /// Reads an object. The inner result is a violation message if the content does not match the ETag.
 async fn read(store: &SimItemStore, name: u64) -> Result<Result<(), String>, ObjectError<RequestFailed>> {
-    store.queue().read_destroyed_item = false;
+    store.state().findings.read_destroyed_item = false;
     match read_and_verify(&store.objects(), name).await {
-        Err(ObjectError::Incomplete { .. }) if store.queue().read_destroyed_item => Ok(Ok(())),
+        Err(ObjectError::Incomplete { .. }) if store.state().findings.read_destroyed_item => Ok(Ok(())),
         result => result,
     }
 }

@@ -10,7 +10,7 @@ use quorate_protocol::types::Grouping;
 use quorate_protocol::version::{ConflictPolicy, Dot, VersionVector};
 use quorate_protocol::wire::{RangeReply, RangeRequest, ScanReply};
 
-use super::objects::{ItemResponse, ObjectWorkload};
+use super::item_store::ItemResponse;
 use super::requests;
 use super::sessions::{ExpectedItem, LWW_TABLE, OperationKind, TABLES};
 use crate::checkers::history::ClockRange;
@@ -20,7 +20,7 @@ use crate::cluster::SimCluster;
 
 /// Checks the order, items and completeness of the reply to a range read, then schedules the simulated client's next
 /// operation.
-pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: RangeReply) {
+pub(crate) fn handle_range_reply(sim: &mut SimCluster, id: u64, reply: RangeReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Range { request, expected } = operation.kind else { return };
     let RangeRequest { first, reverse, grouping, .. } = request;
@@ -62,7 +62,7 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, object_workload: &ObjectW
         }
     }
     sim.stats.ranges += 1;
-    object_workload.deliver_response(operation.session, || ItemResponse::Range(reply));
+    sim.workload.deliver_response(operation.session, ItemResponse::Range(reply));
     requests::schedule_next_step(sim, operation.session);
 }
 

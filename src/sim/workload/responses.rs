@@ -7,7 +7,7 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control};
 
-use super::objects::{ItemResponse, ObjectWorkload};
+use super::item_store::{ItemResponse, RequestFailed};
 use super::sessions::{Operation, OperationKind, SessionKind};
 use super::{range, requests};
 use crate::checkers::black_box;
@@ -22,13 +22,7 @@ use crate::network::parse_frame;
 const AUDIT_ATTEMPTS_MAX: u32 = 5;
 
 /// Checks and handles a response that has reached a client. Responses to earlier attempts are ignored.
-pub(crate) fn handle_response(
-    sim: &mut SimCluster,
-    object_workload: &ObjectWorkload,
-    id: u64,
-    attempt: u32,
-    bytes: &Bytes,
-) {
+pub(crate) fn handle_response(sim: &mut SimCluster, id: u64, attempt: u32, bytes: &Bytes) {
     if sim.workload.operations.get(&id).is_none_or(|operation| operation.attempt != attempt) {
         return;
     }
@@ -37,19 +31,19 @@ pub(crate) fn handle_response(
     match frame.kind() {
         Some(Kind::Error) => {
             let failure = decode_control::<Failure>(&frame.body, "error").expect("nodes send well-formed errors");
-            handle_failure(sim, object_workload, id, &failure);
+            handle_failure(sim, id, &failure);
         }
         Some(Kind::GetReply) => {
             let reply = GetReply::decode(frame.body).expect("nodes send well-formed replies");
-            handle_get_reply(sim, object_workload, id, reply);
+            handle_get_reply(sim, id, reply);
         }
         Some(Kind::PutReply) => {
             let reply = PutReply::decode(frame.body).expect("nodes send well-formed replies");
-            handle_put_reply(sim, object_workload, id, reply);
+            handle_put_reply(sim, id, reply);
         }
         Some(Kind::RangeReply) => {
             let reply = RangeReply::decode(frame.body).expect("nodes send well-formed replies");
-            range::handle_range_reply(sim, object_workload, id, reply);
+            range::handle_range_reply(sim, id, reply);
         }
         Some(Kind::ScanReply) => {
             let reply = ScanReply::decode(frame.body).expect("nodes send well-formed replies");
@@ -62,7 +56,7 @@ pub(crate) fn handle_response(
     }
 }
 
-fn handle_get_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: GetReply) {
+fn handle_get_reply(sim: &mut SimCluster, id: u64, reply: GetReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Get { item, .. } = operation.kind else { return };
     let context = requests::decode_token(sim, item, &reply.token);
@@ -82,11 +76,11 @@ fn handle_get_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     }
     sim.stats.gets += 1;
     sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
-    object_workload.deliver_response(operation.session, || ItemResponse::Get(reply));
+    sim.workload.deliver_response(operation.session, ItemResponse::Get(reply));
     requests::schedule_next_step(sim, operation.session);
 }
 
-fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reply: PutReply) {
+fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Put { item, write_id, checksum, .. } = operation.kind else { return };
     requests::retry_late(sim, id, &operation);
@@ -126,7 +120,7 @@ fn handle_put_reply(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: 
     sim.oracle.items[item].acked.add(reply.dot, Hlc::ZERO);
     sim.stats.puts += 1;
     sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
-    object_workload.deliver_response(operation.session, || ItemResponse::Put(reply));
+    sim.workload.deliver_response(operation.session, ItemResponse::Put(reply));
     requests::schedule_next_step(sim, operation.session);
 }
 
@@ -184,7 +178,7 @@ fn check_acked_copies(sim: &mut SimCluster, id: u64, item: usize, reply: &PutRep
     }
 }
 
-fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, failure: &Failure) {
+fn handle_failure(sim: &mut SimCluster, id: u64, failure: &Failure) {
     let Some(node) = sim.workload.operations.get(&id).map(|operation| operation.node + 1) else { return };
     sim.log(|| format!("operation {id} failed at n{node}: {}", failure.message));
     sim.stats.failures += 1;
@@ -200,45 +194,45 @@ fn handle_failure(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u6
     }
     match failure.code {
         FailureCode::TooLarge | FailureCode::TooManySiblings | FailureCode::Conflict => {
-            abandon_operation(sim, object_workload, id, &failure.message);
+            abandon_operation(sim, id, failure);
         }
-        _ => retry(sim, object_workload, id, &failure.message),
+        _ => retry(sim, id, failure),
     }
 }
 
 /// Retries or abandons an operation whose current attempt has timed out.
-pub(crate) fn handle_timeout(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, attempt: u32) {
+pub(crate) fn handle_timeout(sim: &mut SimCluster, id: u64, attempt: u32) {
     if sim.workload.operations.get(&id).is_some_and(|operation| operation.attempt == attempt) {
         sim.stats.timeouts += 1;
-        retry(sim, object_workload, id, "timed out");
+        retry(sim, id, &Failure::new(FailureCode::TimedOut, "timed out"));
     }
 }
 
-fn retry(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reason: &str) {
+fn retry(sim: &mut SimCluster, id: u64, failure: &Failure) {
     let Some(operation) = sim.workload.operations.get(&id) else { return };
     let max_attempts = match &operation.kind {
         OperationKind::Put { .. } => sim.options.load.attempts_max,
         OperationKind::Get { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => 1,
     };
     if operation.attempt >= max_attempts {
-        return abandon_operation(sim, object_workload, id, reason);
+        return abandon_operation(sim, id, failure);
     }
     let node =
         u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes");
     requests::send_attempt(sim, id, node);
 }
 
-fn abandon_operation(sim: &mut SimCluster, object_workload: &ObjectWorkload, id: u64, reason: &str) {
+fn abandon_operation(sim: &mut SimCluster, id: u64, failure: &Failure) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let session = operation.session;
     requests::retry_late(sim, id, &operation);
     if sim.workload.sessions[session].kind == SessionKind::Auditor {
-        return handle_audit_failure(sim, &operation, reason);
+        return handle_audit_failure(sim, &operation, &failure.message);
     }
     if let OperationKind::Put { item, .. } = operation.kind {
         sim.oracle.items[item].indeterminate += operation.attempt as usize;
     }
-    object_workload.deliver_response(session, || ItemResponse::Failed);
+    sim.workload.deliver_response(session, ItemResponse::Failed(RequestFailed(failure.code)));
     // Cancel any planned write, because the read that it depends on has failed.
     sim.workload.sessions[session].next_write = None;
     requests::schedule_next_step(sim, session);

@@ -13,6 +13,7 @@ use quorate_protocol::types::{Expiry, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::VersionVector;
 use quorate_protocol::wire::{RangeRequest, WriteMode};
 
+use super::item_store::{ItemResponse, StoreRequest};
 use crate::checkers::history::ClockRange;
 use crate::options::LoadOptions;
 use crate::rng::SimRng;
@@ -58,6 +59,8 @@ pub(crate) struct WorkloadSession {
     pub(crate) next_write: Option<(usize, WriteMode)>,
     /// The target item and write ID of the simulated client's latest write.
     pub(crate) last_write: Option<(usize, WriteId)>,
+    /// The request in flight, if a task has sent it through its item store.
+    pub(crate) store_request: Option<StoreRequest>,
     pub(crate) busy: bool,
 }
 
@@ -70,7 +73,15 @@ impl SessionKind {
 
 impl WorkloadSession {
     fn new(kind: SessionKind, preferred_node: u16) -> Self {
-        Self { kind, preferred_node, tokens: BTreeMap::new(), next_write: None, last_write: None, busy: false }
+        Self {
+            kind,
+            preferred_node,
+            tokens: BTreeMap::new(),
+            next_write: None,
+            last_write: None,
+            store_request: None,
+            busy: false,
+        }
     }
 }
 
@@ -206,6 +217,13 @@ impl Workload {
     /// store workload.
     pub(crate) const fn has_started(&self, operations: u64) -> bool {
         self.started - self.started_for_objects >= operations
+    }
+
+    /// Passes a response to the task that has sent the session's request, if there is one.
+    pub(crate) fn deliver_response(&mut self, session: usize, response: ItemResponse) {
+        if let Some(request) = self.sessions[session].store_request.take() {
+            request.complete(response);
+        }
     }
 
     /// Adds the simulated client that reads back all objects as a final check, and returns the client's index.

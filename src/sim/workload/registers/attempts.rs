@@ -16,7 +16,7 @@ use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
-use crate::workload::objects::{ItemResponse, RequestFailed};
+use crate::workload::item_store::{ItemResponse, RequestFailed};
 use crate::workload::requests::{self, LATE_ATTEMPT, TIMEOUT_SLACK_NS};
 
 /// The lowest operation ID of a request for a linearizable item. No run has that many other operations.
@@ -42,7 +42,7 @@ pub(crate) enum RegisterRequest {
 pub(crate) enum Sender {
     /// A client of the register workload.
     Client(usize),
-    /// A session of the object workload.
+    /// The session of a `SimItemStore`.
     Session(usize),
 }
 
@@ -68,7 +68,7 @@ impl RegisterRequests {
     }
 }
 
-/// Sends a request of the object workload.
+/// Sends a request of a `SimItemStore`.
 pub(crate) fn send_for_session(sim: &mut SimCluster, session_idx: usize, request: RegisterRequest) {
     sim.workload.sessions[session_idx].busy = true;
     let node = requests::choose_node(sim, session_idx);
@@ -178,8 +178,9 @@ pub(crate) fn handle_timeout(sim: &mut SimCluster, id: u64, attempt: u32) -> Opt
         return None;
     }
     let PendingRequest { sender, request, open, .. } = sim.register_requests.pending.remove(&id)?;
-    let RegisterRequest::Update(update, _) = request else { return Some((sender, ItemResponse::Failed)) };
-    let error = open.classify(update.write_id, None, RequestFailed);
+    let cause = RequestFailed(FailureCode::TimedOut);
+    let RegisterRequest::Update(update, _) = request else { return Some((sender, ItemResponse::Failed(cause))) };
+    let error = open.classify(update.write_id, None, cause);
     if matches!(error, WriteError::NotApplied(_)) {
         let item = sim.oracle.register_index(&update.address, &sim.nodes[0].view.layout);
         check_not_applied(sim, item, update.write_id);

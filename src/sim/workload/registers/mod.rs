@@ -18,7 +18,7 @@ use quorate_protocol::types::{Address, Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::wire::{Decision, GetReply, RangeReply, RangeRequest, ScanRequest, UpdateReply, UpdateRequest};
 
 use self::attempts::{RegisterRequest, Sender, random_member};
-use super::objects::ItemResponse;
+use super::item_store::ItemResponse;
 use super::range::is_skipped;
 use super::requests::{choose_grouping, with_sort_key};
 use crate::checkers::registers::is_within_tolerance;

@@ -1,0 +1,270 @@
+//! The [`ItemStore`] through which the production code of `quorate_model` runs against the simulated cluster.
+//!
+//! A task queues its requests in the store. Its workload polls the task, and sends the requests one at a time through a
+//! session, so the checkers of items see them like any others. The session chooses timeouts and retries at other nodes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use quorate_model::item_store::{Attempt, ItemStore};
+use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
+use quorate_protocol::types::{Address, Instant, WallTime};
+use quorate_protocol::version::ConflictPolicy;
+use quorate_protocol::wire::{
+    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, UpdateReply,
+    UpdateRequest,
+};
+
+use super::objects::ObjectFindings;
+use super::registers::attempts::{self, RegisterRequest};
+use super::requests;
+use super::sessions::OperationKind;
+use crate::cluster::SimCluster;
+use crate::rng::SimRng;
+
+/// The error for a simulated request that failed or timed out.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("the simulated request failed with {0:?}")]
+pub(crate) struct RequestFailed(pub(crate) FailureCode);
+
+/// A request from a task to the simulated cluster.
+#[derive(Debug)]
+pub(super) enum ItemRequest {
+    Get(GetRequest),
+    Put(PutRequest),
+    Range(RangeRequest),
+    Update(UpdateRequest, Attempt),
+}
+
+/// The simulated cluster's response to a request from a task or a register client.
+#[derive(Debug)]
+pub(crate) enum ItemResponse {
+    Get(GetReply),
+    Put(PutReply),
+    Range(RangeReply),
+    Scan(ScanReply),
+    Update(Result<UpdateReply, WriteError<RequestFailed>>),
+    Failed(RequestFailed),
+}
+
+impl ItemResponse {
+    fn into_error(self) -> RequestFailed {
+        match self {
+            Self::Failed(error) => error,
+            other => unreachable!("a request of another kind was answered with {other:?}"),
+        }
+    }
+}
+
+/// The item store of one simulated client process.
+#[derive(Clone)]
+pub(crate) struct SimItemStore {
+    state: Arc<Mutex<StoreState>>,
+    registers: Arc<RegisterSession>,
+}
+
+/// The state that the tasks of a [`SimItemStore`] share with their workload.
+pub(super) struct StoreState {
+    /// The requests that have not been sent yet, with their IDs.
+    pub(super) waiting: VecDeque<(u64, ItemRequest)>,
+    responses: BTreeMap<u64, ItemResponse>,
+    wakers: BTreeMap<u64, Waker>,
+    last_id: u64,
+    timers: BTreeMap<Instant, Vec<Waker>>,
+    instant: Instant,
+    wall_time: WallTime,
+    rng: SimRng,
+    replicas: u8,
+    pub(super) findings: ObjectFindings,
+}
+
+/// The request of a task that a session has in flight.
+#[derive(Debug)]
+pub(crate) struct StoreRequest {
+    store: SimItemStore,
+    id: u64,
+}
+
+impl StoreRequest {
+    /// Passes the response to the task.
+    pub(super) fn complete(self, response: ItemResponse) {
+        let mut state = self.store.state();
+        state.responses.insert(self.id, response);
+        if let Some(waker) = state.wakers.remove(&self.id) {
+            waker.wake();
+        }
+    }
+}
+
+impl SimItemStore {
+    pub(super) fn new(seed: u64, replicas: u8) -> Self {
+        let state = StoreState {
+            waiting: VecDeque::new(),
+            responses: BTreeMap::new(),
+            wakers: BTreeMap::new(),
+            last_id: 0,
+            timers: BTreeMap::new(),
+            instant: Instant::default(),
+            wall_time: WallTime::default(),
+            rng: SimRng::new(seed, "names"),
+            replicas,
+            findings: ObjectFindings::default(),
+        };
+        Self { state: Arc::new(Mutex::new(state)), registers: Arc::default() }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, StoreState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets both clocks, and wakes the tasks whose sleep has ended.
+    pub(super) fn set_time(&self, instant: Instant, wall_time: WallTime) {
+        let mut state = self.state();
+        state.instant = instant;
+        state.wall_time = wall_time;
+        while let Some(timer) = state.timers.first_entry().filter(|timer| *timer.key() <= instant) {
+            timer.remove().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// Sends a request from [`StoreState::waiting`] through an idle session.
+    pub(super) fn send(&self, sim: &mut SimCluster, session_idx: usize, id: u64, request: ItemRequest) {
+        sim.workload.sessions[session_idx].store_request = Some(StoreRequest { store: self.clone(), id });
+        let mut send = |request| attempts::send_for_session(sim, session_idx, request);
+        let op_kind = match request {
+            ItemRequest::Update(update, attempt) => return send(RegisterRequest::Update(update, attempt)),
+            ItemRequest::Get(get) if get.address.table().is_linearizable() => {
+                return send(RegisterRequest::Get(get.address));
+            }
+            ItemRequest::Range(range) if range.first.table().is_linearizable() => {
+                return send(RegisterRequest::Range(range));
+            }
+            ItemRequest::Get(GetRequest { address, consistency }) => {
+                OperationKind::Get { item: item_index(sim, &address), r: consistency.required }
+            }
+            ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
+                let item = item_index(sim, &address);
+                // The checkers need the expiry time in advance, so the simulated client resolves a TTL.
+                let expires_at = expires_at.resolve(WallTime::from_millis(sim.wall_clock()));
+                requests::new_write(sim, item, mode, write_id, token, value, expires_at)
+            }
+            // The checkers identify versions by their values.
+            ItemRequest::Range(range) => requests::new_range(sim, RangeRequest { without_values: false, ..range }),
+        };
+        let node = requests::choose_node(sim, session_idx);
+        requests::start_operation(sim, session_idx, op_kind, node);
+    }
+
+    async fn request(&self, request: ItemRequest) -> ItemResponse {
+        let id = {
+            let mut state = self.state();
+            state.last_id += 1;
+            let id = state.last_id;
+            state.waiting.push_back((id, request));
+            id
+        };
+        poll_fn(|context| {
+            let mut state = self.state();
+            if let Some(response) = state.responses.remove(&id) {
+                return Poll::Ready(response);
+            }
+            state.wakers.insert(id, context.waker().clone());
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl fmt::Debug for SimItemStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SimItemStore").finish_non_exhaustive()
+    }
+}
+
+impl ItemStore for SimItemStore {
+    type Error = RequestFailed;
+
+    async fn get(&self, request: GetRequest) -> Result<GetReply, RequestFailed> {
+        match self.request(ItemRequest::Get(request)).await {
+            ItemResponse::Get(reply) => Ok(reply),
+            other => Err(other.into_error()),
+        }
+    }
+
+    async fn put(&self, request: PutRequest) -> Result<PutReply, RequestFailed> {
+        match self.request(ItemRequest::Put(request)).await {
+            ItemResponse::Put(reply) => Ok(reply),
+            other => Err(other.into_error()),
+        }
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeReply, RequestFailed> {
+        match self.request(ItemRequest::Range(request)).await {
+            ItemResponse::Range(page) => Ok(page),
+            other => Err(other.into_error()),
+        }
+    }
+
+    fn report_undecodable(&self, address: &Address, error: &dyn std::error::Error) {
+        unreachable!("a data model cannot decode its own item at {address:?}: {error}");
+    }
+
+    fn replicas(&self) -> u8 {
+        self.state().replicas
+    }
+
+    fn now(&self) -> WallTime {
+        self.state().wall_time
+    }
+
+    fn instant(&self) -> Instant {
+        self.state().instant
+    }
+
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send {
+        let end = self.instant().after(duration);
+        poll_fn(move |context| {
+            let mut state = self.state();
+            if end <= state.instant {
+                return Poll::Ready(());
+            }
+            state.timers.entry(end).or_default().push(context.waker().clone());
+            Poll::Pending
+        })
+    }
+
+    fn random_id(&self) -> u128 {
+        let mut state = self.state();
+        u128::from(state.rng.next_u64()) << 64 | u128::from(state.rng.next_u64())
+    }
+}
+
+impl RegisterStore for SimItemStore {
+    async fn send_update(
+        &self,
+        request: &UpdateRequest,
+        attempt: Attempt,
+    ) -> Result<UpdateReply, WriteError<RequestFailed>> {
+        match self.request(ItemRequest::Update(request.clone(), attempt)).await {
+            ItemResponse::Update(result) => result,
+            other => unreachable!("an update was answered with {other:?}"),
+        }
+    }
+
+    fn session(&self) -> &RegisterSession {
+        &self.registers
+    }
+
+    fn local_error(failure: Failure) -> RequestFailed {
+        RequestFailed(failure.code)
+    }
+}
+
+/// Returns the oracle's index of an item of a data model.
+pub(super) fn item_index(sim: &mut SimCluster, address: &Address) -> usize {
+    sim.oracle.get_or_insert_item(address, &sim.nodes[0].view.layout, ConflictPolicy::Siblings)
+}
