@@ -16,7 +16,7 @@
 //! If the reply to a write says that it was retried, a sloppy read or one that began before that reply may have shown
 //! an earlier attempt, and its context need not cover the acknowledged one. See `src/docs/consistency.md`.
 //!
-//! Items of `.cas` tables have their own checker, in [`register`].
+//! Items of `.cas` tables have their own checker in [`register`], and the data models have theirs in [`models`].
 //!
 //! # Usage
 //!
@@ -30,6 +30,7 @@
 //!   have been replaced, so only the first rule applies. A workload should move on to new items from time to time.
 //! - A reply takes time linear in the number of writes to its item.
 
+pub mod models;
 pub mod register;
 #[cfg(test)]
 mod tests;

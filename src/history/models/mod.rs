@@ -1,0 +1,251 @@
+//! Checkers for the calls that applications make on one record, set, row, updated item or lock.
+//!
+//! A call is one operation as the application sees it, however many requests and retries it takes. One call *precedes*
+//! another if it was strict and succeeded before the other began. A write that failed or was sloppy precedes nothing,
+//! because it may take effect at any later time. All reads must be strict.
+//!
+//! Times come from one monotonic clock, in any unit. A check takes up to cubic time, so keep the histories short.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::{NEVER, Quorum};
+
+/// The new values of some *fields*, or `None` to remove one. A field is an attribute of a record, a member of a set, or
+/// a column that keeps one version.
+pub type Changes = BTreeMap<usize, Option<usize>>;
+
+/// The arguments of a write, or the result of a read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// A write that changes fields without reading the others.
+    Write(Changes),
+    /// An update of a record, which writes back the attributes that it does not change.
+    Patch(Changes),
+    /// A delete of the entire record, row or column.
+    Delete,
+    /// A read of all fields.
+    ReadFields(BTreeMap<usize, usize>),
+    /// A write that adds a unique value to a list: a cell to a column, or a number to an item through `update`.
+    Append(usize),
+    /// An append that was reported as not applied.
+    Refused(usize),
+    /// A read of a list, oldest value first.
+    ReadList(Vec<usize>),
+    /// The period from the grant of a lock until its release or the end of its lease.
+    Hold {
+        /// The fencing token.
+        token: u64,
+        /// Whether other shared holders are allowed.
+        is_shared: bool,
+    },
+}
+
+/// One operation of an application.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Call {
+    /// The arguments or the result.
+    pub action: Action,
+    /// The quorum of the call's requests.
+    pub quorum: Quorum,
+    /// A time before the first request.
+    pub began: u64,
+    /// A time after the last reply, if the call has succeeded.
+    pub ended: Option<u64>,
+}
+
+impl Call {
+    /// Returns the time by which the call has taken effect.
+    fn deadline(&self) -> u64 {
+        self.ended.filter(|_| self.quorum == Quorum::Strict).unwrap_or(NEVER)
+    }
+
+    /// Returns the time of the oldest state that the call can have read.
+    fn oldest_read(&self) -> u64 {
+        if self.quorum == Quorum::Strict { self.began } else { 0 }
+    }
+
+    /// Returns whether this call has taken effect before `other` began.
+    #[must_use]
+    pub fn precedes(&self, other: &Self) -> bool {
+        self.deadline() < other.began
+    }
+
+    /// Returns whether `other` must have read the effect of this call.
+    #[must_use]
+    pub fn is_seen_by(&self, other: &Self) -> bool {
+        self.deadline() < other.oldest_read()
+    }
+
+    fn changes(&self) -> Option<&Changes> {
+        if let Action::Write(changes) | Action::Patch(changes) = &self.action { Some(changes) } else { None }
+    }
+
+    fn writes(&self, field: usize) -> bool {
+        self.action == Action::Delete || self.changes().is_some_and(|changes| changes.contains_key(&field))
+    }
+
+    /// Returns the value that the call gives to a field that it writes.
+    fn value(&self, field: usize) -> Option<usize> {
+        *self.changes()?.get(&field)?
+    }
+}
+
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ended = self.ended.map(|ended| ended.to_string()).unwrap_or_default();
+        write!(f, "{:?} ({:?}, {}..{ended})", self.action, self.quorum, self.began)
+    }
+}
+
+/// The calls of all clients on one key, which is empty at first. Each check describes the first violation in its error.
+#[derive(Debug, Clone, Default)]
+pub struct ModelHistory {
+    /// The calls. Writes are in the order in which they began.
+    pub calls: Vec<Call>,
+    /// The time by which every acknowledged sloppy write has reached its owners, if there is one.
+    pub converged_at: Option<u64>,
+}
+
+impl ModelHistory {
+    /// Checks that every field is a regular register (Lamport, 1986): a read shows the result of a write, and no other
+    /// write lies entirely between the two. So an acknowledged value is not lost, and a removed one does not return.
+    pub fn check_fields(&self) -> Result<(), String> {
+        let written: BTreeSet<_> = self.calls.iter().filter_map(Call::changes).flat_map(Changes::keys).collect();
+        for read in &self.calls {
+            let Action::ReadFields(shown) = &read.action else { continue };
+            for &field in written.iter().copied().chain(shown.keys()) {
+                let value = shown.get(&field).copied();
+                let writes = || self.calls.iter().filter(|call| call.writes(field) && !read.precedes(call));
+                let is_initial = value.is_none() && !writes().any(|write| self.is_visible(write, read));
+                if !is_initial && !writes().any(|it| it.value(field) == value && self.may_survive(it, field, read)) {
+                    let last = writes().rfind(|write| self.is_visible(write, read));
+                    let last = last.map_or_else(|| "no write".to_owned(), Call::to_string);
+                    return Err(format!("{read} shows {value:?} for field {field} after {last}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the value that `write` gave to `field` may still be current when `read` begins.
+    fn may_survive(&self, write: &Call, field: usize, read: &Call) -> bool {
+        let replaced_at = |written_at: u64| {
+            let later = self.calls.iter().filter(|call| call.writes(field) && written_at < call.began);
+            later.map(Call::deadline).min().unwrap_or(NEVER)
+        };
+        // A record that is deleted during an update survives as the update wrote it, with the values that it had read.
+        let mut written_at = write.deadline();
+        for patch in self.calls.iter().filter(|call| matches!(call.action, Action::Patch(_))) {
+            if !patch.writes(field)
+                && !read.precedes(patch)
+                && self.deletes().any(|delete| !delete.is_seen_by(patch) && !patch.precedes(delete))
+                && patch.oldest_read() <= replaced_at(written_at)
+            {
+                written_at = written_at.max(patch.deadline());
+            }
+        }
+        read.began <= replaced_at(written_at)
+    }
+
+    /// Checks a column that keeps `versions` cells. A read shows each cell at most once, in the order of their writes,
+    /// and none that was deleted. It lacks an acknowledged cell only after a delete, or `versions` newer cells.
+    pub fn check_column(&self, versions: usize) -> Result<(), String> {
+        for (read, shown) in self.lists() {
+            self.check_order(read, shown)?;
+            for (put, value) in self.appends().filter(|(put, _)| self.is_visible(put, read)) {
+                if shown.contains(&value) {
+                    if let Some(delete) = self.deletes().find(|it| put.precedes(it) && it.precedes(read)) {
+                        return Err(format!("{read} shows {put} after {delete}"));
+                    }
+                    continue;
+                }
+                let newer = self.appends().filter(|(it, _)| *it != put && !it.is_seen_by(put) && !read.precedes(it));
+                if newer.count() < versions && self.deletes().all(|it| it.precedes(put) || read.precedes(it)) {
+                    return Err(format!("{read} lacks {put}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a list that only `update` appends to. The list only grows, and has every acknowledged value exactly once,
+    /// every value of unknown outcome at most once, and none that was refused.
+    pub fn check_updates(&self) -> Result<(), String> {
+        for (read, shown) in self.lists() {
+            self.check_order(read, shown)?;
+            if let Some((append, _)) = self.appends().find(|(it, value)| it.precedes(read) && !shown.contains(value)) {
+                return Err(format!("{read} lacks {append}"));
+            }
+            let mut earlier = self.lists().filter(|(it, list)| it.precedes(read) || list.len() <= shown.len());
+            if let Some((other, _)) = earlier.find(|(_, list)| !shown.starts_with(list)) {
+                return Err(format!("{read} does not extend {other}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that of two conflicting holders of a lock, one ends before the other begins, and has the lower token.
+    pub fn check_lock(&self) -> Result<(), String> {
+        for (index, first) in self.calls.iter().enumerate() {
+            let Action::Hold { token, is_shared } = first.action else { continue };
+            for second in &self.calls[index + 1..] {
+                let Action::Hold { token: next_token, is_shared: is_next_shared } = second.action else { continue };
+                if is_shared && is_next_shared {
+                    continue;
+                }
+                if second.began < first.deadline() {
+                    return Err(format!("{second} overlaps {first}"));
+                }
+                if next_token <= token {
+                    return Err(format!("{second} has no higher token than {first}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a list has only values that were appended, each once, and in an order that respects real time.
+    fn check_order(&self, read: &Call, shown: &[usize]) -> Result<(), String> {
+        let mut older: Vec<&Call> = Vec::new();
+        for &value in shown {
+            let Some(append) = self.calls.iter().find(|call| call.action == Action::Append(value)) else {
+                return Err(format!("{read} shows {value}, which was refused or never written"));
+            };
+            if older.contains(&append) {
+                return Err(format!("{read} shows {append} twice"));
+            }
+            if let Some(later) = older.iter().find(|it| append.is_seen_by(it)) {
+                return Err(format!("{read} shows {later} as older than {append}"));
+            }
+            older.push(append);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `read` must reflect `write`.
+    fn is_visible(&self, write: &Call, read: &Call) -> bool {
+        write.precedes(read) || write.ended.is_some() && self.converged_at.is_some_and(|time| time <= read.began)
+    }
+
+    fn deletes(&self) -> impl Iterator<Item = &Call> {
+        self.calls.iter().filter(|call| call.action == Action::Delete)
+    }
+
+    fn appends(&self) -> impl Iterator<Item = (&Call, usize)> {
+        self.calls.iter().filter_map(|call| match call.action {
+            Action::Append(value) => Some((call, value)),
+            _ => None,
+        })
+    }
+
+    fn lists(&self) -> impl Iterator<Item = (&Call, &[usize])> {
+        self.calls.iter().filter_map(|call| match &call.action {
+            Action::ReadList(list) => Some((call, list.as_slice())),
+            _ => None,
+        })
+    }
+}

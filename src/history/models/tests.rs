@@ -1,0 +1,81 @@
+use super::Action::{Append, Delete, Hold, Patch, ReadFields, ReadList, Refused};
+use super::*;
+
+/// Returns a history of strict calls, each of which succeeds before the next one begins.
+fn sequence(actions: &[Action]) -> ModelHistory {
+    let calls = actions.iter().cloned().zip((10..).step_by(10));
+    let calls = calls.map(|(action, began)| Call { action, quorum: Quorum::Strict, began, ended: Some(began + 5) });
+    ModelHistory { calls: calls.collect(), converged_at: None }
+}
+
+fn set(field: usize, value: usize) -> Action {
+    Patch([(field, Some(value))].into())
+}
+
+#[test]
+fn field_shows_its_last_write_unless_that_failed() {
+    for last in [set(0, 2), Patch([(0, None)].into()), Delete] {
+        let mut history = sequence(&[set(0, 1), last, ReadFields([(0, 1)].into())]);
+        assert!(history.check_fields().is_err());
+        history.calls[1].ended = None;
+        history.check_fields().unwrap();
+    }
+    assert!(sequence(&[Delete, set(0, 1), ReadFields([].into())]).check_fields().is_err());
+    assert!(sequence(&[ReadFields([(0, 1)].into())]).check_fields().is_err());
+}
+
+#[test]
+fn deleted_attribute_survives_only_through_a_concurrent_update() {
+    let mut history = sequence(&[set(0, 1), Delete, set(1, 2), ReadFields([(0, 1), (1, 2)].into())]);
+    assert!(history.check_fields().is_err());
+    history.calls[2].began = history.calls[1].began;
+    history.check_fields().unwrap();
+}
+
+#[test]
+fn sloppy_write_may_be_missing_only_until_convergence() {
+    let mut history = sequence(&[set(0, 1), ReadFields([].into())]);
+    history.calls[0].quorum = Quorum::Sloppy;
+    history.check_fields().unwrap();
+    history.converged_at = Some(history.calls[1].began);
+    assert!(history.check_fields().is_err());
+}
+
+#[test]
+fn column_shows_its_newest_cells_once_and_in_order() {
+    let check = |shown: &[usize]| {
+        sequence(&[Append(0), Delete, Append(1), Append(2), Append(3), ReadList(shown.to_vec())]).check_column(2)
+    };
+    check(&[2, 3]).unwrap();
+    check(&[1, 2, 3]).unwrap();
+    for wrong in [&[3][..], &[3, 2], &[2, 3, 3], &[0, 2, 3], &[2, 3, 4]] {
+        assert!(check(wrong).is_err(), "{wrong:?}");
+    }
+}
+
+#[test]
+fn updates_apply_exactly_as_reported() {
+    let check = |first: &[usize], second: &[usize]| {
+        let mut history =
+            sequence(&[Append(0), Refused(1), Append(2), ReadList(first.to_vec()), ReadList(second.to_vec())]);
+        history.calls[2].ended = None;
+        history.check_updates()
+    };
+    check(&[0], &[0, 2]).unwrap();
+    assert!(check(&[0, 2], &[0]).is_err());
+    for wrong in [&[][..], &[0, 1], &[0, 2, 2], &[2, 0]] {
+        assert!(check(wrong, wrong).is_err(), "{wrong:?}");
+    }
+}
+
+#[test]
+fn only_shared_holders_may_overlap_or_have_falling_tokens() {
+    for is_shared in [true, false] {
+        let holders = |token| sequence(&[Hold { token: 2, is_shared: true }, Hold { token, is_shared }]);
+        assert_eq!(holders(2).check_lock().is_ok(), is_shared);
+        let mut history = holders(3);
+        history.check_lock().unwrap();
+        history.calls[0].ended = history.calls[1].ended;
+        assert_eq!(history.check_lock().is_ok(), is_shared);
+    }
+}
