@@ -90,6 +90,18 @@ pub enum SimBug {
     SkipRevisionBump,
     /// Violates I21 (lifecycle rules spare later writes): a rule deletes a manifest regardless of its revision.
     ExpireAnyRevision,
+    /// An update of a record replaces the current versions instead of those that it has read.
+    PatchAsOverwrite,
+    /// A removal from a set replaces no version.
+    KeepRemovedValue,
+    /// A delete of a cell omits the context of its read.
+    KeepDeletedCell,
+    /// A write to a column with several versions finds none of its cells, so clocks alone order them.
+    IgnoreExistingCells,
+    /// `update` writes its result even if the item has changed since it was read.
+    UpdateAnyRevision,
+    /// A contender writes the queue of a lock even if it has changed since it was read.
+    LockAnyRevision,
     /// A process announces its address only once, even if the members know a higher generation that its disk lacks.
     AnnounceAddressOnce,
     /// Violates I22 (new formats reach only prepared nodes): an upgraded node encodes the cluster metadata in its
@@ -103,7 +115,7 @@ pub enum SimBug {
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 37] = [
+    const HARNESS_BUGS: [Self; 43] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -137,6 +149,12 @@ impl SimBug {
         Self::HideRecoveredPeers,
         Self::SkipRevisionBump,
         Self::ExpireAnyRevision,
+        Self::PatchAsOverwrite,
+        Self::KeepRemovedValue,
+        Self::KeepDeletedCell,
+        Self::IgnoreExistingCells,
+        Self::UpdateAnyRevision,
+        Self::LockAnyRevision,
         Self::AnnounceAddressOnce,
         Self::WriteNewFormatEarly,
         Self::EnableBeforeAllPrepared,

@@ -89,6 +89,7 @@ pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
 pub use report::{RunReport, SimStats};
+pub use workload::models::options::{Model, ModelOptions};
 pub use workload::registers::options::RegisterOptions;
 
 use std::any::Any;

@@ -15,6 +15,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
+use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
 
 /// User-supplied settings that override the simulation options derived from the seed.
@@ -31,6 +32,12 @@ pub struct Overrides {
     pub faults: Option<FaultSet>,
     /// Whether all clients use a linearizable table.
     pub registers: bool,
+    /// Whether the run has clients of the data models.
+    pub models: bool,
+    /// Whether those clients repeat a failed call with its write ID, as over HTTP. This exposes known defects.
+    pub retry_calls: bool,
+    /// Whether the checkers of the data models also report the known defects that they otherwise only count.
+    pub no_excuses: bool,
     /// The bug to inject.
     pub bug: Option<SimBug>,
     /// Whether this is a control run, which uses the settings designed to expose `bug` but does not inject the bug. Any
@@ -150,6 +157,8 @@ pub struct LoadOptions {
     pub batch_max: u64,
     /// The clients of the linearizable table.
     pub registers: RegisterOptions,
+    /// The clients of records, sets, rows, updates and locks.
+    pub models: ModelOptions,
 }
 
 /// The latency and fault rates of the simulated network. Probabilities are in parts per million.
@@ -495,7 +504,10 @@ impl SimOptions {
                 options.durability = Durability::Sync;
             }
         }
-        registers::options::adjust_options(&mut options, overrides);
+        if !overrides.models {
+            registers::options::adjust_options(&mut options, overrides);
+        }
+        models::options::adjust_options(&mut options, overrides);
         if overrides.no_faults {
             options.disable_faults();
         }
@@ -681,6 +693,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         ttl_ms_max: SimRng::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
         batch_max: SimRng::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
         registers: RegisterOptions::default(),
+        models: ModelOptions::default(),
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use crate::checkers::violation::Violation;
 use crate::options::{Overrides, SimOptions};
+use crate::workload::models::options::Model;
 
 /// The counters collected during a simulation run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -49,6 +50,18 @@ pub struct SimStats {
     pub register_cancellations: u64,
     /// The number of copies of linearizable items that were purged during the load.
     pub registers_purged_under_load: u64,
+    /// The number of successful calls that were checked, for each of [`Model::ALL`].
+    pub model_calls: [u64; Model::ALL.len()],
+    /// The number of histories of the data models that were checked.
+    pub model_histories: u64,
+    /// The number of those histories that end early, because the run exceeded the fault tolerance.
+    pub model_histories_cut_short: u64,
+    /// The number of those histories that show a known defect.
+    pub model_histories_excused: u64,
+    /// The number of clients of the data models that crashed during a call.
+    pub model_client_crashes: u64,
+    /// The number of acknowledged writes in the mode of record updates.
+    pub patches: u64,
     /// The number of successful scans.
     pub scans: u64,
     /// The number of successful range reads.
@@ -137,6 +150,12 @@ impl SimStats {
         self.register_renumbers += run.register_renumbers;
         self.register_cancellations += run.register_cancellations;
         self.registers_purged_under_load += run.registers_purged_under_load;
+        self.model_calls.iter_mut().zip(run.model_calls).for_each(|(total, calls)| *total += calls);
+        self.model_histories += run.model_histories;
+        self.model_histories_cut_short += run.model_histories_cut_short;
+        self.model_histories_excused += run.model_histories_excused;
+        self.model_client_crashes += run.model_client_crashes;
+        self.patches += run.patches;
         self.scans += run.scans;
         self.ranges += run.ranges;
         self.failures += run.failures;
@@ -192,21 +211,33 @@ impl RunReport {
     /// Returns the shell command that reproduces this run.
     #[must_use]
     pub fn replay_command(&self) -> String {
-        let Overrides { nodes, operations, no_faults, faults, registers, bug, control, trace: _ } = self.overrides;
+        let Overrides {
+            nodes,
+            operations,
+            no_faults,
+            faults,
+            registers,
+            models,
+            retry_calls,
+            no_excuses,
+            bug,
+            control,
+            trace: _,
+        } = self.overrides;
         let mut command = format!("cargo run --profile sim -p quorate-sim -- --seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
-        if registers {
-            command.push_str(" --registers");
-        }
-        if control {
-            command.push_str(" --control");
-        }
-        if no_faults {
-            command.push_str(" --no-faults");
-        }
+        let flags = [
+            (registers, " --registers"),
+            (models, " --models"),
+            (retry_calls, " --retry-calls"),
+            (no_excuses, " --no-excuses"),
+            (control, " --control"),
+            (no_faults, " --no-faults"),
+        ];
+        command.extend(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)));
         command
     }
 

@@ -17,9 +17,11 @@ use crate::options::SimOptions;
 use crate::report::SimStats;
 use crate::workload::item_store::ItemResponse;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
+use crate::workload::models::ModelWorkload;
 use crate::workload::objects::ObjectWorkload;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
+use crate::workload::sessions::SessionKind;
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{addresses, gossip, links, nemesis, process, purge, upgrades};
 
@@ -43,6 +45,7 @@ pub(crate) struct Simulation {
     pub(crate) admins: AdminWorkload,
     object_workload: ObjectWorkload,
     register_workload: RegisterWorkload,
+    model_workload: ModelWorkload,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
     /// The stats at the start of the quiet phase, after the replicas have converged.
@@ -56,6 +59,7 @@ impl Simulation {
             admins: AdminWorkload::new(&options),
             object_workload: ObjectWorkload::new(options.seed),
             register_workload: RegisterWorkload::new(&options),
+            model_workload: ModelWorkload::new(options.seed),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
             heal_deadline: 0,
@@ -74,6 +78,7 @@ impl Simulation {
             self.sim.events.push(50 * MS, SimEvent::SessionStep { session });
         }
         self.register_workload.start(&mut self.sim);
+        self.model_workload.start(&mut self.sim);
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
@@ -83,6 +88,7 @@ impl Simulation {
         while self.sim.violation.is_none() && self.sim.phase != RunPhase::Done && self.step() {}
         if self.sim.violation.is_none() {
             self.register_workload.check_histories(&mut self.sim);
+            self.model_workload.check_histories(&mut self.sim);
         }
         self.sim.stats.black_box_runs = u64::from(black_box::is_within_tolerance(&self.sim));
         self.sim.stats.virtual_ms = self.sim.now / MS;
@@ -142,6 +148,9 @@ impl Simulation {
             SimEvent::SessionStep { session } if sim.workload.sessions[session].kind.uses_objects() => {
                 self.object_workload.poll_session(sim, session);
             }
+            SimEvent::SessionStep { session } if sim.workload.sessions[session].kind == SessionKind::ModelClient => {
+                self.model_workload.step(sim, session);
+            }
             SimEvent::SessionStep { session } => requests::step_session(sim, session),
             SimEvent::Request { node, operation, attempt, bytes } => {
                 requests::deliver_request(sim, node, operation, attempt, &bytes);
@@ -199,10 +208,11 @@ impl Simulation {
     fn next_phase(&mut self) {
         let sim = &mut self.sim;
         gossip::check_total_rate(sim);
+        let is_busy = self.register_workload.is_busy(sim) || self.model_workload.is_busy(sim);
         let after = match sim.phase {
             RunPhase::Load => {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
-                let done = done && !objects::is_object_load_active(sim) && !self.register_workload.is_busy(sim);
+                let done = done && !objects::is_object_load_active(sim) && !is_busy;
                 if !done && sim.now < LOAD_NS_MAX {
                     50 * MS
                 } else {
@@ -248,11 +258,10 @@ impl Simulation {
                 schedule_audits(sim);
                 self.object_workload.start_audit(sim);
                 self.register_workload.start_audit(sim);
+                self.model_workload.start_audit(sim);
                 50 * MS
             }
-            RunPhase::Check
-                if is_audited(sim) && !self.object_workload.is_auditing() && !self.register_workload.is_busy(sim) =>
-            {
+            RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() && !is_busy => {
                 sim.phase = RunPhase::Done;
                 disk_state::check_acked_writes(sim);
                 return;

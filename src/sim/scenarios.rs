@@ -10,6 +10,7 @@ use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
 use crate::options::{Fault, Overrides, SimOptions};
+use crate::workload::models::options::{Model, add_clients};
 use crate::workload::registers;
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
@@ -41,6 +42,12 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             (options.load.object_clients, options.load.attempts_max, options.nemesis.clock_skew_ms_max) = (6, 1, 50);
             (options.load.operations, options.load.response_loss, options.load.sloppy) = (100, 0, 0);
         }
+        SimBug::PatchAsOverwrite => with_model(options, overrides, Model::Record),
+        SimBug::KeepRemovedValue => with_model(options, overrides, Model::Set),
+        SimBug::KeepDeletedCell => with_model(options, overrides, Model::Row),
+        SimBug::IgnoreExistingCells => with_model(options, overrides, Model::Column),
+        SimBug::UpdateAnyRevision => with_model(options, overrides, Model::Update),
+        SimBug::LockAnyRevision => with_model(options, overrides, Model::Lock),
         SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
         SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
             with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
@@ -338,4 +345,12 @@ fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability
     }
     options.nemesis.kinds = kinds.to_vec();
     options.durability = durability;
+}
+
+/// Gives a run strict clients of one data model.
+fn with_model(options: &mut SimOptions, overrides: &Overrides, model: Model) {
+    with_faults(options, &[Fault::Partition], options.durability);
+    add_clients(options, overrides);
+    options.load.models.models = vec![model];
+    options.load.models.sloppy = 0;
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_history::{Context, ItemHistory, Policy, Quorum, Read, Write, WriteHandle};
 use quorate_protocol::types::{Address, Strictness, WallTime};
 use quorate_protocol::version::{Version, checksum};
-use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply};
+use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply, WriteMode};
 
 use super::violation::Checker;
 use crate::cluster::SimCluster;
@@ -86,7 +86,7 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
         return;
     }
     let (operation, began) = (&sim.workload.operations[&id], sim.now / 1_000);
-    let OperationKind::Put { item, mode, token, checksum, expires_at, .. } = &operation.kind else {
+    let OperationKind::Put { item, mode, write_id, token, checksum, expires_at, .. } = &operation.kind else {
         return;
     };
     let Some(item) = sim.client_history.item(&sim.options, &sim.oracle.items[*item].address) else { return };
@@ -100,6 +100,8 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
     });
     // A delete that reuses the ID of an earlier one may be taken for its retry, so its acknowledgment promises nothing.
     let is_new = *item.operations.entry(*checksum).or_insert(id) == id;
+    // The same goes for a patch, whatever its value. Checker 15 treats all of its attempts as one call.
+    let is_new = is_new && (*mode != WriteMode::Patch || sim.oracle.writes[write_id].sent.len() == 1);
     let handle = item.history.begin_write(Write {
         began,
         quorum: if is_new { quorum(&sim.options, operation) } else { Quorum::Sloppy },

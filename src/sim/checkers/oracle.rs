@@ -57,6 +57,7 @@ pub(crate) enum ContextSource {
 /// A write as a simulated client sent it, kept to check the versions that nodes store for it.
 #[derive(Debug)]
 pub(crate) struct SentWrite {
+    pub(crate) item: usize,
     pub(crate) tombstone: bool,
     pub(crate) checksum: u64,
     /// A short hash of the causal context that the client sent with the write.
@@ -74,8 +75,9 @@ pub(crate) struct SentWrite {
 /// and acknowledgments.
 #[derive(Debug)]
 pub(crate) struct WriteHistory {
+    /// The item of the latest request. A retried write of a cell can choose another one.
     pub(crate) item: usize,
-    /// The requests sent with this write ID. There is more than one only if the client reused the ID.
+    /// The requests sent with this write ID. There is more than one if a call was retried or reused the ID.
     pub(crate) sent: Vec<SentWrite>,
     /// The nodes that received the write as coordinators, from a client or a peer. No other node may issue a dot for
     /// it: I3 (retries are idempotent).
@@ -474,7 +476,7 @@ impl Oracle {
             !vector.covers(dot) && !item.is_forgotten(dot) && lost < w
         };
         self.items.get(at)?.versions.iter().find_map(|observed| {
-            let acked = &self.writes.get(&observed.write_id)?.acked;
+            let acked = &self.writes.get(&observed.write_id).filter(|write| write.item == at)?.acked;
             acked.iter().find(|acked| is_lost(acked)).map(|(dot, _)| (observed.write_id, *dot))
         })
     }
@@ -514,9 +516,11 @@ impl Oracle {
             );
             return Err(siblings_violation(&message));
         }
-        let write = self.writes.get(&version.write_id).filter(|write| write.item == at);
+        let write = self.writes.get(&version.write_id);
         let genuine = write.and_then(|write| Some((write, write.find_sent(version)?)));
-        let Some((write, sent)) = genuine.filter(|_| version.has_valid_checksum(&item.address)) else {
+        let Some((write, sent)) =
+            genuine.filter(|(_, sent)| sent.item == at && version.has_valid_checksum(&item.address))
+        else {
             let message = format!(
                 "{node} stored {:?} with dot {} for write {}, which no client sent for this item with this value",
                 item.address, version.dot, version.write_id
@@ -533,7 +537,8 @@ impl Oracle {
         }
         if version.replaceable {
             // Requests that reuse an ID can be indistinguishable, so only the first gives a lower bound.
-            let first = write.sent.first().filter(|_| !self.unsafe_partitions.contains(&item.partition));
+            let first = write.sent.iter().find(|sent| sent.item == at);
+            let first = first.filter(|_| !self.unsafe_partitions.contains(&item.partition));
             check_replaceable(item, version, state, &sent.context, first.map(|first| &first.visible))
                 .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
         }
@@ -542,7 +547,7 @@ impl Oracle {
                 .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
             let confirmed = |(dot, copies): &&(Dot, Vec<(u16, bool)>)| {
                 let owners = copies.iter().filter(|(node, _)| item.owners.contains(node)).count();
-                *dot != version.dot && owners >= w
+                write.item == at && *dot != version.dot && owners >= w
             };
             // An attempt that was in flight before the acknowledgment is not a late retry. It races with all writes up
             // to that point and may win.

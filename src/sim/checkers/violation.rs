@@ -64,6 +64,16 @@ pub enum Checker {
     Consensus,
     /// Checker 15: no node gets a format that its release cannot read, or for which it is not prepared.
     Formats,
+    /// Checker 16: no acknowledged attribute of a record is lost, and no removed one returns.
+    Records,
+    /// Checker 17: no acknowledged value of a set is lost, and no removed one returns.
+    Sets,
+    /// Checker 18: a column shows its newest cells once each and in order, and no deleted one.
+    Rows,
+    /// Checker 19: an update is applied exactly once to the latest value, or as its error says.
+    Updates,
+    /// Checker 20: conflicting holders of a lock never overlap, and their fencing tokens rise.
+    Locks,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -107,6 +117,11 @@ impl Checker {
             Self::Linearizability => "as clients see it, every item of a .cas table is linearizable",
             Self::Consensus => "no proposal skips a chosen one, and a write has exactly the reported effect",
             Self::Formats => "no node gets a format that its release cannot read, or for which it is not prepared",
+            Self::Records => "no acknowledged attribute of a record is lost, and no removed one returns",
+            Self::Sets => "no acknowledged value of a set is lost, and no removed one returns",
+            Self::Rows => "a column shows its newest cells once each and in order, and no deleted one",
+            Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
+            Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
         }
     }
 }

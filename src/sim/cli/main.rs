@@ -76,6 +76,15 @@ struct SimArgs {
     /// Make all clients use a linearizable (.cas) table [default: in some seeds].
     #[arg(long, conflicts_with = "detector")]
     registers: bool,
+    /// Add clients of records, sets, rows, updates and locks [default: in some seeds].
+    #[arg(long, conflicts_with_all = ["detector", "registers"])]
+    models: bool,
+    /// Make those clients repeat a failed call with its write ID, as over HTTP. Known defects then fail some seeds.
+    #[arg(long, requires = "models")]
+    retry_calls: bool,
+    /// Fail on the known defects of records and rows that are otherwise only counted.
+    #[arg(long, requires = "models")]
+    no_excuses: bool,
     /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.
     #[arg(long = "inject-bug", value_name = "NAME", value_parser = parse_bug)]
     bug: Option<SimBug>,
@@ -107,8 +116,33 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
     if args.detector {
         return detector::run(args.seed.unwrap_or(1));
     }
-    let SimArgs { nodes, operations, no_faults, faults, registers, bug, control, trace, .. } = *args;
-    let overrides = Overrides { nodes, operations, no_faults, faults, registers, bug, control, trace };
+    let SimArgs {
+        nodes,
+        operations,
+        no_faults,
+        faults,
+        registers,
+        models,
+        retry_calls,
+        no_excuses,
+        bug,
+        control,
+        trace,
+        ..
+    } = *args;
+    let overrides = Overrides {
+        nodes,
+        operations,
+        no_faults,
+        faults,
+        registers,
+        models,
+        retry_calls,
+        no_excuses,
+        bug,
+        control,
+        trace,
+    };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }

@@ -13,7 +13,7 @@ use std::{fmt, process, thread};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_protocol::types::plural;
-use quorate_sim::{Overrides, RunReport, SimStats, run as run_seed};
+use quorate_sim::{Model, Overrides, RunReport, SimStats, run as run_seed};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{COMMIT, output};
@@ -117,6 +117,12 @@ impl fmt::Display for SwarmSummary {
             f,
             "linearizability checker: histories {} ({} cut short by faults beyond the tolerance), replies {}",
             stats.register_histories, stats.register_histories_cut_short, stats.register_replies
+        )?;
+        let calls = Model::ALL.map(|model| format!("{model:?} {}", stats.model_calls[model as usize])).join(", ");
+        writeln!(
+            f,
+            "data model checkers: histories {} ({} cut short, {} excused by known defects), calls: {calls}",
+            stats.model_histories, stats.model_histories_cut_short, stats.model_histories_excused
         )?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {
             writeln!(f, "failed: seed {seed}")?;

@@ -156,10 +156,11 @@ fn fresh_seeds_find_no_violation() {
     assert_all_pass("fresh", first..first + FRESH_SEED_COUNT);
 }
 
-/// Returns a hash of the sources of the protocol, shard and simulator crates.
+/// Returns a hash of the sources of the protocol, shard, model and simulator crates.
 fn source_hash() -> u64 {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let (mut pending, mut files) = (vec![root.join("protocol"), root.join("shard"), root.join("sim")], Vec::new());
+    let mut pending = Vec::from(["protocol", "shard", "model", "sim"].map(|name| root.join(name)));
+    let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
             let entries = fs::read_dir(&path).expect("the source directory is readable");
@@ -306,6 +307,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("acknowledged writes", count(&|report| report.stats.puts > 50));
     reached("successful reads", count(&|report| report.stats.gets > 50));
     reached("register clients", count(&|report| report.stats.register_replies > 50));
+    reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
     reached("scans", count(&|report| report.stats.scans > 5));
     reached("ranges", count(&|report| report.stats.ranges > 5));
     reached("batches", count(&|report| report.stats.batches > 3));
@@ -377,6 +379,23 @@ fn layout_changes_with_one_fault_kind_keep_registers_linearizable() {
         let stats = assert_registers_pass(0..60, Some(FaultSet::of(&[Fault::ChangeLayout, other])));
         assert!(stats.layouts > 200 && stats.register_replies > 5_000, "{other:?}: {stats:?}");
     }
+}
+
+#[test]
+fn data_models_keep_their_guarantees_and_cover_each_feature() {
+    let overrides = Overrides { models: true, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        if report.options.seed < 5 {
+            assert_eq!(run(report.options.seed, &overrides).hash, report.hash, "the run is not deterministic");
+        }
+        stats.add(&report.stats);
+    }
+    assert!(stats.model_calls.iter().all(|calls| *calls > 50), "{stats:?}");
+    assert!(stats.patches > 100 && stats.model_client_crashes > 10, "{stats:?}");
+    assert!(stats.model_histories_cut_short * 4 < stats.model_histories, "{stats:?}");
+    assert!(stats.model_histories_excused * 10 < stats.model_histories, "{stats:?}");
 }
 
 /// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.
@@ -490,6 +509,13 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         400,
     ),
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 1_852, 4_000),
+    // The data models.
+    (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
+    (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
+    (SimBug::KeepDeletedCell, &[Checker::Rows], 0, 60),
+    (SimBug::IgnoreExistingCells, &[Checker::Rows], 0, 60),
+    (SimBug::UpdateAnyRevision, &[Checker::Updates], 0, 60),
+    (SimBug::LockAnyRevision, &[Checker::Locks], 0, 60),
     // Linearizable items.
     (SimBug::Shard(InjectedBug::AcceptBelowPromise), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::KeepOwnBase), &[Checker::Consensus], 1, 60),

@@ -10,13 +10,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use quorate_model::item_store::{Attempt, ItemStore};
-use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
-use quorate_protocol::types::{Address, Instant, WallTime};
+use futures_util::future::BoxFuture;
+use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore};
+use quorate_model::records::RecordError;
+use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_model::row::CellError;
+use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::types::{Address, ExpiryError, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, UpdateReply,
-    UpdateRequest,
+    CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply,
+    UpdateReply, UpdateRequest,
 };
 
 use super::objects::ObjectFindings;
@@ -31,11 +35,37 @@ use crate::rng::SimRng;
 #[error("the simulated request failed with {0:?}")]
 pub(crate) struct RequestFailed(pub(crate) FailureCode);
 
+impl From<WriteError<Self>> for RequestFailed {
+    fn from(error: WriteError<Self>) -> Self {
+        let (WriteError::NotApplied(cause) | WriteError::OutcomeUnknown { cause, .. }) = error;
+        cause
+    }
+}
+
+impl From<RecordError> for RequestFailed {
+    fn from(error: RecordError) -> Self {
+        assert!(matches!(error, RecordError::Contended(_)), "a valid call was rejected: {error}");
+        Self(FailureCode::TimedOut)
+    }
+}
+
+macro_rules! impossible_errors {
+    ($($error:ty),*) => {$(
+        impl From<$error> for RequestFailed {
+            fn from(error: $error) -> Self {
+                unreachable!("a valid call was rejected: {error}")
+            }
+        }
+    )*};
+}
+
+impossible_errors!(CellError, CursorError, ExpiryError);
+
 /// A request from a task to the simulated cluster.
 #[derive(Debug)]
 pub(super) enum ItemRequest {
     Get(GetRequest),
-    Put(PutRequest),
+    Put(PutRequest, Attempt),
     Range(RangeRequest),
     Update(UpdateRequest, Attempt),
 }
@@ -79,6 +109,12 @@ pub(super) struct StoreState {
     wall_time: WallTime,
     rng: SimRng,
     replicas: u8,
+    /// The background tasks that have not been polled yet.
+    pub(super) spawned: Vec<BoxFuture<'static, ()>>,
+    /// The write ID that the application supplied, and may therefore have sent before.
+    pub(super) supplied_id: Option<WriteId>,
+    /// The purge epoch in which the current call began, if the age of its requests counts from there.
+    pub(super) call_epoch: Option<PurgeEpoch>,
     pub(super) findings: ObjectFindings,
 }
 
@@ -87,6 +123,9 @@ pub(super) struct StoreState {
 pub(crate) struct StoreRequest {
     store: SimItemStore,
     id: u64,
+    pub(super) strictness: Strictness,
+    pub(super) attempt: Attempt,
+    pub(super) call_epoch: Option<PurgeEpoch>,
 }
 
 impl StoreRequest {
@@ -112,6 +151,9 @@ impl SimItemStore {
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
             replicas,
+            spawned: Vec::new(),
+            supplied_id: None,
+            call_epoch: None,
             findings: ObjectFindings::default(),
         };
         Self { state: Arc::new(Mutex::new(state)), registers: Arc::default() }
@@ -131,9 +173,22 @@ impl SimItemStore {
         }
     }
 
+    /// Returns the earliest time at which a sleep ends.
+    pub(super) fn next_timer(&self) -> Option<Instant> {
+        self.state().timers.keys().next().copied()
+    }
+
     /// Sends a request from [`StoreState::waiting`] through an idle session.
     pub(super) fn send(&self, sim: &mut SimCluster, session_idx: usize, id: u64, request: ItemRequest) {
-        sim.workload.sessions[session_idx].store_request = Some(StoreRequest { store: self.clone(), id });
+        let (strictness, attempt) = match &request {
+            ItemRequest::Get(get) => (get.consistency.strictness, Attempt::First),
+            ItemRequest::Put(put, attempt) => (put.consistency.strictness, *attempt),
+            ItemRequest::Range(range) => (range.consistency.strictness, Attempt::First),
+            ItemRequest::Update(_, attempt) => (Strictness::Strict, *attempt),
+        };
+        let call_epoch = self.state().call_epoch;
+        sim.workload.sessions[session_idx].store_request =
+            Some(StoreRequest { store: self.clone(), id, strictness, attempt, call_epoch });
         let mut send = |request| attempts::send_for_session(sim, session_idx, request);
         let op_kind = match request {
             ItemRequest::Update(update, attempt) => return send(RegisterRequest::Update(update, attempt)),
@@ -146,7 +201,7 @@ impl SimItemStore {
             ItemRequest::Get(GetRequest { address, consistency }) => {
                 OperationKind::Get { item: item_index(sim, &address), r: consistency.required }
             }
-            ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }) => {
+            ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }, _) => {
                 let item = item_index(sim, &address);
                 // The checkers need the expiry time in advance, so the simulated client resolves a TTL.
                 let expires_at = expires_at.resolve(WallTime::from_millis(sim.wall_clock()));
@@ -196,10 +251,8 @@ impl ItemStore for SimItemStore {
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, RequestFailed> {
-        match self.request(ItemRequest::Put(request)).await {
-            ItemResponse::Put(reply) => Ok(reply),
-            other => Err(other.into_error()),
-        }
+        let is_supplied = self.state().supplied_id == Some(request.write_id);
+        self.put_attempt(request, if is_supplied { Attempt::Repeat } else { Attempt::First }).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, RequestFailed> {
@@ -240,6 +293,38 @@ impl ItemStore for SimItemStore {
     fn random_id(&self) -> u128 {
         let mut state = self.state();
         u128::from(state.rng.next_u64()) << 64 | u128::from(state.rng.next_u64())
+    }
+}
+
+impl TimedItemStore for SimItemStore {
+    /// Ignores the timeout, as a process does that is suspended while its reply arrives. The session has its own.
+    fn with_timeout(&self, _: Duration) -> Self {
+        self.clone()
+    }
+
+    async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, RequestFailed> {
+        match self.request(ItemRequest::Put(request, attempt)).await {
+            ItemResponse::Put(reply) => Ok(reply),
+            other => Err(other.into_error()),
+        }
+    }
+
+    fn failure_code(error: &RequestFailed) -> Option<FailureCode> {
+        Some(error.0)
+    }
+
+    fn is_unavailable(error: &RequestFailed) -> bool {
+        error.0.is_retryable()
+    }
+}
+
+impl SpawningStore for SimItemStore {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.state().spawned.push(Box::pin(task));
+    }
+
+    fn executor_id(&self) -> u64 {
+        0
     }
 }
 

@@ -8,11 +8,13 @@
 //! | `range` | Range reads and partition listings, and checks of their pages |
 //! | `registers` | Clients of a linearizable table, and their histories |
 //! | `item_store` | The `ItemStore` on which the production code of the data models runs |
+//! | `models` | Clients of records, sets, rows, updates and locks |
 //! | `objects` | Object operations and garbage collection, using the production code |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
 pub(crate) mod item_store;
 pub(crate) mod layout_changes;
+pub(crate) mod models;
 pub(crate) mod objects;
 pub(crate) mod range;
 pub(crate) mod registers;

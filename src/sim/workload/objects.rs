@@ -242,7 +242,7 @@ impl ObjectWorkload {
         if sim.options.load.object_clients == 0 {
             return;
         }
-        let session_idx = sim.workload.add_object_auditor();
+        let session_idx = sim.workload.add_session(SessionKind::ObjectClient, 0);
         let mut session_state = self.new_session(sim);
         session_state.task = Some(Box::pin(audit_objects(session_state.store.clone())));
         self.sessions.insert(session_idx, session_state);

@@ -1,6 +1,7 @@
 //! Chooses and sends the requests of simulated clients, and reports them to the oracle.
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::merkle::index_order;
 use quorate_protocol::purge::QUIET_EPOCHS;
 use quorate_protocol::ring::{KeyHash, partition_of};
@@ -117,6 +118,7 @@ fn next_operation(sim: &mut SimCluster, session_idx: usize, session_kind: Sessio
         | SessionKind::Scanner
         | SessionKind::RangeReader
         | SessionKind::Auditor
+        | SessionKind::ModelClient
         | SessionKind::ObjectClient
         | SessionKind::ObjectGc => OperationKind::Get { item, r: 0 },
     }
@@ -185,7 +187,10 @@ pub(crate) fn new_write(
     };
     let write =
         || WriteHistory { item, sent: Vec::new(), coordinators: Vec::new(), acked: Vec::new(), acked_after: (0, 0) };
-    sim.oracle.writes.entry(write_id).or_insert_with(write).sent.push(SentWrite {
+    let write = sim.oracle.writes.entry(write_id).or_insert_with(write);
+    write.item = item;
+    write.sent.push(SentWrite {
+        item,
         tombstone,
         checksum: sum,
         context_fingerprint,
@@ -229,11 +234,13 @@ pub(crate) fn decode_token(sim: &SimCluster, item: usize, token: &Bytes) -> Caus
 pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind: OperationKind, node: u16) {
     let session_kind = sim.workload.sessions[session_idx].kind;
     sim.workload.started += 1;
-    sim.workload.started_for_objects += u64::from(session_kind.uses_objects());
     sim.workload.sessions[session_idx].busy = true;
+    let store_request = sim.workload.sessions[session_idx].store_request.as_ref();
+    sim.workload.started_by_stores += u64::from(store_request.is_some());
     let load = &sim.options.load;
     let budget = match session_kind {
         SessionKind::Auditor => 2_000,
+        SessionKind::ModelClient if sim.phase == RunPhase::Check => 2_000,
         _ => sim.workload.rng.between(load.budget_ms_min, load.budget_ms_max),
     };
     let required = match &op_kind {
@@ -242,8 +249,10 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     };
     let budget_ms = u32::try_from(budget).expect("a time budget is at most a few seconds");
     let id = sim.workload.started;
-    let sloppy =
-        sim.phase == RunPhase::Load && !session_kind.uses_objects() && sim.workload.rng.chance(sim.options.load.sloppy);
+    let sloppy = match store_request {
+        Some(request) => request.strictness == Strictness::Sloppy && !session_kind.uses_objects(),
+        None => sim.phase == RunPhase::Load && sim.workload.rng.chance(sim.options.load.sloppy),
+    };
     let strictness = if sloppy { Strictness::Sloppy } else { Strictness::Strict };
     let required = if sloppy { VersionVector::new() } else { required };
     if let OperationKind::Put { item, mode, write_id, .. } = &op_kind
@@ -252,10 +261,11 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     {
         sim.oracle.record_overwrite(*write_id);
     }
-    let has_supplied_id = matches!(op_kind, OperationKind::Put { .. })
-        && !session_kind.uses_objects()
-        && sim.workload.rng.chance(sim.options.load.late_retries);
-    sim.workload.start_epochs.insert(id, sim.purge.epoch);
+    let has_supplied_id = match store_request {
+        Some(request) => request.attempt == Attempt::Repeat,
+        None => matches!(op_kind, OperationKind::Put { .. }) && sim.workload.rng.chance(sim.options.load.late_retries),
+    };
+    sim.workload.start_epochs.insert(id, store_request.and_then(|it| it.call_epoch).unwrap_or(sim.purge.epoch));
     let operation = Operation {
         session: session_idx,
         kind: op_kind,
@@ -402,7 +412,7 @@ pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
     }
     sim.workload.sessions[session_idx].busy = false;
     let limit = match sim.workload.sessions[session_idx].kind {
-        SessionKind::Auditor | SessionKind::ObjectClient | SessionKind::ObjectGc => 1,
+        SessionKind::Auditor | SessionKind::ObjectClient | SessionKind::ObjectGc | SessionKind::ModelClient => 1,
         _ => sim.options.load.think_us_max,
     };
     let pause = sim.workload.rng.between(1, limit.max(1)) * 1_000;
@@ -443,9 +453,10 @@ pub(super) fn choose_grouping(sim: &SimCluster) -> Option<Grouping> {
 
 /// Creates a range read for one page of a key's items.
 pub(crate) fn new_range(sim: &SimCluster, request: RangeRequest) -> OperationKind {
-    let RangeRequest { first, until, .. } = &request;
+    let RangeRequest { first, after_first, until, .. } = &request;
     let in_range = |other: &Address| {
-        let within = other.sort() >= first.sort() && (until.is_empty() || other.sort() < until);
+        let follows = if *after_first { other.sort() > first.sort() } else { other.sort() >= first.sort() };
+        let within = follows && (until.is_empty() || other.sort() < until);
         within && other.table() == first.table() && other.key() == first.key()
     };
     let expected = expected_items(sim, |item| in_range(&item.address));

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use quorate_protocol::types::{Hlc, Strictness};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, decode_control};
+use quorate_protocol::wire::{
+    Failure, FailureCode, GetReply, Kind, PutReply, RangeReply, ScanReply, WriteMode, decode_control,
+};
 
 use super::item_store::{ItemResponse, RequestFailed};
 use super::sessions::{Operation, OperationKind, SessionKind};
@@ -82,8 +84,13 @@ fn handle_get_reply(sim: &mut SimCluster, id: u64, reply: GetReply) {
 
 fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
-    let OperationKind::Put { item, write_id, checksum, .. } = operation.kind else { return };
+    let OperationKind::Put { item, mode, write_id, checksum, .. } = operation.kind else { return };
     requests::retry_late(sim, id, &operation);
+    // A patch is identified by its write ID alone, so the reply may name an attempt with another value.
+    let attempt =
+        sim.oracle.items[item].version(reply.dot).filter(|it| mode == WriteMode::Patch && it.write_id == write_id);
+    let checksum = attempt.map_or(checksum, |attempt| attempt.checksum);
+    sim.stats.patches += u64::from(mode == WriteMode::Patch);
     if let Err(violation) = sim.oracle.check_acked_dot(item, reply.dot, checksum) {
         sim.violation.get_or_insert(violation);
     }

@@ -41,6 +41,8 @@ pub(crate) enum SessionKind {
     ObjectClient,
     /// A simulated client that garbage-collects the chunks of replaced objects and abandoned uploads.
     ObjectGc,
+    /// A simulated client of records, sets, rows, updates or locks.
+    ModelClient,
     /// A simulated client that reads every item through several nodes as the simulation's final check.
     Auditor,
 }
@@ -148,9 +150,8 @@ pub(crate) struct Workload {
     pub(crate) started: u64,
     /// The purge epoch in which each operation began.
     pub(crate) start_epochs: BTreeMap<u64, PurgeEpoch>,
-    /// The number of operations started by the simulated object store workload. These operations also count toward
-    /// `started`.
-    pub(crate) started_for_objects: u64,
+    /// The number of operations sent through item stores, which also count toward `started`.
+    pub(crate) started_by_stores: u64,
     /// The remaining reads of the final audit, as `(item, node, failed attempts)`.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
     /// The number of times that the workload has replaced each key with a fresh one to keep item histories short, by
@@ -206,17 +207,16 @@ impl Workload {
             operations: BTreeMap::new(),
             started: 0,
             start_epochs: BTreeMap::new(),
-            started_for_objects: 0,
+            started_by_stores: 0,
             audits: VecDeque::new(),
             generations: BTreeMap::new(),
             rng,
         }
     }
 
-    /// Returns whether at least `operations` simulated client operations have started, not counting those of the object
-    /// store workload.
+    /// Returns whether at least `operations` operations have started, not counting those of item stores.
     pub(crate) const fn has_started(&self, operations: u64) -> bool {
-        self.started - self.started_for_objects >= operations
+        self.started - self.started_by_stores >= operations
     }
 
     /// Passes a response to the task that has sent the session's request, if there is one.
@@ -226,9 +226,9 @@ impl Workload {
         }
     }
 
-    /// Adds the simulated client that reads back all objects as a final check, and returns the client's index.
-    pub(crate) fn add_object_auditor(&mut self) -> usize {
-        self.sessions.push(WorkloadSession::new(SessionKind::ObjectClient, 0));
+    /// Adds a session and returns its index.
+    pub(crate) fn add_session(&mut self, kind: SessionKind, preferred_node: u16) -> usize {
+        self.sessions.push(WorkloadSession::new(kind, preferred_node));
         self.sessions.len() - 1
     }
 

@@ -90,7 +90,7 @@ pub(super) fn send(sim: &mut SimCluster, sender: Sender, request: RegisterReques
 }
 
 /// Returns a random node that has not been removed.
-pub(super) fn random_member(sim: &mut SimCluster) -> u16 {
+pub(crate) fn random_member(sim: &mut SimCluster) -> u16 {
     let members: Vec<u16> = (0..sim.options.nodes).filter(|at| !sim.nodes[usize::from(*at)].removed).collect();
     sim.workload.rng.pick(&members)
 }
@@ -115,10 +115,9 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     let header = Header::new(kind, id, budget_ms, sim.nodes[0].view.layout.id());
     let header = if pending.open.start() == Attempt::Repeat && kind.is_write() { header.as_repeat() } else { header };
     let header = if rng.chance(300_000) { header.as_unrouted() } else { header };
-    let is_session = matches!(pending.sender, Sender::Session(_));
     let bytes = Frame::new(header, body).to_bytes();
     let (attempt, arrival) = (pending.attempt, sim.now + rng.between(20_000, CLIENT_LATENCY_NS_MAX));
-    if is_loading && !is_session && kind.is_write() && rng.chance(load.registers.stalled) {
+    if is_loading && kind.is_write() && rng.chance(load.registers.stalled) {
         // The client loses its connection and retries at once, while this attempt is still on its way.
         let stall_ms = rng.between(1, STALL_MS_MAX) >> rng.pick(&[0, 4, 8]);
         let request = SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes };
