@@ -22,6 +22,8 @@
 //! - Writes are atomic per cell, not per row. Use a record to change several values atomically.
 //! - Concurrent writes to a column can leave an extra version until the next write. Readers do not see it unless they
 //!   request more versions than the family keeps.
+//! - Concurrent writes that choose the same microsecond are one cell. If their clocks are behind the newest cell, that
+//!   happens to one pair in a thousand.
 //! - Items under the same key that are not cells are skipped.
 
 use core::cmp::Reverse;
@@ -30,8 +32,8 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
-use quorate_protocol::types::WallTime;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::types::{WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode, RANGE_ITEMS_MAX};
 use serde_json::{Value, json};
 
@@ -46,6 +48,10 @@ pub const VERSIONS_MAX: u16 = RANGE_ITEMS_MAX;
 /// The size in bytes at which a paginated read of a wide-column row stops adding columns to a page. The first column
 /// always fits.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
+
+/// The most by which a new cell is placed after a newest cell that is ahead of the clock. A write takes about this
+/// long, so a busy column does not run away from the clock.
+const TIME_STEP_MICROS_MAX: u128 = 1_000;
 
 /// An invalid argument to a row or cell operation. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -234,20 +240,22 @@ impl ColumnFamily {
     ///
     /// A column family that keeps one version has a fixed sort key per column and rejects `time`. In other families,
     /// the sort key contains `time`. The default for `time` is `now`, raised if necessary to be later than all
-    /// `existing` cells of the column.
+    /// `existing` cells of the column. Concurrent writers find the same cells, so the step depends on `write_id`.
     pub fn sort_key(
         &self,
         column: Bytes,
         time: Option<Timestamp>,
         existing: &[Cell],
         now: Timestamp,
+        write_id: WriteId,
     ) -> Result<Bytes, CellError> {
         let prefix = CellSelection::Column(self.column(column)).prefix()?;
         if self.versions == 1 {
             return if time.is_some() { Err(CellError::TimestampNotAllowed) } else { Ok(prefix) };
         }
-        let newest = existing.iter().map(|cell| cell.time.0.saturating_add(1)).max();
-        let Timestamp(micros) = time.unwrap_or(Timestamp(newest.map_or(now.0, |newest| newest.max(now.0))));
+        let step = u64::try_from(1 + write_id.as_u128() % TIME_STEP_MICROS_MAX).expect("the step is small");
+        let newest = existing.iter().map(|cell| cell.time).max().filter(|newest| *newest >= now);
+        let Timestamp(micros) = time.unwrap_or(newest.map_or(now, |newest| Timestamp(newest.0.saturating_add(step))));
         let sort_key = [prefix.as_ref(), &(!micros).to_be_bytes()].concat();
         if sort_key.len() > SORT_KEY_BYTES_MAX {
             Err(CellError::KeyTooLong(sort_key.len()))

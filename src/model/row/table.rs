@@ -79,7 +79,7 @@ where
         let retried = existing.iter().find(|(_, item)| item.versions.iter().any(|it| it.write_id == write_id));
         let sort_key = match retried {
             Some((sort_key, _)) => sort_key.clone(),
-            None => family.sort_key(column, time, &cells, now)?,
+            None => family.sort_key(column, time, &cells, now, write_id)?,
         };
         let expires_at = match family.ttl() {
             Some(ttl) => Expiry::relative(ttl)?,
