@@ -15,9 +15,8 @@
 //!   oracle <-- client requests and responses, committed records; reports violations
 //! ```
 //!
-//! The workload includes the object data model, because its garbage collector must allow for writes that become visible
-//! late. [`Checker`] lists the invariants that are checked. [`SimBug`] injects bugs on purpose, to prove that the
-//! checkers detect them.
+//! The workload includes the production code of the data models. [`Checker`] lists the invariants that are checked.
+//! [`SimBug`] injects bugs on purpose, to prove that the checkers detect them.
 //!
 //! Swarm testing and the two phases (inject faults, then heal and check) follow `FoundationDB` and `TigerBeetle`.
 //! Running the nodes as pure state machines on one event queue follows sled.

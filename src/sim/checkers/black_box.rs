@@ -100,7 +100,7 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
     });
     // A delete that reuses the ID of an earlier one may be taken for its retry, so its acknowledgment promises nothing.
     let is_new = *item.operations.entry(*checksum).or_insert(id) == id;
-    // The same goes for a patch, whatever its value. Checker 15 treats all of its attempts as one call.
+    // The same goes for a patch, whatever its value. The checker of records treats its attempts as one call.
     let is_new = is_new && (*mode != WriteMode::Patch || sim.oracle.writes[write_id].sent.len() == 1);
     let handle = item.history.begin_write(Write {
         began,

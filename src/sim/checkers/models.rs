@@ -1,11 +1,9 @@
-//! Checkers 15 to 19: passes the calls on the data models to `quorate_history::models`. Times are virtual microseconds.
+//! Passes the calls on the data models to `quorate_history::models`. Times are virtual microseconds.
 //!
 //! # Excuses
 //!
-//! Two known defects need no particular behavior of a client, so the workload cannot avoid them:
-//!
-//! - A write of a record that two coordinators execute has two timestamps, and the second can outrank a later write.
-//! - Concurrent writes of a column can choose the same timestamp, and one cell then replaces the other.
+//! Concurrent writes of a column can choose the same timestamp, and one cell then replaces the other. This known defect
+//! needs no particular behavior of a client, so the workload cannot avoid it.
 //!
 //! A history that fails is therefore checked again, with an unknown outcome for just those writes. If it then passes,
 //! it is counted as *excused*. Only this step inspects the cluster, and `--no-excuses` skips it.
@@ -50,7 +48,7 @@ impl ModelKey {
         sim.stats.model_histories_cut_short += u64::from(!is_within_tolerance(sim));
         sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|it| it.ended).count() as u64;
         let Err(mut message) = self.verdict(&history) else { return };
-        if !sim.options.load.models.no_excuses {
+        if self.model == Model::Column && !sim.options.load.models.no_excuses {
             let Err(unexcused) = self.verdict(&self.with_excuses(sim, &history)) else {
                 sim.stats.model_histories_excused += 1;
                 return;
@@ -74,7 +72,7 @@ impl ModelKey {
         }
     }
 
-    /// Returns a history in which the writes that have met a known defect are unacknowledged.
+    /// Returns a history in which the concurrent cells that share an item are unacknowledged.
     fn with_excuses(&self, sim: &SimCluster, history: &ModelHistory) -> ModelHistory {
         let call_of = |version: &ObservedVersion| self.write_ids.borrow().get(&version.write_id).copied();
         let is_seen = |first: usize, second: usize| history.calls[first].is_seen_by(&history.calls[second]);
@@ -82,12 +80,8 @@ impl ModelKey {
         for item in &sim.oracle.items {
             for version in &item.versions {
                 let Some(call) = call_of(version) else { continue };
-                let collides = |other: &ObservedVersion| match self.model {
-                    Model::Record => other.checksum == version.checksum && other.dot != version.dot,
-                    Model::Column => {
-                        call_of(other).is_some_and(|it| it != call && !is_seen(it, call) && !is_seen(call, it))
-                    }
-                    _ => false,
+                let collides = |other: &ObservedVersion| {
+                    call_of(other).is_some_and(|it| it != call && !is_seen(it, call) && !is_seen(call, it))
                 };
                 if item.versions.iter().any(collides) {
                     excused.calls[call].ended = None;

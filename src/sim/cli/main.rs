@@ -82,7 +82,7 @@ struct SimArgs {
     /// Make those clients repeat a failed call with its write ID, as over HTTP. Known defects then fail some seeds.
     #[arg(long, requires = "models")]
     retry_calls: bool,
-    /// Fail on the known defects of records and rows that are otherwise only counted.
+    /// Fail if concurrent cells with equal timestamps replace each other. This known defect is otherwise only counted.
     #[arg(long, requires = "models")]
     no_excuses: bool,
     /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.

@@ -398,6 +398,36 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
     assert!(stats.model_histories_excused * 10 < stats.model_histories, "{stats:?}");
 }
 
+/// Concurrent writers of a column all chose the microsecond after its newest cell.
+#[test]
+fn concurrent_cells_are_all_kept() {
+    for seed in [38, 150, 189] {
+        let report = run(seed, &Overrides { models: true, no_excuses: true, ..Overrides::default() });
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+    }
+}
+
+/// Shows the defects that `src/docs/testing.md` lists. When one is fixed, make its option the default. If a pinned seed
+/// misses its defect, the test searches for another one and prints it.
+#[test]
+fn known_defects_of_records_and_rows_are_detected() {
+    let models = Overrides { models: true, ..Overrides::default() };
+    let faults = Some(FaultSet::of(&[Fault::Partition, Fault::Pause]));
+    let retries = Overrides { retry_calls: true, nodes: Some(3), faults, ..models };
+    let defects = [
+        (retries, 218, Checker::Records, "after Delete"),
+        (retries, 173, Checker::Rows, "twice"),
+        (Overrides { no_excuses: true, ..models }, 214, Checker::Rows, "lacks"),
+    ];
+    for (overrides, pinned, checker, symptom) in defects {
+        let shows_defect = |seed: &u64| {
+            run(*seed, &overrides).violation.is_some_and(|it| it.checker == checker && it.message.contains(symptom))
+        };
+        let seed = [pinned].into_iter().chain(0..1_000).find(shows_defect);
+        println!("{checker:?}, {symptom}: seed {}", seed.expect("a seed shows the defect"));
+    }
+}
+
 /// Few seeds have object clients, because those runs are long. This test runs the first 20 that do.
 #[test]
 fn object_gc_deletes_only_unreferenced_chunks() {

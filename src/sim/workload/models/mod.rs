@@ -1,4 +1,4 @@
-//! The clients of records, sets, rows, updates and locks, whose histories checkers 15 to 19 test.
+//! The clients of records, sets, rows, updates and locks, whose histories `checkers::models` tests.
 //!
 //! The clients of a model compete for one key in bursts, and move to a new key when its history is full. Each is a
 //! process with its own wall clock, which can crash or be suspended in the middle of a call. After the faults have
