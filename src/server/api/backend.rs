@@ -55,9 +55,14 @@ impl Backend for NodeShared {
     }
 
     fn precise_now(&self) -> SystemTime {
-        let offset_ms = self.peer_clocks.excessive_offset_ms(self.clock.now()).unwrap_or(0);
-        let offset = Duration::from_millis(offset_ms.unsigned_abs());
-        if offset_ms > 0 { SystemTime::now() - offset } else { SystemTime::now() + offset }
+        let now = self.clock.now();
+        let corrected = self.peer_clocks.corrected_wall_time(now);
+        if corrected == now.wall_time {
+            return SystemTime::now();
+        }
+        // The corrected time advances with the monotonic clock, so the fraction of a millisecond must come from there.
+        let fraction = Duration::from_nanos(now.instant.as_nanos() % 1_000_000);
+        SystemTime::UNIX_EPOCH + Duration::from_millis(corrected.as_millis()) + fraction
     }
 
     fn is_clock_confirmed(&self) -> bool {

@@ -184,5 +184,6 @@ fn backend_corrects_a_clock_that_status_reports_as_wrong() {
         for ours in [precise, Duration::from_millis(shared.now().as_millis())] {
             assert!(ours.abs_diff(Duration::from_millis(theirs)) < HOUR / 2, "{offset_ms}");
         }
+        assert!((0..10_000).map(|_| shared.precise_now()).is_sorted(), "the corrected clock ran backward");
     }
 }
