@@ -165,6 +165,7 @@ impl Forwarder {
             let header = forward.header(id, now, cx.env()).as_forwarded();
             forward.repeated = header.is_repeat();
             forward.record_attempt();
+            forward.unanswered.push(peer);
             let bytes = Frame::new(header, forward.body.clone()).to_bytes();
             let partition = forward.partition;
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
@@ -194,10 +195,8 @@ impl Forwarder {
             return;
         }
         let (verb, source, correlation) = (forward.verb(), forward.source, forward.correlation);
-        let failure = forward.final_failure(forward.last_failure.clone().unwrap_or_else(|| {
-            let code = if forward.kind == Kind::Update { FailureCode::NotApplied } else { FailureCode::QuorumNotMet };
-            Failure::new(code, format!("cannot reach any owner of partition {}", forward.partition))
-        }));
+        let failure =
+            forward.final_failure(forward.last_failure.clone().unwrap_or_else(|| owners_unavailable(&forward)));
         replicator.monitor.slow_log.record_forward(cx, &forward, Some(failure.code));
         replicator.send_failure(cx, verb, source, correlation, &failure);
     }
@@ -218,6 +217,7 @@ impl Forwarder {
         if forward.is_hedge(peer) && matches!(frame.kind(), Some(Kind::Error | Kind::ReplicaConfigReply)) {
             return;
         }
+        forward.unanswered.retain(|owner| *owner != peer);
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             forward.stale_owners = true;
             forward.record_refusal(peer);
@@ -229,6 +229,11 @@ impl Forwarder {
         if code.is_some_and(|code| !code.may_have_applied()) {
             forward.record_refusal(peer);
         }
+        // If this error were relayed, the client would conclude that this node is shutting down.
+        if code == Some(FailureCode::Stopping) {
+            forward.last_failure = Some(owners_unavailable(forward));
+            return self.on_owner_lost(replicator, cx, peer, id);
+        }
         // These errors describe the state of one node, so another owner may succeed.
         if let Some(code) = code
             && matches!(
@@ -236,13 +241,12 @@ impl Forwarder {
                 FailureCode::NotApplied
                     | FailureCode::Stale
                     | FailureCode::Unreadable
-                    | FailureCode::Stopping
                     | FailureCode::Uninitialized
                     | FailureCode::DiskFull
             )
         {
             forward.last_failure = failure;
-            return self.on_owner_failed(replicator, cx, peer, id);
+            return self.try_next_owner(replicator, cx, id);
         }
         let lacks_receipt =
             forward.repeated && frame.kind().is_some_and(Kind::is_write_reply) && !frame.header.is_repeat();
@@ -259,10 +263,10 @@ impl Forwarder {
         cx.env_mut().reply(forward.source, Frame::new(header, body).to_bytes());
     }
 
-    /// Handles an owner that cannot serve the request by trying the next one.
+    /// Handles an owner that is shutting down or has lost its connection.
     ///
-    /// If none is left, the mere loss of this owner does not fail a request that a slower one may still answer.
-    pub(super) fn on_owner_failed(
+    /// The request does not fail while another owner may still answer it.
+    pub(super) fn on_owner_lost(
         &mut self,
         replicator: &mut Replicator,
         cx: &mut ShardContext<'_>,
@@ -270,22 +274,11 @@ impl Forwarder {
         id: u64,
     ) {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
-        let is_up = |owner: &PeerIndex| cx.env().peers.is_up(*owner);
-        forward.unanswered.push(forward.peer);
-        forward.unanswered.retain(|owner| *owner != peer && is_up(owner));
-        let should_wait = match &forward.last_failure {
-            Some(failure) => failure.code == FailureCode::Stopping,
-            // This node coordinates a sloppy request as a fallback instead.
-            None => forward.strictness == Strictness::Strict,
-        };
-        if should_wait
-            && !forward.candidates.iter().any(is_up)
-            && let Some(slower) = forward.unanswered.pop()
-        {
-            forward.peer = slower;
-            return;
+        forward.unanswered.retain(|owner| *owner != peer);
+        match forward.unanswered.last() {
+            Some(&owner) if owner == forward.peer || !has_alternative(forward, cx) => forward.peer = owner,
+            _ => self.try_next_owner(replicator, cx, id),
         }
-        self.try_next_owner(replicator, cx, id);
     }
 
     /// Handles an owner's timeout by trying the next owner.
@@ -297,12 +290,22 @@ impl Forwarder {
     /// idempotent).
     pub(super) fn on_owner_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
-        let reachable = forward.candidates.iter().any(|peer| cx.env().peers.is_up(*peer));
-        if reachable || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none()) {
-            forward.unanswered.push(forward.peer);
+        if has_alternative(forward, cx) {
             self.try_next_owner(replicator, cx, id);
         }
     }
+}
+
+/// Returns whether an owner that has not been tried is up, or this node may coordinate the request as a fallback.
+fn has_alternative(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
+    forward.candidates.iter().any(|peer| cx.env().peers.is_up(*peer))
+        || (forward.strictness == Strictness::Sloppy && forward.last_failure.is_none())
+}
+
+/// Returns the failure of a request whose owners are all down or shutting down.
+fn owners_unavailable(forward: &ForwardedRequest) -> Failure {
+    let code = if forward.kind == Kind::Update { FailureCode::NotApplied } else { FailureCode::QuorumNotMet };
+    Failure::new(code, format!("cannot reach any owner of partition {}", forward.partition))
 }
 
 /// Also sends a forwarded read to the next owner if that ranks better than the current one, or else checks again later.

@@ -240,9 +240,10 @@ impl InFlightRequests {
         self.operations.iter().map(|(_, operation)| operation.id).collect()
     }
 
-    /// Returns the IDs of the forwarded requests that were last sent to `peer`.
+    /// Returns the IDs of the forwarded requests that wait for a reply from `peer`.
     pub(super) fn forward_ids_to_peer(&self, peer: PeerIndex) -> Vec<u64> {
-        self.forwards.iter().filter(|(_, forward)| forward.peer == peer).map(|(_, forward)| forward.id).collect()
+        let waiting = self.forwards.iter().filter(|(_, forward)| forward.unanswered.contains(&peer));
+        waiting.map(|(_, forward)| forward.id).collect()
     }
 
     pub(super) fn set_timer(&mut self, at: Instant, id: u64, timer: TimerKind) {

@@ -499,7 +499,7 @@ impl RequestCoordinator {
     pub(crate) fn handle_peer_failure(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
         if is_forward_id(id) {
             if self.replicator.in_flight.forward_mut(id).is_some_and(|forward| !forward.is_hedge(peer)) {
-                self.forwarder.on_owner_failed(&mut self.replicator, cx, peer, id);
+                self.forwarder.on_owner_lost(&mut self.replicator, cx, peer, id);
             }
             return;
         }

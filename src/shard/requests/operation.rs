@@ -467,7 +467,7 @@ pub(crate) struct ForwardedRequest {
     pub(crate) peer: PeerIndex,
     /// The owner to which a read was hedged. It remains in `candidates`.
     pub(super) hedged_to: Option<PeerIndex>,
-    /// The owners that were tried before `peer`, and that have neither replied nor failed.
+    /// The owners that were tried and may still reply, in the order of the attempts.
     pub(super) unanswered: Vec<PeerIndex>,
     /// The owners that have not been tried yet. The next one is at the end.
     pub(crate) candidates: Vec<PeerIndex>,

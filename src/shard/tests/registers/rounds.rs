@@ -140,6 +140,20 @@ fn forwarded_read_outlives_one_of_the_two_owners_that_have_it() {
     }
 }
 
+/// The first owner has lost the request with its connection, so there is no reason to wait for it.
+#[test]
+fn forwarded_read_that_no_owner_can_answer_fails_without_blaming_the_forwarder() {
+    let mut s = Scenario::new(three_nodes(Durability::Os));
+    let owners = ranked_owners(&s.cluster, &s.k);
+    let body = GetRequest { address: s.k.clone(), consistency: Consistency::strict(0) }.to_body();
+    let id = s.cluster.send_with_header(owners[2], Kind::Get, body.into(), Header::as_unrouted);
+    s.cluster.advance(Duration::from_secs(4));
+    s.cluster.set_peer_up(owners[2], owners[0], false);
+    s.cluster.set_peer_up(owners[2], owners[0], true);
+    s.cluster.nodes[owners[1]].shard.as_mut().unwrap().start_shutdown();
+    assert_eq!(s.finish(id, &[owners[1], owners[2]]).unwrap().unwrap_failure().code, FailureCode::QuorumNotMet);
+}
+
 #[test]
 fn each_kind_of_table_refuses_the_other_kind_of_write() {
     let mut s = Scenario::new(three_nodes(Durability::Os));
