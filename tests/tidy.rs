@@ -192,6 +192,21 @@ fn server_leaves_api_libraries_to_the_front_ends() {
     assert_none(&Vec::from_iter(names));
 }
 
+/// Otherwise `make test` would compile that dependency again after `make run`, along with all that depend on it.
+#[test]
+fn tests_enable_no_further_features_of_dependencies() {
+    let features = |selection: &[&str]| {
+        let arguments = [&["tree", "--offline", "--prefix=none", "--format={p} {f}"], selection].concat();
+        let tree = output_of(env!("CARGO"), &arguments).expect("`cargo tree` succeeds");
+        tree.lines().map(|line| line.replace(" (*)", "")).collect::<BTreeSet<_>>()
+    };
+    let tested = features(&["--workspace", "--exclude=quorate-sim"]);
+    let mut rebuilt = &features(&["--edges=no-dev"]) - &tested;
+    // proptest needs the Unicode tables of regex-syntax, on which only the log filter depends.
+    rebuilt.retain(|line| !line.starts_with("quorate") && !line.starts_with("regex-syntax "));
+    assert_none(&Vec::from_iter(rebuilt));
+}
+
 #[test]
 fn deterministic_clippy_settings_include_the_general_ones() {
     assert!(read("src/protocol/.clippy.toml").contains(&read(".clippy.toml")));
