@@ -54,10 +54,7 @@ help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 run: deps-run ## start three nodes in one process; ARGS go to `quorate dev`, such as ARGS=--ephemeral
-	@cargo --config .cargo/run.toml build $(LOCKED)
-	# `make test` replaces debug/quorate with a slower binary.
-	install -D "$(or $(CARGO_TARGET_DIR),target)/debug/quorate" target/quorate
-	exec target/quorate dev $(ARGS)
+	@exec cargo --config .cargo/run.toml run $(LOCKED) -- dev $(ARGS)
 
 test: ## the quick tier: lints, unit tests, the simulator and quick process tests
 	@.ci/stages $@ deps-test fmt clippy build-dev unit doctest process build-sim sim

@@ -27,7 +27,10 @@ pub(crate) fn run(args: SimArgs) -> anyhow::Result<()> {
     let simulator = std::env::current_exe().context("cannot locate this binary")?.with_file_name("quorate-sim");
     let error = Command::new(&simulator).args(args.arguments).exec();
     if error.kind() == ErrorKind::NotFound {
-        bail!("the simulator {} does not exist; build it with `make build` in a source checkout", simulator.display());
+        bail!(
+            "the simulator {} does not exist; in a source checkout, run `make build` and use target/release/quorate",
+            simulator.display()
+        );
     }
     Err(error).with_context(|| format!("cannot run {}", simulator.display()))
 }
