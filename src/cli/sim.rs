@@ -28,7 +28,7 @@ pub(crate) fn run(args: SimArgs) -> anyhow::Result<()> {
     let error = Command::new(&simulator).args(args.arguments).exec();
     if error.kind() == ErrorKind::NotFound {
         bail!(
-            "the simulator {} does not exist; in a source checkout, run `make build` and use target/release/quorate",
+            "the simulator {} does not exist; run `make build` in a checkout, and use target/release/quorate",
             simulator.display()
         );
     }

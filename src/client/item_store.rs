@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
+use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
+use quorate_protocol::register::Change;
 use quorate_protocol::types::{self, Address, WallTime};
 use quorate_protocol::wire::{
     Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
@@ -124,7 +126,10 @@ impl RegisterStore for ClientItemStore {
         attempt: Attempt,
     ) -> Result<UpdateReply, WriteError<ClientError>> {
         check_size(request).map_err(WriteError::NotApplied)?;
-        self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
+        // An unknown item belongs to no object, and fails backups until it is deleted.
+        if !matches!(request.change, Change::Delete) || require_known(&request.address).is_ok() {
+            self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
+        }
         let kind = RequestKind { kind: Kind::Update, attempt };
         RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
     }

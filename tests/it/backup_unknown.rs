@@ -49,7 +49,13 @@ fn unknown_item_fails_backups_and_exports_until_it_is_deleted() {
         let needles = ["would be incomplete", address.table().as_str()];
         site.backup(&repository, "create").run().expect_code(1).expect_stderr(&needles);
         site.command("export").run().expect_code(1).expect_stderr(&needles);
-        runtime().block_on(write_as_node(&site, update(&address, 2, Change::Delete)));
+        if address.table().as_str() == "quorate.objects.cas" {
+            let delete = "delete --table quorate.objects.cas --base64 --sort=Y2F0AHYy cGhvdG9z";
+            site.command("export").run().expect_stderr(&[delete]);
+            site.run(delete);
+        } else {
+            runtime().block_on(write_as_node(&site, update(&address, 2, Change::Delete)));
+        }
     }
     assert!(repository.ids().is_empty());
     assert_counts(&site.create(&repository), &[("tables", 1), ("items", 1)]);

@@ -148,7 +148,11 @@ fn object_tables_reject_plain_writes() {
     let cluster = TestCluster::start(ClusterOptions::SMALL);
     let needles = &["quorate.objects.cas is reserved for object storage"];
     cluster.quorate().args(["put", "photos", "x", "--table", "quorate.objects.cas"]).run().expect_stderr(needles);
-    cluster.quorate().args(["delete", "photos", "--table", "quorate.objects.cas"]).run().expect_stderr(needles);
+    cluster
+        .quorate()
+        .args(["delete", "photos", "--sort=cat", "--table=quorate.objects.cas"])
+        .run()
+        .expect_stderr(needles);
     let rejected = cluster.http(0).request("PUT", "/v1/kv/quorate.objects.cas/photos/cat", &[], b"x").expect(400);
     assert!(rejected.to_string().contains(needles[0]), "{rejected}");
     cluster.quorate().args(["get", "photos", "--table", "quorate.objects.cas"]).run().expect_code(4);

@@ -1,6 +1,10 @@
 //! Recognizes the items of internal tables that this version did not write.
 
-use quorate_protocol::types::{Address, BackupRule, TableClass};
+use core::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_protocol::types::{Address, BackupRule, TableClass, TableOwner};
 
 use super::buckets::BUCKETS_KEY;
 use super::names::BucketName;
@@ -9,11 +13,29 @@ use super::upload::is_upload_key;
 
 /// An item of an internal table whose address has no meaning in this version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "this version of Quorate does not know the item {:?} of the internal table {}; use the same version on nodes and \
-     clients", .0, .0.table().as_str()
-)]
 pub struct UnknownItem(Box<Address>);
+
+impl fmt::Display for UnknownItem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(address) = self;
+        let table = address.table().as_str();
+        write!(
+            f,
+            "this version of Quorate does not know the item {address:?} of the internal table {table}; use the same \
+             version on nodes and clients"
+        )?;
+        // Nodes of release 0.2 let clients write any key of these tables.
+        if TableOwner::of(table.as_bytes()) == TableOwner::ObjectStore {
+            let key = STANDARD.encode(address.key());
+            let sort = STANDARD.encode(address.sort());
+            write!(
+                f,
+                "; if no newer version wrote it, run `quorate delete --table {table} --base64 --sort={sort} {key}`"
+            )?;
+        }
+        Ok(())
+    }
+}
 
 /// Checks that a backup knows whether and how to save the item at `address`.
 ///
