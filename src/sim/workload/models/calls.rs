@@ -174,7 +174,7 @@ impl Application {
                 }
             }
             (Model::Column, Action::Append(value)) => {
-                self.write_cell(COLUMN_VERSIONS, 0, Some(*value), write_id).await?
+                self.write_cell(COLUMN_VERSIONS, 0, Some(*value), write_id).await?;
             }
             (Model::Row | Model::Column, Action::Delete) => {
                 self.row().delete(&CellSelection::Row).await?;
