@@ -31,7 +31,6 @@ use quorate_pki::authority::{AUTHORITY_LIFETIME, CERTIFICATE_FILE, LEAF_LIFETIME
 use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_pki::{Authority, CertTime, CredentialFiles, Credentials, Role};
 use quorate_protocol::access::{AccessPolicy, Principal};
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, RingParameters, Roster};
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::ClusterSpec;
@@ -273,8 +272,10 @@ impl LocalCluster {
         getrandom::fill(&mut key).map_err(|error| LocalClusterError::Entropy(error.to_string()))?;
         let spec = ClusterSpec::initial(self.admin.cluster(), roster, parameters, key)?;
         for control in controls {
+            // All servers run the same executable, which may be an earlier release.
+            let level = control.hello().supported_level();
             // On a busy disk, creating the partitions can outlast the timeout. The request is idempotent, so retry.
-            while let Err(error) = control.create(&spec, FormatLevel::LATEST).await {
+            while let Err(error) = control.create(&spec, level).await {
                 if !matches!(error, ClientError::NoResponse { .. }) || started_at.elapsed() > STARTUP_TIMEOUT {
                     return Err(self.not_serving(&error));
                 }

@@ -348,3 +348,10 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     assert_eq!(source.run("status --json").json()["format_level"], 2);
     source.create(&repository);
 }
+
+/// `quorate bench compare` needs this to compare a build with the previous release.
+#[test]
+fn benchmark_starts_a_local_cluster_of_the_previous_release() {
+    let arguments = "bench run --local --keys 10 --warmup 0s --duration 1s --server".split(' ');
+    CliCommand::new().args(arguments).arg(old_program()).run().expect_code(0);
+}
