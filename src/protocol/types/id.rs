@@ -116,11 +116,17 @@ impl WriteId {
         super::Hlc::from_bits((self.0 >> 64) as u64)
     }
 
-    /// Returns the time at which the ID was generated, or `None` if it is not time-ordered.
+    /// Returns the first 48 bits as a time, as in a `UUIDv7`. For a random ID the result is arbitrary, so it means
+    /// something only if it is close to the current time.
+    #[must_use]
+    pub const fn time(self) -> super::WallTime {
+        self.sequence().wall_time()
+    }
+
+    /// Returns the time at which the ID was generated, or `None` if it is not from [`WriteId::generate`].
     #[must_use]
     pub fn created_at(self) -> Option<super::WallTime> {
-        let millis = u64::try_from(self.as_u128() >> 80).ok()?;
-        (self.as_u128() >> 64 & 0xffff == Self::TIME_ORDERED_MARKER).then_some(super::WallTime::from_millis(millis))
+        (self.as_u128() >> 64 & 0xffff == Self::TIME_ORDERED_MARKER).then_some(self.time())
     }
 }
 
