@@ -74,8 +74,11 @@ fn quorums_succeed_with_one_node_down_and_fail_with_two() {
 
     cluster.nodes[1].kill();
     let target = format!("{}?timeout_ms=500", item_path(TABLE, "alone"));
-    let rejected = cluster.http(0).put(&target, None, b"alone").expect_error(503, "quorum_not_met", &["1 of 2"]);
-    assert_eq!(rejected.json()["error"]["stored"]["nodes"], serde_json::json!(["n1"]), "{rejected}");
+    cluster.http(0).put(&target, None, b"alone").expect_error(
+        503,
+        "quorum_not_met",
+        &["1 of 2", "nothing was written"],
+    );
     let target = format!("{}?timeout_ms=500", item_path(TABLE, "key 0"));
     cluster.http(0).get(&target).expect_error(503, "quorum_not_met", &["1 of 2"]);
     cluster.quorate().args(["put", "alone by hand", "1", "--timeout", "700ms"]).run().expect_code(5);

@@ -154,7 +154,7 @@ fn item() -> Siblings {
             covered_at: (n == 1).then_some(Hlc::from_bits(1)),
         };
         item.put(&seen, version, ConflictPolicy::Siblings);
-        item.add_receipt(receipt, ConflictPolicy::Siblings);
+        item.add_receipt(receipt);
     }
     item
 }

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
-use super::{Receipt, Siblings, Version};
+use super::{Dot, Receipt, Siblings, Version};
 use crate::types::limits::VECTOR_ENTRIES_KEPT;
-use crate::types::{Hlc, WallTime};
+use crate::types::{Hlc, WallTime, WriteId};
 
 /// The next times at which expiry and tombstone purging will change an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -42,7 +42,8 @@ impl Siblings {
             return self.purge_register(horizon);
         }
         self.versions.retain(|version| purge_stamp(version).is_none_or(|stamp| stamp >= horizon));
-        self.receipts.purge(horizon, |receipt| has_other_attempt(&self.versions, receipt));
+        let duplicates = self.duplicates();
+        self.receipts.purge(horizon, |receipt| is_needed(receipt, &duplicates));
         if self.has_prunable_vector() {
             self.vector.prune(horizon);
         }
@@ -57,10 +58,17 @@ impl Siblings {
             return DueTimes { expiry, purge: self.register_purge_at() };
         }
         let tombstones = self.versions.iter().filter_map(purge_stamp);
-        let receipts = self.receipts.entries().iter().filter(|receipt| !has_other_attempt(&self.versions, receipt));
+        let duplicates = self.duplicates();
+        let receipts = self.receipts.entries().iter().filter(|receipt| !is_needed(receipt, &duplicates));
         let receipts = receipts.map(|receipt| receipt.stamp).chain(self.receipts.evicted().map(|it| it.stamp));
         let entries = if self.has_prunable_vector() { self.vector.entries() } else { &[] };
         DueTimes { expiry, purge: tombstones.chain(receipts).chain(entries.iter().map(|entry| entry.stamp)).min() }
+    }
+
+    /// Returns the write ID, dot and timestamp of each version whose write has a receipt for another dot.
+    fn duplicates(&self) -> Vec<(WriteId, Dot, Hlc)> {
+        let is_duplicate = |it: &&Version| self.receipts.of(it.write_id).any(|receipt| receipt.dot != it.dot);
+        self.versions.iter().filter(is_duplicate).map(|it| (it.write_id, it.dot, it.hlc)).collect()
     }
 
     fn has_prunable_vector(&self) -> bool {
@@ -75,9 +83,12 @@ fn purge_stamp(version: &Version) -> Option<Hlc> {
     version.tombstone.then(|| version.hlc.max(expired_at))
 }
 
-/// Returns whether `versions` includes a different attempt of the retried write that `receipt` deduplicates. If so, the
-/// receipt must not be purged: a client that has seen only the attempt in the receipt may still overwrite it, and that
-/// must replace both attempts.
-fn has_other_attempt(versions: &[Version], receipt: &Receipt) -> bool {
-    versions.iter().any(|version| version.write_id == receipt.write_id && version.dot != receipt.dot)
+/// Returns whether a receipt decides the fate of one of an item's `duplicates`, and must therefore not be purged.
+///
+/// A client that has seen only the receipt's attempt may still replace it, which must drop the duplicate. And the
+/// receipt that a duplicate has closed can be all that keeps it from being dropped.
+fn is_needed(receipt: &Receipt, duplicates: &[(WriteId, Dot, Hlc)]) -> bool {
+    duplicates.iter().any(|&(write_id, dot, hlc)| {
+        write_id == receipt.write_id && dot != receipt.dot || receipt.covered_at == Some(hlc)
+    })
 }

@@ -7,7 +7,8 @@
 //!
 //! - A coordinator that reads the receipt does not execute the write again.
 //! - If the other attempt already has a dot of its own, the join drops that version once a later write has
-//!   covered the receipt (see [`Siblings::join`](super::Siblings::join)).
+//!   *closed* the receipt. The write ID alone decides this, because attempts can differ in their bytes (see
+//!   [`Siblings::join`](super::Siblings::join)).
 //!
 //! # Limitations
 //!
@@ -15,7 +16,7 @@
 //! ID that Quorate generated is time-ordered, so the record can still reject its attempts instead of executing them
 //! again ([`Receipts::may_have_evicted`]). An evicted ID that a caller supplied is forgotten.
 
-use super::{CausalContext, Dot, RequestFingerprint};
+use super::{CausalContext, Dot, RequestFingerprint, Version};
 use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use crate::types::{Hlc, WriteId};
 
@@ -32,13 +33,11 @@ pub struct Receipt {
     /// The timestamp of the latest retry of the write, which decides when its deduplication receipt is evicted or
     /// purged.
     pub stamp: Hlc,
-    /// When the retried write was overwritten: the timestamp of the latest write that both read this deduplication
-    /// receipt and had `dot` in its causal context. While it is `None`, the receipt is *open*, and duplicate attempts
-    /// of the retried write are kept.
+    /// The timestamp of the latest write that has closed the receipt, by replacing `dot` in a record with the receipt.
+    /// While it is `None`, the receipt is *open*, and duplicates of the write are kept.
     ///
-    /// An overwrite that did not read the receipt does not count. A duplicate attempt may itself have replaced that
-    /// overwrite, so dropping the duplicate would lose both writes. This cannot happen to an overwrite that did read
-    /// the receipt, because the duplicate attempt would then have found the receipt too.
+    /// A write that did not see the receipt does not count. A duplicate may itself have replaced that write, so
+    /// dropping the duplicate would lose both. A duplicate that saw a closing write would have found the receipt too.
     pub covered_at: Option<Hlc>,
 }
 
@@ -120,12 +119,21 @@ impl Receipts {
         self.entries.iter().any(|receipt| receipt.covered_at.is_none() && context.covers(receipt.dot))
     }
 
-    /// Marks every retried write whose dot `covers` selects as overwritten, so that its duplicate attempts can be
-    /// dropped. `stamp` is the timestamp of the overwrite.
-    pub(super) fn mark_covered(&mut self, covers: impl Fn(Dot) -> bool, stamp: Hlc) {
-        for receipt in self.entries.iter_mut().filter(|receipt| covers(receipt.dot)) {
+    /// Closes the receipts that `closes` selects, on behalf of a write with the timestamp `stamp`.
+    pub(super) fn close(&mut self, stamp: Hlc, closes: impl Fn(&Receipt) -> bool) {
+        for receipt in self.entries.iter_mut().filter(|receipt| closes(receipt)) {
             receipt.covered_at = receipt.covered_at.max(Some(stamp));
         }
+    }
+
+    /// Returns the latest time at which a receipt with this write ID was closed.
+    pub(super) fn closed_at(&self, write_id: WriteId) -> Option<Hlc> {
+        self.of(write_id).filter_map(|receipt| receipt.covered_at).max()
+    }
+
+    /// Returns whether the receipt of another write was last closed at the timestamp of `version`.
+    pub(super) fn has_closed(&self, version: &Version) -> bool {
+        self.entries.iter().any(|it| it.covered_at == Some(version.hlc) && it.write_id != version.write_id)
     }
 
     pub(super) fn join(&mut self, other: &Self) {

@@ -301,9 +301,9 @@ impl Siblings {
 
     /// Applies a new write to the item: removes the versions that the causal context covers, and adds `version`.
     ///
-    /// Duplicates that retries created of a removed version are removed too, to uphold invariant I3 (retries are
-    /// idempotent). Under last-writer-wins, the caller must give `version` a higher timestamp than all other versions.
-    /// `initial_policy` is the conflict policy that the table began with.
+    /// The caller must give `version` a higher timestamp than the versions that it replaces. Under last-writer-wins, it
+    /// is discarded at once if another version has a higher one. `initial_policy` is the conflict policy that the table
+    /// began with.
     ///
     /// # Panics
     ///
@@ -311,13 +311,7 @@ impl Siblings {
     pub fn put(&mut self, context: &CausalContext, version: Version, initial_policy: ConflictPolicy) {
         assert!(!self.knows(version.dot), "a dot is issued only once");
         let stamp = version.hlc;
-        while let Some(at) = self.versions.iter().position(|stored| context.covers(stored.dot)) {
-            let replaced = self.versions.remove(at);
-            self.vector.add(replaced.dot, stamp);
-            for duplicate in self.versions.extract_if(.., |stored| stored.is_duplicate_of(&replaced)) {
-                self.vector.add(duplicate.dot, stamp);
-            }
-        }
+        self.replace(stamp, |stored| context.covers(stored.dot));
         // The context may cover versions that this copy lacks. Their entries have to outlive them on other replicas.
         for entry in context.vector.entries() {
             self.vector.add(entry.dot, if entry.stamp == VectorEntry::UNREPLACED { stamp } else { entry.stamp });
@@ -326,28 +320,31 @@ impl Siblings {
             self.vector.add(own, stamp);
         }
         self.insert(version);
-        self.receipts.mark_covered(|dot| context.covers(dot), stamp);
         self.resolve_lww(initial_policy, stamp);
-        self.drop_replaced_attempts(initial_policy);
     }
 
-    /// Removes the versions that `is_replaced` selects, on behalf of a write with the timestamp `stamp` whose context
-    /// does not cover them. Returns their number. The caller must then [`put`](Self::put) that write.
+    /// Removes the versions that `is_replaced` selects, on behalf of a write with the timestamp `stamp`. The caller
+    /// must then [`put`](Self::put) that write.
     ///
     /// A context cannot select versions individually, because it covers all earlier dots of an actor.
-    pub fn replace_concurrent(&mut self, stamp: Hlc, is_replaced: impl Fn(&Version) -> bool) -> usize {
-        let count = self.versions.len();
+    pub fn replace(&mut self, stamp: Hlc, is_replaced: impl Fn(&Version) -> bool) {
         for replaced in self.versions.extract_if(.., |version| is_replaced(version)) {
             self.vector.add(replaced.dot, stamp);
-            self.receipts.mark_covered(|dot| dot == replaced.dot, stamp);
         }
-        count - self.versions.len()
+    }
+
+    /// Closes the receipts that `closes` selects among those whose versions have been replaced, on behalf of a write
+    /// with the timestamp `stamp`. Drops the duplicates of their writes.
+    pub fn close_receipts(&mut self, stamp: Hlc, initial_policy: ConflictPolicy, closes: impl Fn(&Receipt) -> bool) {
+        let mut receipts = std::mem::take(&mut self.receipts);
+        receipts.close(stamp, |receipt| self.has_replaced(receipt.dot) && closes(receipt));
+        self.receipts = receipts;
+        self.drop_duplicates(initial_policy);
     }
 
     /// Records that a retried write took effect as the version `receipt.dot`.
-    pub fn add_receipt(&mut self, receipt: Receipt, initial_policy: ConflictPolicy) {
+    pub fn add_receipt(&mut self, receipt: Receipt) {
         self.receipts.add(receipt);
-        self.drop_replaced_attempts(initial_policy);
     }
 
     /// Returns whether merging the copy `older` into this item would change nothing. This is the common case when a
@@ -375,7 +372,7 @@ impl Siblings {
     /// - A version that the other copy has replaced is dropped.
     /// - Of several last-writer-wins versions, the latest is kept.
     /// - A sibling is never dropped for a last-writer-wins write that had not seen it.
-    /// - A sibling is dropped if a receipt shows that it duplicates an overwritten write.
+    /// - A sibling is dropped if its write ID has a closed receipt.
     /// - A value that expiry has turned into a tombstone in either copy is a tombstone in the result.
     pub fn join(&mut self, other: &Self, initial_policy: ConflictPolicy) -> bool {
         if self.register.is_some() || other.register.is_some() {
@@ -396,7 +393,7 @@ impl Siblings {
         self.vector.join(&other.vector);
         self.receipts.join(&other.receipts);
         self.resolve_lww(initial_policy, Hlc::ZERO);
-        self.drop_replaced_attempts(initial_policy);
+        self.drop_duplicates(initial_policy);
         *self != before
     }
 
@@ -433,42 +430,27 @@ impl Siblings {
         VisibleItem { live: self.versions, context }
     }
 
-    /// Removes the siblings that are leftover attempts of a retried write that has since been overwritten.
+    /// Removes the versions whose write IDs have a closed receipt. They are other attempts of a replaced write.
     ///
-    /// The item's receipts identify such writes. The item's last version always stays, because nothing is left that
-    /// could have replaced it.
+    /// Duplicates can replace each other's writes in a cycle, and dropping all of them would lose every write. A
+    /// duplicate therefore stays if it has closed the receipt of another write, and nothing later has closed its own.
     ///
-    /// A removed sibling's dot is added to the version vector, which then also covers the same actor's earlier writes.
-    /// That is safe because items are always replicated whole. Each earlier write was therefore either already
-    /// replaced, or is still a version of this item and stays.
+    /// A last-writer-wins version is removed only if it is older than the closing write. A newer one may have won
+    /// against that write, so removing it could lose both.
     ///
-    /// A last-writer-wins version, which has siblings only after a policy change, is removed only if it is older than
-    /// the overwrite. A newer one may have won against that overwrite, so removing it could lose both writes.
-    fn drop_replaced_attempts(&mut self, initial_policy: ConflictPolicy) {
-        while !self.receipts.is_empty() && self.versions.len() > 1 {
-            let attempts = self.versions.iter().filter_map(|it| Some((it, self.replacement_stamp(it)?)));
-            let replaced: Vec<_> = attempts
-                .filter(|(it, stamp)| it.policy(initial_policy) == ConflictPolicy::Siblings || it.hlc < *stamp)
-                .collect();
-            // Attempts of two overwrites can replace each other on different coordinators. Both writes then stay.
-            let is_final = |(version, stamp): &&(&Version, Hlc)| {
-                !replaced.iter().any(|(other, _)| other.dot != version.dot && other.hlc == *stamp)
-            };
-            let Some((dot, stamp)) = replaced.iter().find(is_final).map(|(it, stamp)| (it.dot, it.hlc.max(*stamp)))
-            else {
-                return;
-            };
-            self.versions.retain(|version| version.dot != dot);
-            self.vector.add(dot, stamp);
-        }
-    }
-
-    /// Checks whether `version` is a leftover duplicate of a retried write that has been overwritten. Returns the
-    /// timestamp of the overwrite, or `None` if the item's receipts show none.
-    fn replacement_stamp(&self, version: &Version) -> Option<Hlc> {
-        let receipts = self.receipts.of(version.write_id);
-        let replaced = receipts.filter(|it| it.fingerprint == version.fingerprint() && self.has_replaced(it.dot));
-        replaced.filter_map(|receipt| receipt.covered_at).max()
+    /// A removed dot enters the version vector, which then also covers its actor's earlier writes. That is safe because
+    /// items are replicated whole, so each of those is either replaced already or still a version of this item.
+    fn drop_duplicates(&mut self, initial_policy: ConflictPolicy) {
+        let Self { versions, receipts, vector, .. } = self;
+        versions.retain(|version| {
+            let Some(closed_at) = receipts.closed_at(version.write_id) else { return true };
+            let stays = version.hlc >= closed_at
+                && (version.policy(initial_policy) == ConflictPolicy::LastWriterWins || receipts.has_closed(version));
+            if !stays {
+                vector.add(version.dot, version.hlc.max(closed_at));
+            }
+            stays
+        });
     }
 
     /// Adds a version to the item. If the item already has a version with that dot, a tombstone left by expiry takes

@@ -295,25 +295,6 @@ fn two_versions_of_one_write_are_shown_once_and_replaced_together() {
     assert_eq!(both.versions().len(), 1);
 }
 
-/// Regression test: a client replaced a write under one dot, and the duplicate dot remained as a sibling. An earlier,
-/// unreplaced sibling from the duplicate's actor must survive.
-#[test]
-fn replacing_one_duplicate_replaces_both_but_no_other_sibling() {
-    let one = version(dot(1, 2), 1);
-    let two = Version { dot: dot(2, 1), ..one.clone() };
-    let seen_in_full = CausalContext::of(&item(&[], vec![two.clone()]));
-    let own_only = CausalContext { own: Some(dot(2, 1)), ..CausalContext::default() };
-    for seen in [seen_in_full, own_only] {
-        let mut state = item(&[], vec![version(dot(1, 1), 1), one.clone(), two.clone()]);
-        state.put(&seen, version(dot(3, 1), 2), ConflictPolicy::Siblings);
-        assert_eq!(state, item(&[(1, 2), (2, 1)], vec![version(dot(1, 1), 1), version(dot(3, 1), 2)]));
-        assert!(state.has_replaced(dot(1, 2)) && !state.has_replaced(dot(1, 1)) && !state.has_replaced(dot(3, 1)));
-    }
-    let mut state = item(&[], vec![one.clone(), two]);
-    state.put(&CausalContext::default(), version(dot(3, 1), 2), ConflictPolicy::Siblings);
-    assert_eq!(state.versions().len(), 3, "an empty context replaces neither duplicate");
-}
-
 #[test]
 fn put_with_old_context_creates_sibling() {
     let mut state = Siblings::default();

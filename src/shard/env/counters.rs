@@ -140,6 +140,8 @@ counters! {
     lossy_repairs: u64 => "quorate_lossy_repairs_total",
     /// Number of writes recognized as retries by their write ID.
     retries_recognized: u64 => "quorate_retries_recognized_total",
+    /// Number of receipts evicted from an item with too many retried writes. Their late attempts are not recognized.
+    receipts_evicted: u64 => "quorate_receipts_evicted_total",
     /// Number of replies that sent a partition's replica configuration to a peer.
     replica_configs_sent: u64,
     /// Number of client requests forwarded to a node that owns the item.

@@ -30,6 +30,22 @@ pub enum InjectedBug {
     /// Violates I3 (retries are idempotent): a write is marked as replaceable although it did not read a quorum of
     /// owners, so a delayed attempt of an earlier write can discard it.
     ReplaceableWithoutQuorum,
+    /// Violates I3 (retries are idempotent): an attempt that read no quorum of owners gets its arrival time.
+    StampUncheckedAtArrival,
+    /// Violates I3 (retries are idempotent): an attempt that read a quorum of owners gets the time of its ID.
+    StampCheckedWithIdTime,
+    /// Violates I3 (retries are idempotent): a timestamp is raised above versions that the attempt does not follow.
+    StampAboveItem,
+    /// Violates I3 (retries are idempotent): an overwrite that read no quorum of owners replaces newer versions.
+    UncheckedFollowsAll,
+    /// Violates I3 (retries are idempotent): a sloppy put is stored although no other node answered its pre-read.
+    WriteAlone,
+    /// Violates I3 (retries are idempotent): replacing a retried write does not close its receipt.
+    KeepReceiptsOpen,
+    /// Violates I3 (retries are idempotent): a record update closes the receipts of the versions that it has read.
+    PatchClosesReceipts,
+    /// Violates I3 (retries are idempotent): a duplicate is dropped although it has replaced the closing write.
+    DropEveryDuplicate,
     /// A range read returns the coordinator's local items without comparing them with other owners.
     RangeWithoutQuorum,
     /// A grouped range read skips the rest of a group after a deleted item.
@@ -171,7 +187,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 66] = [
+    pub const ALL: [Self; 74] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -181,6 +197,14 @@ impl InjectedBug {
         Self::UseStalePreRead,
         Self::ReplaceableWithContext,
         Self::ReplaceableWithoutQuorum,
+        Self::StampUncheckedAtArrival,
+        Self::StampCheckedWithIdTime,
+        Self::StampAboveItem,
+        Self::UncheckedFollowsAll,
+        Self::WriteAlone,
+        Self::KeepReceiptsOpen,
+        Self::PatchClosesReceipts,
+        Self::DropEveryDuplicate,
         Self::RangeWithoutQuorum,
         Self::GroupEndsAtTombstone,
         Self::GroupIgnoresPeerRows,

@@ -23,9 +23,6 @@
 //! therefore never covers the write's dot. A request whose context does cover it is a new write that reuses an old ID.
 //! Answering it with the old result could tell the client that a value is stored although it has since been deleted.
 //!
-//! This test uses only the context that the client *sent* (`PutState::client_context`). A context that the coordinator
-//! obtained from a pre-read may well cover the first attempt.
-//!
 //! The exception is [`WriteMode::Patch`], whose attempts each start with a read. Any earlier use of its ID makes it a
 //! retry.
 //!
@@ -124,9 +121,7 @@ pub(super) fn try_handle_retry(
         return true;
     }
     cx.env_mut().counters.retries_recognized += 1;
-    // Derive the token from the client's own context. A context from the pre-read also covers everything written since
-    // the first attempt, which the client has not seen.
-    let token = put.client_context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
+    let token = put.context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
     put.stage = PutStage::Minted { dot, token, versions: live_version_count(item, cx.now().wall_time) };
     operation.start_write_quorum(cx.env());
     let record = replicator.replicate(cx, id, item, &[]);
@@ -157,9 +152,9 @@ fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings
     if let (WriteMode::Patch, Some(&(dot, fingerprint))) = (put.request.mode, prior_writes.first()) {
         return WriteIdStatus::PatchRetry(dot, fingerprint);
     }
-    let has_unreplaced = || item.versions().iter().any(|version| put.client_context.covers(version.dot));
-    let has_nothing_to_replace = || !has_unreplaced() && covers_context(cx, operation, item, &put.client_context);
-    classify_write_id(&prior_writes, put.fingerprint(), &put.client_context, has_nothing_to_replace)
+    let has_unreplaced = || item.versions().iter().any(|version| put.context.covers(version.dot));
+    let has_nothing_to_replace = || !has_unreplaced() && covers_context(cx, operation, item, &put.context);
+    classify_write_id(&prior_writes, put.fingerprint(), &put.context, has_nothing_to_replace)
 }
 
 /// Decides whether a put is a new write, a retry or an invalid reuse of a write ID, given the earlier writes with that

@@ -1,11 +1,7 @@
 //! Timestamps, which order the writes to a last-writer-wins (LWW) table.
 //!
-//! Every version carries a hybrid logical clock (HLC) timestamp. The timestamp of a new version is greater than every
-//! timestamp that the coordinator knows for the item and every timestamp that the client has seen. It is also no less
-//! than the coordinator's wall clock at the time the request *arrived*, nor than the cut of its purge epoch.
-//!
-//! The arrival time is used so that waiting does not make a write newer. While one attempt waits, the client may retry
-//! through another owner, receive an acknowledgment and write again. The waiting attempt must not win over that write.
+//! Every version carries a hybrid logical clock (HLC) timestamp. `write_order` chooses its wall-clock time and the
+//! timestamps that it must exceed. This module handles wrong clocks.
 //!
 //! # Clock skew
 //!
@@ -25,11 +21,7 @@
 //!
 //! # Limitations
 //!
-//! - A coordinator that has not seen a far-future version uses its own clock. Its writes lose to the older version
-//!   until that version reaches it, for example through anti-entropy.
-//! - The arrival time does not include time that a request spent in the socket buffers of a paused process, and client
-//!   clocks are not trusted. Such a delayed attempt is detected only by the pre-read, which asks other owners about the
-//!   write ID before a timestamp is assigned (see `overwrite`).
+//! A put that cannot read a quorum of owners does not outrank a far-future version, unless its context covers it.
 
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
@@ -58,11 +50,11 @@ pub(super) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
     ))
 }
 
-/// Returns the timestamp for a new version, given the `latest` timestamp in the item and the client's context.
+/// Returns the timestamp for a new version, given the `latest` timestamp that it must exceed.
 ///
 /// `may_have_lww_versions` says whether the table may ever have been written under the LWW policy. Fails if the table
 /// is LWW and `latest` is `Hlc::MAX`, because no write could win over that timestamp.
-pub(crate) fn next_timestamp(
+pub(super) fn next_timestamp(
     now: WallTime,
     latest: Hlc,
     policy: ConflictPolicy,

@@ -29,7 +29,7 @@
 //! - **Write ID**: an identifier that the client chooses for a write and sends with every attempt. Any attempt after
 //!   the first is a *repeat*, and leaves a *receipt* with the ID in the item.
 //! - **Pre-read**: a quorum read that the coordinator runs before some puts, to learn which versions to replace and
-//!   whether the write ID has been used already.
+//!   whether the write ID has been used already. An attempt whose pre-read reached a quorum of owners is *checked*.
 //!
 //! # Steps of a put
 //!
@@ -47,8 +47,8 @@
 //! 6. **Catch up, if needed.** If the context covers versions that the coordinator has not received, `coordinate_write`
 //!    tries to fetch them from the other owners and returns to step 4. If the pre-read may be out of date, it returns
 //!    to step 3.
-//! 7. **Apply.** `apply_write` mints a dot, removes the versions that the context covers and adds the new version.
-//!    Other versions remain as siblings, unless the table is last-writer-wins or both writes have no context.
+//! 7. **Apply.** `apply_write` mints a dot and adds the new version. `WriteOrder` decides its timestamp and the
+//!    versions that it replaces. Other versions remain as siblings, unless the table is last-writer-wins.
 //! 8. **Replicate.** The coordinator stores the resulting item, and `Replicator::replicate` sends it to all other
 //!    owners, which merge it into their copies. If an owner is down or slow, a fallback receives a hint for it.
 //! 9. **Reply.** `Replicator::poll_write` waits until W copies are committed, counting the coordinator's own. The
@@ -76,7 +76,7 @@
 //! `src/docs/invariants.md` has the full statements. This module is chiefly responsible for the following:
 //!
 //! - I2 (fallbacks coordinate last): a node coordinates for a partition that it does not own only if no owner answers.
-//! - I3 (retries are idempotent): a request takes effect once, however often it is retried or forwarded.
+//! - I3 (retries are idempotent): once a write is acknowledged, no late attempt undoes a later write.
 //! - I4 (unknown is not absent): an error or an unverified copy never counts toward R.
 //! - I5 (checksums are end to end): the client's checksum is verified before the write and stored with the version.
 //! - I7 (acknowledgments are accurate): a copy counts toward W only once it is committed and, with `sync` durability,
@@ -106,7 +106,8 @@
 //! | `validate`    | Checks on a put's table, its context and the size of the resulting item        |
 //! | `overwrite`   | The pre-read of a put                                                          |
 //! | `idempotency` | Recognizing retries by their write ID                                          |
-//! | `lww`         | Timestamps and clock skew in last-writer-wins tables                           |
+//! | `write_order` | The timestamp of an attempt and the versions that it replaces                  |
+//! | `lww`         | Clock skew in last-writer-wins tables                                          |
 //! | `write`       | Creating the new version and applying it to the local copy                     |
 //! | `replicate`   | Sending an item to its owners, counting acknowledgments and ending the request |
 //! | `fallback`    | Choosing fallbacks and sending them hints and reads                            |
@@ -141,6 +142,7 @@ mod timers;
 mod timings;
 mod validate;
 mod write;
+mod write_order;
 
 #[cfg(test)]
 pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
@@ -163,9 +165,10 @@ use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
 use self::lww::{clock_skew_error, needs_clock};
 use self::operation::{
-    ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PutStage, PutState, ReadPurpose,
+    ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PreRead, PutStage, PutState,
+    ReadPurpose,
 };
-use self::overwrite::{extend_context_if_full, is_pre_read_stale, recheck_if_delayed, set_pre_read_deadline};
+use self::overwrite::{is_pre_read_stale, needs_pre_read, set_pre_read_deadline};
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
@@ -282,9 +285,8 @@ impl RequestCoordinator {
         let consistency = Consistency { required: quorum.w(), ..request.consistency };
         let put = PutState {
             request,
-            client_context: context.clone(),
             context,
-            pre_read: Consistency { required: quorum.r(), ..consistency },
+            read_quorum: Consistency { required: quorum.r(), ..consistency },
             pre_read_epoch: cx.env().purge.epoch,
             is_repeat: header.is_repeat(),
             stage: PutStage::Unread,
@@ -304,21 +306,15 @@ impl RequestCoordinator {
     fn prepare_put(&mut self, cx: &mut ShardContext<'_>, id: u64) {
         let Some(operation) = self.replicator.operation(id) else { return };
         let put = operation.request.put_mut();
-        // In a last-writer-wins table every put needs a pre-read. Otherwise a delayed attempt of a write that already
-        // succeeded elsewhere would get the newest timestamp and replace everything that its client has written since.
         let policy = cx.env().view.policy(operation.address.table());
-        let needs_pre_read = put.request.mode.reads_first()
-            || policy == ConflictPolicy::LastWriterWins
-            || put.is_repeat
-            || put.client_context.has_open_receipt;
         put.pre_read_epoch = cx.env().purge.epoch;
-        let mut pre_read = put.pre_read;
+        let mut pre_read = put.read_quorum;
         if cx.env().has_bug(InjectedBug::OverwriteWithoutQuorum) {
             pre_read.required = 1;
         }
         if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
             self.forwarder.forward_operation(&mut self.replicator, cx, id, &reason);
-        } else if needs_pre_read {
+        } else if needs_pre_read(cx, put, policy) {
             let next = self.reads.start_read(&mut self.replicator, cx, id, pre_read, ReadPurpose::PreRead);
             set_pre_read_deadline(&mut self.replicator, cx, id);
             self.advance(cx, next);
@@ -393,34 +389,40 @@ impl RequestCoordinator {
         let has_fetched = put.stage.reads().is_some_and(|reads| reads.fetched_context);
         if lacks_context && policy == ConflictPolicy::Siblings && !has_fetched {
             cx.env_mut().counters.fetches += 1;
-            let all_owners = Consistency { required: u8::MAX, ..put.pre_read };
+            let all_owners = Consistency { required: u8::MAX, ..put.read_quorum };
             // Use a new operation ID so that a late reply to the pre-read cannot be mistaken for a reply to the fetch.
             let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
             let next = self.reads.start_read(replicator, cx, id, all_owners, ReadPurpose::FetchContext);
             return self.advance(cx, next);
         }
-        // Repeat the pre-read if its replies may predate another attempt of this write (see `overwrite`). The same goes
-        // for a new purge epoch, whose cut can raise a delayed attempt's timestamp above those of later writes.
-        let is_cut_raised = policy == ConflictPolicy::LastWriterWins && put.pre_read_epoch != cx.env().purge.epoch;
-        let age = cx.now().instant.since(operation.arrived_at);
-        let is_stale = recheck_if_delayed(put, &item, age) || is_cut_raised || is_pre_read_stale(put, &item, policy);
-        if extend_context_if_full(put, &item, policy) || is_stale && !cx.env().has_bug(InjectedBug::UseStalePreRead) {
-            let reads = put.stage.reads_mut();
-            reads.peer_vectors.clear();
-            reads.item = item;
-            // Use a new operation ID so that a late reply to the first pre-read cannot be mistaken for a reply to the
-            // second.
-            let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
-            return self.prepare_put(cx, id);
+        if is_pre_read_stale(cx, put, &item, policy) {
+            return self.repeat_pre_read(cx, id, item);
         }
         // `prepare_put` checked this too, but the clock may have jumped while the reads were pending.
         if let Some(reason) = clock_skew_error(cx).filter(|_| needs_clock(cx, &put.request)) {
             return self.forwarder.forward_operation(replicator, cx, id, &reason);
         }
-        match apply_write(replicator, cx, id, existing.as_ref(), item) {
+        let can_replace_all = put.request.mode.reads_first() && put.stage.checked_pre_read().is_some();
+        match apply_write(replicator, cx, id, existing.as_ref(), &mut item) {
             Ok(()) => replicator.poll_write(cx, id),
+            // Concurrent writes have filled the item. Start over, as if the overwrite had arrived after them.
+            Err(failure) if failure.code == FailureCode::TooManySiblings && can_replace_all => {
+                self.repeat_pre_read(cx, id, item);
+            }
             Err(failure) => replicator.reject(cx, id, &failure),
         }
+    }
+
+    /// Runs the pre-read of a put again. If that finds no other attempt, the put follows every version in `item`.
+    fn repeat_pre_read(&mut self, cx: &mut ShardContext<'_>, id: u64, item: Siblings) {
+        // Use a new operation ID so that a late reply to the first read cannot be mistaken for a reply to the second.
+        let Some(id) = self.replicator.in_flight.reassign_id(id) else { return };
+        let Some(operation) = self.replicator.operation(id) else { return };
+        if let PutStage::Read(reads) = &mut operation.request.put_mut().stage {
+            reads.pre_read = Some(PreRead { is_checked: false, found: item.context(), peer_vectors: Vec::new() });
+            reads.item = item;
+        }
+        self.prepare_put(cx, id);
     }
 
     /// Forwards a client's request to an owner of its partition.

@@ -15,7 +15,7 @@ use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::REPLICAS_MAX;
-use quorate_protocol::types::{Address, Consistency, Instant, PartitionId, Strictness};
+use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Instant, PartitionId, Strictness};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest};
@@ -244,13 +244,10 @@ impl ClientRequest {
 #[derive(Debug)]
 pub(crate) struct PutState {
     pub(crate) request: PutRequest,
-    /// The context that the client sent. Retry detection uses only this context.
-    pub(crate) client_context: CausalContext,
-    /// The causal context that covers the versions to replace. It comes from the client, unless the client asked to
-    /// overwrite or delete the current value. The coordinator then obtains it by a quorum read.
+    /// The context that the client sent.
     pub(crate) context: CausalContext,
     /// The quorum of the pre-read.
-    pub(crate) pre_read: Consistency,
+    pub(crate) read_quorum: Consistency,
     /// The node's purge epoch when the put began its latest pre-read.
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
@@ -276,24 +273,35 @@ pub(super) struct RemoteReads {
     pub(super) item: Siblings,
     /// The earlier uses of the write ID that peers reported.
     pub(super) prior_writes: Vec<(Dot, RequestFingerprint)>,
-    /// One version vector for each peer that answered the latest pre-read. Each covers the writes known to precede that
-    /// peer's reply.
-    ///
-    /// `is_pre_read_stale` uses the vectors to decide whether to repeat the read. The list is empty if no check is
-    /// needed.
-    pub(super) peer_vectors: Vec<VersionVector>,
-    /// Whether `item` includes the replies of a quorum of owners to the latest pre-read.
-    pub(super) has_read_owners: bool,
-    /// Whether the put has repeated its pre-read because it was delayed for long enough to be retried.
-    pub(super) rechecked_after_delay: bool,
+    pub(super) pre_read: Option<PreRead>,
     /// Whether the put has tried to fetch the versions that its context covers.
     pub(super) fetched_context: bool,
+}
+
+/// The result of a put's pre-read.
+#[derive(Debug)]
+pub(super) struct PreRead {
+    /// Whether a quorum of owners answered the latest pre-read.
+    pub(super) is_checked: bool,
+    /// The versions that the first pre-read found, or that the coordinator knew when it repeated the pre-read.
+    pub(super) found: VersionVector,
+    /// The versions that each peer knew when it answered. Empty after a repeat, whose replies are later than `found`.
+    pub(super) peer_vectors: Vec<VersionVector>,
 }
 
 impl PutStage {
     /// Returns the results of the finished reads, unless there are none or the write has its dot.
     pub(super) const fn reads(&self) -> Option<&RemoteReads> {
         if let Self::Read(reads) = self { Some(reads) } else { None }
+    }
+
+    pub(super) fn pre_read(&self) -> Option<&PreRead> {
+        self.reads()?.pre_read.as_ref()
+    }
+
+    /// Returns the result of the pre-read if the attempt is checked (see `write_order`).
+    pub(super) fn checked_pre_read(&self) -> Option<&PreRead> {
+        self.pre_read().filter(|pre_read| pre_read.is_checked)
     }
 
     /// Enters the stage `Read` if necessary, and returns its results for updating.
@@ -313,27 +321,12 @@ impl PutStage {
 impl PutState {
     /// Returns the fingerprint that distinguishes a retry of this request from another request with the same write ID.
     pub(super) fn fingerprint(&self) -> RequestFingerprint {
-        RequestFingerprint::new(self.request.checksum, self.client_context.fingerprint())
+        RequestFingerprint::new(self.request.checksum, self.context.fingerprint())
     }
 
-    /// Returns whether every attempt of this write that could have overtaken this one leaves a receipt.
-    ///
-    /// Only the first attempt with a generated ID leaves none. With a caller's ID, all attempts are repeats.
-    pub(super) fn other_attempts_leave_receipts(&self) -> bool {
-        !self.is_repeat || self.request.write_id.created_at().is_none()
-    }
-
-    /// Returns whether the put replaces `version` although its context does not cover it (see `overwrite`).
-    pub(super) fn replaces_concurrent(&self, version: &Version) -> bool {
-        let mode = self.request.mode;
-        // A value survives a concurrent delete. Sets rely on this to let an addition win over a removal.
-        let is_eligible = version.replaceable && mode.reads_first() && (version.tombstone || !mode.is_delete());
-        is_eligible && self.other_attempts_leave_receipts() && !self.context.covers(version.dot)
-    }
-
-    /// Returns whether the put replaces `version`, in a table that keeps siblings.
-    pub(super) fn replaces(&self, version: &Version) -> bool {
-        self.context.covers(version.dot) || self.replaces_concurrent(version)
+    /// Returns whether the put supersedes versions that its client has not seen.
+    pub(super) fn is_overwrite(&self, policy: ConflictPolicy) -> bool {
+        self.request.mode.reads_first() || policy == ConflictPolicy::LastWriterWins
     }
 }
 
@@ -377,8 +370,10 @@ pub(crate) struct ReadState {
     pub(super) pre_read_deadline: Option<Instant>,
     /// Whether the pre-read has timed out once and has contacted all remaining replicas.
     pub(super) contacted_all: bool,
-    /// Whether a hedge timer has fired, which means that the read is taking longer than usual.
-    pub(super) is_slow: bool,
+    /// The other owners that have answered, whether or not their replies count toward R.
+    pub(super) owners_answered: SlotSet,
+    /// The number of fallbacks that have answered, with or without a hint.
+    pub(super) fallbacks_answered: u8,
     /// The item's version vector on each peer, as reported in the pre-read.
     ///
     /// The vectors are kept apart from `quorum`, because a later request for values can return newer versions from the
@@ -400,10 +395,16 @@ impl ReadState {
             fallbacks_pending: 0,
             pre_read_deadline: None,
             contacted_all: false,
-            is_slow: false,
+            owners_answered: SlotSet::default(),
+            fallbacks_answered: 0,
             peer_vectors: Vec::new(),
             prior_writes: Vec::new(),
         }
+    }
+
+    /// Returns the number of nodes that have answered, including the coordinator and fallbacks.
+    pub(super) fn answers(&self) -> usize {
+        1 + self.owners_answered.count() + usize::from(self.fallbacks_answered)
     }
 }
 

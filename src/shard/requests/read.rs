@@ -37,13 +37,13 @@ use core::time::Duration;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::Consistency;
-use quorate_protocol::version::{CausalContext, Siblings};
+use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Header, Kind, MergeRequest, PreReadReply, ReadReply, ReadRequest, ReadResult};
 
 use super::fanout::{fill_read_quorum, schedule_hedge, send_next_read};
-use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, ReadPurpose, ReadState};
-use super::overwrite::{can_skip_read_quorum, complete_item, set_pre_read_deadline};
+use super::operation::{ClientRequest, CoordinatorRole, LocalReadPurpose, Operation, PreRead, ReadPurpose, ReadState};
+use super::overwrite::{can_skip_read_quorum, complete_item, has_enough_answers, set_pre_read_deadline};
 use super::replicate::Replicator;
 use super::stats::Verb;
 use super::timers::TimerKind;
@@ -238,6 +238,9 @@ impl ReadCoordinator {
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
             replicator.monitor.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, now.instant));
             operation.timings.record_reply(slot, now);
+            if let Some(read) = &mut operation.read {
+                read.owners_answered.insert(slot);
+            }
         }
         let reply = match ReadReply::decode(frame.body) {
             Ok(ReadReply { result: ReadResult::Absent, unverified }) => {
@@ -374,6 +377,7 @@ impl ReadCoordinator {
         let read = replicator.operation(id).and_then(|operation| operation.read.as_mut());
         let Some(read) = read.filter(|read| read.fallbacks_pending > 0) else { return NextStep::Wait };
         read.fallbacks_pending -= 1;
+        read.fallbacks_answered += u8::from(hint.is_some());
         self.merge_hint(replicator, cx, id, hint)
     }
 
@@ -417,7 +421,12 @@ impl ReadCoordinator {
             }
             (ReadPurpose::FetchContext, _) | (_, QuorumStatus::Pending) => {}
             (ReadPurpose::PreRead, QuorumStatus::Failed) if can_skip_read_quorum(operation) => {
-                return finish_read_before_write(cx, operation);
+                if has_enough_answers(cx, operation) {
+                    return finish_read_before_write(cx, operation);
+                }
+                if read.quorum.all_replied() && read.fallbacks_pending == 0 {
+                    replicator.fail(cx, id);
+                }
             }
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
             (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
@@ -442,7 +451,6 @@ impl ReadCoordinator {
         let Some(read) = operation.read.as_mut().filter(|_| operation.write.is_none()) else {
             return NextStep::Wait;
         };
-        read.is_slow = true;
         if read.purpose == ReadPurpose::FetchContext {
             return finish_read_before_write(cx, operation);
         }
@@ -471,19 +479,20 @@ impl ReadCoordinator {
     /// Handles a timeout of the quorum read that precedes a sloppy-quorum write.
     ///
     /// On the first timeout, all remaining replicas are contacted in parallel. If they time out as well, or if none is
-    /// left, the write proceeds and replaces only the versions found so far. The deadline is extended for as long as
-    /// the local read is pending.
+    /// left, the write proceeds unchecked. The deadline is extended for as long as the local read is pending or too few
+    /// nodes have answered.
     fn on_pre_read_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) -> NextStep {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
+        let is_alone = !has_enough_answers(cx, operation);
         let Some(read) = &mut operation.read else { return NextStep::Wait };
         let mut keep_waiting = !read.quorum.has_replied(operation.local_slot);
-        if !keep_waiting && !std::mem::replace(&mut read.contacted_all, true) {
+        if !keep_waiting && (!std::mem::replace(&mut read.contacted_all, true) || is_alone) {
             // Try once per owner, because a fallback is contacted in place of each owner that is unavailable.
             for _ in 0..operation.owners.count() {
                 keep_waiting |= send_next_read(cx, operation);
             }
         }
-        if !keep_waiting {
+        if !keep_waiting && !is_alone {
             return finish_read_before_write(cx, operation);
         }
         set_pre_read_deadline(replicator, cx, id);
@@ -641,29 +650,19 @@ fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
 /// Ends the read of other replicas that precedes a put, and saves the merged item in the put's state.
 fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
     let Some(mut read) = operation.read.take() else { return NextStep::Wait };
-    let put = operation.request.put_mut();
-    let has_read_before = put.stage.reads().is_some();
-    let reads = put.stage.reads_mut();
+    let stage = &mut operation.request.put_mut().stage;
     let mut merged = complete_item(&read, operation.local_slot);
-    let quorum_missed = read.purpose == ReadPurpose::PreRead && read.quorum.status() != QuorumStatus::Met;
-    cx.env_mut().counters.overwrites_without_read_quorum += u64::from(quorum_missed && !has_read_before);
-    if read.purpose == ReadPurpose::PreRead {
-        reads.has_read_owners = read.quorum.is_met_by_owners() && read.quorum.is_complete();
+    if let Some(earlier) = stage.reads() {
+        merged.join(&earlier.item, cx.env().initial_policy(operation.address.table()));
     }
-    reads.fetched_context |= read.purpose == ReadPurpose::FetchContext;
-    reads.peer_vectors = std::mem::take(&mut read.peer_vectors);
-    if has_read_before {
-        // This is a context fetch, or a repeated pre-read whose only purpose is to find another attempt of the same
-        // write. Keep the context of the first pre-read, so that the put does not replace writes that raced with it.
-        merged.join(&reads.item, cx.env().initial_policy(operation.address.table()));
-        // Allow yet another pre-read only if this one was slow. On a hot key, the repeats would otherwise never end.
-        reads.peer_vectors.retain(|_| read.is_slow);
-        reads.peer_vectors.iter_mut().for_each(|vector| vector.join(&reads.item.context()));
-    } else if read.purpose == ReadPurpose::PreRead {
-        // `Replace` and `DeleteCurrent` replace everything that was read. Other modes keep the client's context, even
-        // an empty one, because their pre-read only looked for an earlier attempt.
-        if put.request.mode.reads_first() {
-            put.context = CausalContext::of(&merged);
+    let reads = stage.reads_mut();
+    let is_checked = read.quorum.is_met_by_owners() && read.quorum.is_complete();
+    match (read.purpose, &mut reads.pre_read) {
+        (ReadPurpose::FetchContext, _) => reads.fetched_context = true,
+        (_, Some(pre_read)) => pre_read.is_checked = is_checked,
+        (_, None) => {
+            cx.env_mut().counters.overwrites_without_read_quorum += u64::from(!is_checked);
+            reads.pre_read = Some(PreRead { is_checked, found: merged.context(), peer_vectors: read.peer_vectors });
         }
     }
     reads.prior_writes.append(&mut read.prior_writes);

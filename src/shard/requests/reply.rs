@@ -8,6 +8,7 @@ use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetReply, Kind, PutReply, StoredCopies, StoredCopy};
 
 use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage, PutStage};
+use super::overwrite::can_skip_read_quorum;
 use super::write::has_all_history;
 use crate::anti_entropy::ExchangePair;
 use crate::local::{ShardContext, ShardEvent};
@@ -125,6 +126,17 @@ pub(super) fn quorum_failure(cx: &ShardContext<'_>, operation: &Operation) -> Fa
         let message = format!("timed out after {elapsed_ms} ms while reading this node's copy of the item; {outcome}");
         return Failure::new(FailureCode::TimedOut, message);
     };
+    // A sloppy put that too few nodes have answered.
+    if can_skip_read_quorum(operation) {
+        let silent =
+            node_names(cx, operation, operation.remote_slots().filter(|it| !read.owners_answered.contains(*it)));
+        let answers = read.answers();
+        let required = plural(operation.consistency.required, "node");
+        let message = format!(
+            "write quorum not met: {answers} of {required} answered in {elapsed_ms} ms ({silent} did not); {outcome}"
+        );
+        return Failure::new(FailureCode::QuorumNotMet, message);
+    }
     // A put that was still in its pre-read or fetching the versions in its context.
     if matches!(operation.request, ClientRequest::Put(_)) {
         let message = format!(

@@ -76,7 +76,6 @@ impl RequestRestarter<'_> {
                 self.resend_write(cx, id);
             }
             ClientRequest::Put(put) => {
-                put.context = put.client_context.clone();
                 put.stage = PutStage::Unread;
                 self.0.prepare_put(cx, id);
             }

@@ -9,18 +9,17 @@
 //!
 //! Steps 2 to 4 run while the shard handles a single input, so no other write to the item can come between them.
 
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
 use quorate_protocol::version::{
     CausalContext, Dot, Receipt, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector, checksum,
 };
-use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
+use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
-use super::lww::next_timestamp;
 use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
-use super::overwrite::is_replaceable;
 use super::replicate::Replicator;
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
+use super::write_order::{WriteOrder, closes_receipt};
 use crate::env::{InjectedBug, Now, Ticket};
 use crate::local::{ShardContext, StoredItem};
 
@@ -98,7 +97,7 @@ pub(super) fn merge_remote_item(
 /// Applies a new write to `item`, stores the result in the current event-loop turn and sends it to the other owners.
 ///
 /// `existing` is the local copy and `item` is the result of [`merge_remote_item`]. Every check runs before the dot is
-/// minted, so an error means that nothing was written.
+/// minted, so an error means that nothing was written and `item` is unchanged.
 ///
 /// # Panics
 ///
@@ -108,33 +107,35 @@ pub(super) fn apply_write(
     cx: &mut ShardContext<'_>,
     id: u64,
     existing: Option<&StoredItem>,
-    mut item: Siblings,
+    item: &mut Siblings,
 ) -> Result<(), Failure> {
     let operation = replicator.operation(id).expect("the caller checked that the operation is in flight");
-    let is_complete = has_all_history(cx, operation);
-    let put = operation.request.put_mut();
+    let context = resolve_context(cx, operation, item)?;
+    let put = operation.request.put();
+    let request = &put.request;
     let table = operation.address.table();
-    let (initial_policy, policy) = (cx.env().initial_policy(table), cx.env().view.policy(table));
-    let may_have_lww_versions = cx.env().view.may_have_lww_versions(table);
-    let mut context = put.context.clone();
-    // `context.own` is the client's previous write. If it has been replaced and purged, no replica knows it any longer.
-    if !(is_complete && context.hlc < cx.env().purge.horizon) {
-        validate_context(&item, &context, policy)?;
-    }
-    // A dot that is still unknown needs no replacing: it was purged, or the put wins over it by its timestamp.
-    context.own = context.own.filter(|own_dot| item.knows(*own_dot));
+    let initial_policy = cx.env().initial_policy(table);
+    let policy = cx.env().view.policy(table);
     let arrival =
         Now { wall_time: cx.env().corrected_wall_time(cx.now()), ..cx.now() }.wall_time_at(operation.arrived_at);
-    let hlc = next_timestamp(above_cut(cx, arrival), item.hlc().max(context.hlc), policy, may_have_lww_versions)?;
-    let (partition, key, request) = (operation.partition, operation.key.clone(), &put.request);
-    validate_vector_size(&item)?;
-    validate_item_limits(&item, |version| put.replaces(version), request, policy)?;
+    let order = WriteOrder::new(cx, put, arrival, policy)?;
+    let hlc = order.timestamp(item)?;
+    validate_vector_size(item)?;
+    validate_item_limits(item, |version| order.replaces(version), request, policy)?;
+    let partition = operation.partition;
+    let key = operation.key.clone();
     let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
     // Estimate the new record's size in case it is a hint. `item` already includes the data read from peers, and the
     // version vector grows by at most the size of the client's token.
     let new_bytes = item.record_bytes() + request.value.len() + request.token.len() + HINT_GROWTH_BYTES;
-    let space_check = cx.check_hint_capacity(&key, old_bytes, new_bytes);
-    space_check.inspect_err(|_| cx.env_mut().counters.hints_rejected += 1)?;
+    if let Err(failure) = cx.check_hint_capacity(&key, old_bytes, new_bytes) {
+        cx.env_mut().counters.hints_rejected += 1;
+        return Err(failure);
+    }
+    let replaceable = order.is_replaceable();
+    let is_contended = order.replaces_concurrent(item);
+    item.replace(hlc, |version| order.replaces(version) && !context.covers(version.dot));
+    cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
     let dot = cx.mint(partition, &key, existing);
     // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.
     let expires_at = match (request.mode.is_delete(), request.expires_at) {
@@ -149,31 +150,27 @@ pub(super) fn apply_write(
         write_id: request.write_id,
         tombstone: request.mode.is_delete(),
         expires_at,
-        context_hash: put.client_context.fingerprint(),
+        context_hash: put.context.fingerprint(),
         policy_flipped: policy != initial_policy,
-        replaceable: is_replaceable(cx, put, policy),
+        replaceable,
         preserved_time: request.preserved_time,
         checksum: request.checksum,
         value: request.value.clone(),
     };
-    if cx.env().has_bug(InjectedBug::KeepContextStamps) {
-        context.vector = context.vector.iter().fold(VersionVector::new(), |mut vector, dot| {
-            vector.add(dot, context.hlc);
-            vector
-        });
-    }
-    let replaced = item.replace_concurrent(hlc, |version| put.replaces_concurrent(version));
-    cx.env_mut().counters.concurrent_overwrites += u64::from(replaced > 0);
     item.put(&context, version, initial_policy);
-    add_receipt(cx, put, dot, put.fingerprint(), &mut item);
-    let token = context.after_write(dot, &item).to_token(&operation.address, &cx.env().view.token_keys);
-    put.stage = PutStage::Minted { dot, token, versions: live_version_count(&item, cx.now().wall_time) };
+    // With this bug, no version has the time of a receipt, so the exception for duplicates never applies.
+    let closed_at = if cx.env().has_bug(InjectedBug::DropEveryDuplicate) { hlc.tick(WallTime::default()) } else { hlc };
+    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt));
+    add_receipt(cx, put, dot, put.fingerprint(), item);
+    let token = context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
+    let versions = live_version_count(item, cx.now().wall_time);
+    operation.request.put_mut().stage = PutStage::Minted { dot, token, versions };
     operation.start_write_quorum(cx.env());
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
-    let record = replicator.replicate(cx, id, &item, &[]);
+    let record = replicator.replicate(cx, id, item, &[]);
     // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.
     cx.cache_next_write();
-    cx.store(partition, &key, existing, StoredItem::new(item, record));
+    cx.store(partition, &key, existing, StoredItem::new(std::mem::take(item), record));
     // The ticket comes back after the commit (and the fsync, if required).
     if cx.poll_stored(&key, Ticket::Operation(id)) {
         replicator.on_local_write_stored(cx, id);
@@ -181,10 +178,38 @@ pub(super) fn apply_write(
     Ok(())
 }
 
+/// Returns the context to apply to `item`. Fails if the put depends on versions that the coordinator could not fetch.
+fn resolve_context(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> Result<CausalContext, Failure> {
+    let put = operation.request.put();
+    let mut context = put.context.clone();
+    // `context.own` is the client's previous write. If it has been replaced and purged, no replica knows it any longer.
+    if !(context.hlc < cx.env().purge.horizon && has_all_history(cx, operation)) {
+        validate_context(item, &context, cx.env().view.policy(operation.address.table()))?;
+    }
+    // Each attempt of an update reads a new context. Its versions can be later writes, whose record has the receipt.
+    if put.request.mode == WriteMode::Patch
+        && put.stage.checked_pre_read().is_none()
+        && !covers_context(cx, operation, item, &context)
+    {
+        let message = "cannot update the record: no replica with the versions that the update has read is reachable; \
+                       this attempt wrote nothing; retry with the same write ID";
+        return Err(Failure::new(FailureCode::QuorumNotMet, message));
+    }
+    // A dot that is still unknown needs no replacing: it was purged, or the put wins over it by its timestamp.
+    context.own = context.own.filter(|own_dot| item.knows(*own_dot));
+    if cx.env().has_bug(InjectedBug::KeepContextStamps) {
+        context.vector = context.vector.iter().fold(VersionVector::new(), |mut vector, dot| {
+            vector.add(dot, context.hlc);
+            vector
+        });
+    }
+    Ok(context)
+}
+
 /// Records the write ID and `dot` of a put in `item` if the put may be a retry, so that its other attempts take no
 /// effect. `fingerprint` is that of the attempt that created `dot`.
 pub(super) fn add_receipt(
-    cx: &ShardContext<'_>,
+    cx: &mut ShardContext<'_>,
     put: &PutState,
     dot: Dot,
     fingerprint: RequestFingerprint,
@@ -193,13 +218,16 @@ pub(super) fn add_receipt(
     if put.is_repeat && !cx.env().has_bug(InjectedBug::OmitReceipts) {
         let stamp = Hlc::at(above_cut(cx, cx.env().corrected_wall_time(cx.now())));
         let receipt = Receipt { write_id: put.request.write_id, fingerprint, dot, stamp, covered_at: None };
-        item.add_receipt(receipt, cx.env().initial_policy(put.request.address.table()));
+        let receipts = item.receipts();
+        let is_evicting = receipts.entries().len() >= RECEIPTS_MAX && receipts.of(receipt.write_id).next().is_none();
+        cx.env_mut().counters.receipts_evicted += u64::from(is_evicting);
+        item.add_receipt(receipt);
     }
 }
 
 /// Raises a write's timestamp to the cut, which is always a whole millisecond. An older timestamp could fall below the
 /// purge horizon too soon and violate I8 (deletes are permanent).
-fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
+pub(super) fn above_cut(cx: &ShardContext<'_>, time: WallTime) -> WallTime {
     if cx.env().has_bug(InjectedBug::StampBelowCut) { time } else { time.max(cx.env().purge.cut.wall_time()) }
 }
 

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{ActorId, Address, Durability, Hlc, WriteId};
-use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version};
-use quorate_protocol::wire::{Kind, PutReply};
+use quorate_protocol::types::{Address, Consistency, Durability};
+use quorate_protocol::version::Siblings;
+use quorate_protocol::wire::{Kind, PutReply, PutRequest};
 
 use super::anti_entropy::heal_network;
 use super::cluster::{TestCluster, address, put_request, table_address, values};
@@ -134,7 +134,7 @@ fn lww_table_keeps_winning_duplicate_dot() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
     let put = put_request(&k, 1, "v", &Bytes::new());
     isolate(&mut cluster, 0);
-    cluster.put(0, &put).unwrap_failure();
+    cluster.put(0, &PutRequest { consistency: Consistency::sloppy(1), ..put.clone() }).unwrap_put();
     cluster.advance(Duration::from_millis(5));
     let retried = cluster.repeat(1, &put).unwrap_put();
     heal_network(&mut cluster);
@@ -144,25 +144,4 @@ fn lww_table_keeps_winning_duplicate_dot() {
         let copy = cluster.stored_item(at, &k);
         assert_eq!(copy.versions().iter().map(|version| version.dot).collect::<Vec<_>>(), [retried.dot]);
     }
-}
-
-/// Three owners coordinated the same write in turn, one of them while the table temporarily had the LWW policy. A put
-/// that replaces the two dots that its client has seen must also replace the third (seed 5600000152).
-#[test]
-fn put_over_two_duplicate_dots_replaces_third_written_under_lww() {
-    let first = ConflictPolicy::Siblings;
-    let version = |actor: u64, write_id: u128, policy_flipped: bool| Version {
-        hlc: Hlc::from_bits(1),
-        policy_flipped,
-        checksum: 7,
-        ..Version::sample(Dot::new(ActorId::new(actor), 1), WriteId::new(write_id))
-    };
-    let mut item = Siblings::default();
-    for duplicate in [version(1, 1, false), version(2, 1, false), version(3, 1, true)] {
-        item.put(&CausalContext::default(), duplicate, first);
-    }
-    assert_eq!(write_ids(&item), [1, 1, 1]);
-    let seen = CausalContext::of(&item.select(&[version(1, 1, false).dot, version(2, 1, false).dot]));
-    item.put(&seen, version(4, 2, false), first);
-    assert_eq!(write_ids(&item), [2]);
 }

@@ -1,7 +1,5 @@
 //! Tests of concurrent overwrites of one item: they replace each other, but no write that must be kept.
 
-use core::time::Duration;
-
 use bytes::Bytes;
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{Address, Consistency, Durability};
@@ -97,33 +95,13 @@ fn overtaken_attempt_does_not_replace_a_later_overwrite() {
             let slow = if is_repeat_slow { cluster.send_repeat(2, &first) } else { cluster.send_put(2, &first) };
             overtake(&mut cluster, slow, |cluster| {
                 cluster.drop_filter = Box::new(|packet| packet.to == 2);
-                if is_repeat_slow { cluster.put(0, &first) } else { cluster.repeat(0, &first) }.unwrap_put();
+                cluster.repeat(0, &first).unwrap_put();
                 cluster.drop_filter = Box::new(|_| false);
                 cluster.put(0, &overwrite_request(&k, 2, "since")).unwrap_put();
             });
-            let found = values(&cluster.get(1, &k, 3).unwrap_get());
-            assert!(found == ["since"] || is_repeat_slow && found == ["first", "since"], "{k:?}: {found:?}");
+            assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["since"], "{k:?}");
         }
     }
-}
-
-#[test]
-fn stalled_attempt_of_a_deleted_write_keeps_a_concurrent_overwrite() {
-    let (mut cluster, k) = (three_nodes(), address("k"));
-    let retried = generated_overwrite(&cluster, &k, "retried");
-    let stalled = cluster.send_put(2, &retried);
-    overtake(&mut cluster, stalled, |cluster| {
-        let concurrent = cluster.send_put(2, &overwrite_request(&k, 2, "concurrent"));
-        overtake(cluster, concurrent, |cluster| {
-            cluster.drop_filter = Box::new(|packet| packet.to == 2);
-            cluster.advance(Duration::from_millis(60));
-            cluster.deliver_all();
-            let token = cluster.repeat(0, &retried).unwrap_put().token;
-            cluster.put(0, &PutRequest { mode: WriteMode::Delete, token, ..delete_request(&k, 3) }).unwrap_put();
-            cluster.drop_filter = Box::new(|_| false);
-        });
-    });
-    assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), ["concurrent"]);
 }
 
 #[test]
@@ -148,7 +126,7 @@ fn overwrite_without_a_read_quorum_is_not_replaceable() {
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::PreRead));
         cluster
-            .put(0, &PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, 1, "v") })
+            .put(0, &PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, 1, "v") })
             .unwrap_put();
         assert_eq!(cluster.stored_item(1, &k).versions()[0].replaceable, bug.is_some());
     }

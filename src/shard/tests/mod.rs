@@ -14,6 +14,7 @@ mod inspect;
 mod invariants;
 mod key_hints;
 mod known_bugs;
+mod late_attempts;
 mod late_messages;
 mod merkle;
 mod node_join;

@@ -186,57 +186,40 @@ fn retry_is_recognized_by_owner_where_lww_write_lost() {
     }
 }
 
-/// Regression test. While a repeat waits for a pre-read reply, another owner stores the first attempt, which is then
-/// overwritten. The delayed reply reports no earlier attempt. The repeat used to be applied as a new write, replacing
-/// the newer acknowledged value.
+/// One peer answers the pre-read before the repeat is acknowledged. The other answers with a later write, which lacks
+/// the receipt because it has read nothing.
 #[test]
-fn lww_attempt_with_stale_pre_read_does_not_beat_later_write() {
-    for (bug, visible) in [(None, "since"), (Some(InjectedBug::UseStalePreRead), "first")] {
-        let mut cluster = three_nodes();
-        cluster.inject_bug(bug);
-        let k = table_address("latest", "k");
-        let first = generated_overwrite(&cluster, &k, "first");
-        let slow = cluster.send_repeat(2, &first);
-        let request = cluster.network.pop_front().expect("the put must start with a pre-read");
-        cluster.deliver(request);
-        let replies: Vec<Packet> = cluster.network.drain(..).collect();
-
-        cluster.drop_filter = Box::new(|packet| packet.to == 2 && packet.frame.kind() == Some(Kind::Merge));
-        let response = cluster.put(0, &first).unwrap_put();
-        cluster.drop_filter = Box::new(|_| false);
-        cluster.put(0, &put_request(&k, 2, "since", &response.token)).unwrap_put();
-        cluster.network.extend(replies);
+fn attempt_with_a_stale_pre_read_does_not_replace_a_later_write() {
+    for (bug, visible) in [(None, &["first", "since"][..]), (Some(InjectedBug::UseStalePreRead), &["first"])] {
+        let mut cluster = TestCluster::new(5, 5, Durability::Os);
+        for view in &mut cluster.views {
+            let view = Arc::make_mut(view);
+            view.read_quorum = 3;
+            view.write_quorum = 3;
+        }
+        (0..5).for_each(|at| cluster.boot(at, false));
         cluster.deliver_all();
-        assert_eq!(cluster.wait_response(slow).unwrap_put().dot == response.dot, bug.is_none());
-        assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), [visible]);
-    }
-}
-
-/// In a siblings table, the first attempt and a newer write overtake a repeat whose pre-read received only a header.
-/// The delayed fetch of the value returns the newer write, which the repeat must not replace.
-#[test]
-fn attempt_overtaken_during_value_fetch_does_not_replace_later_write() {
-    for (bug, visible) in [(None, "since"), (Some(InjectedBug::UseStalePreRead), "first")] {
-        let mut cluster = three_nodes();
         cluster.inject_bug(bug);
         let k = address("k");
-        cluster.drop_filter = Box::new(|packet| packet.to == 2);
-        cluster.put(0, &overwrite_request(&k, 1, &"large".repeat(100))).unwrap_put();
-        cluster.drop_filter = Box::new(|_| false);
         let first = generated_overwrite(&cluster, &k, "first");
-        let slow = cluster.send_repeat(2, &first);
-        let peer = cluster.network[0].to;
-        let fetch = run_until_packet(&mut cluster, Kind::Read, peer);
-        cluster.network.clear();
+        let slow = cluster.send_put(0, &first);
+        let [early, late] = <[Packet; 2]>::try_from(Vec::from(std::mem::take(&mut cluster.network))).unwrap();
+        let early_peer = early.to;
+        let late_peer = late.to;
+        cluster.deliver(early);
+        cluster.deliver_all();
 
-        cluster.drop_filter = Box::new(|packet| packet.to == 2);
-        cluster.put(0, &first).unwrap_put();
-        cluster.put(0, &overwrite_request(&k, 3, "since")).unwrap_put();
+        cluster.set_peer_up(early_peer, 0, false);
+        cluster.set_peer_up(early_peer, late_peer, false);
+        cluster.repeat(early_peer, &first).unwrap_put();
+        cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Merge));
+        let since = PutRequest { consistency: Consistency::strict(1), ..put_request(&k, 2, "since", &no_context()) };
+        cluster.put(late_peer, &since).unwrap_put();
         cluster.drop_filter = Box::new(|_| false);
-        cluster.deliver(fetch);
+        cluster.deliver(late);
         cluster.deliver_all();
         cluster.wait_response(slow).unwrap_put();
-        assert_eq!(values(&cluster.get(1, &k, 3).unwrap_get()), [visible]);
+        assert_eq!(values(&cluster.get(0, &k, 5).unwrap_get()), visible);
     }
 }
 
@@ -330,7 +313,6 @@ fn write_waiting_for_local_read_does_not_busy_loop() {
 #[test]
 fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
-    let sloppy = |id, value| PutRequest { consistency: Consistency::sloppy(0), ..overwrite_request(&k, id, value) };
     cluster
         .put(owners[0], &PutRequest { consistency: Consistency::strict(3), ..overwrite_request(&k, 1, "seen") })
         .unwrap_put();
@@ -344,7 +326,8 @@ fn sloppy_overwrite_without_read_quorum_replaces_only_readable_versions() {
     let strict = cluster.put(owners[0], &overwrite_request(&k, 3, "strict")).unwrap_failure();
     assert_eq!(strict.code, FailureCode::QuorumNotMet);
     assert!(strict.stored.is_empty() && strict.message.contains("nothing was written"), "{strict}");
-    cluster.put(owners[0], &sloppy(4, "alone")).unwrap_put();
+    let sloppy = PutRequest { consistency: Consistency::sloppy(0), ..generated_overwrite(&cluster, &k, "alone") };
+    cluster.put(owners[0], &sloppy).unwrap_put();
     assert_eq!(cluster.stored_item(owners[0], &k).versions().len(), 1, "the local version must be replaced");
     cluster.boot(one, false);
     cluster.boot(other, false);

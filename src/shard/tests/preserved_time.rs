@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Consistency, Durability, Expiry, Hlc, WallTime};
+use quorate_protocol::types::{Consistency, Durability, Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::version::has_no_live_value;
 use quorate_protocol::wire::{FailureCode, PutRequest};
 
@@ -14,7 +14,10 @@ fn preserved_time_is_replicated_and_does_not_affect_the_timestamp() {
     let mut cluster = three_nodes(Durability::Os);
     let (k, now, time) = (address("k"), cluster.now.wall_time, Some(Hlc::from_bits(77)));
     let expires_at = Expiry::from_millis(now.as_millis() + 60_000).unwrap();
-    let put = |id| PutRequest { consistency: Consistency::strict(3), ..put_request(&k, id, "v", &Bytes::new()) };
+    let put = |unique| PutRequest {
+        consistency: Consistency::strict(3),
+        ..put_request(&k, WriteId::generate(now, unique).as_u128(), "v", &Bytes::new())
+    };
     cluster.put(0, &PutRequest { preserved_time: time, ..put(1) }).unwrap_put();
     cluster.put(0, &PutRequest { expires_at, ..put(2) }).unwrap_put();
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::replica::KeyKind;
 use quorate_protocol::types::limits::RECEIPTS_MAX;
-use quorate_protocol::types::{Address, Durability, WriteId};
+use quorate_protocol::types::{Address, Consistency, Durability, WallTime, WriteId};
 use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
 use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
@@ -127,11 +127,12 @@ fn late_retry_does_not_overwrite_a_newer_value() {
 #[test]
 fn lww_write_survives_when_its_first_attempt_has_the_higher_timestamp() {
     let (mut cluster, k) = (three_nodes(Durability::Os), table_address("latest", "k"));
-    let put = sloppy_put(&k, 1, "v", &Bytes::new());
+    let fast_clock = WallTime::from_millis(cluster.now.wall_time.as_millis() + 1_000);
+    let put = sloppy_put(&k, WriteId::generate(fast_clock, 1).as_u128(), "v", &Bytes::new());
     isolate(&mut cluster, 2);
     let repeat = cluster.repeat(0, &put).unwrap_put();
     cluster.advance(Duration::from_millis(5));
-    cluster.put(2, &put).unwrap_failure();
+    cluster.put(2, &PutRequest { consistency: Consistency::sloppy(1), ..put }).unwrap_put();
     heal_network(&mut cluster);
     run_exchanges(&mut cluster);
     assert!(cluster.stored_item(0, &k).has_replaced(repeat.dot));

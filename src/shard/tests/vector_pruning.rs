@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::VECTOR_ENTRIES_KEPT;
-use quorate_protocol::types::{Address, Consistency, Durability};
+use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
 use quorate_protocol::wire::{Kind, PutRequest};
 
 use super::anti_entropy::{assert_converged, heal_network, put, run_exchanges, three_nodes};
@@ -168,8 +168,9 @@ fn delete_of_old_values_survives_pruning_on_a_coordinator_that_lacks_them() {
         lose_record(&mut cluster, 0, &k);
         cluster.inject_bug(bug);
         cluster.drop_filter = Box::new(|_| true);
+        let id = WriteId::generate(cluster.now.wall_time, 1).as_u128();
         cluster
-            .put(0, &PutRequest { consistency: Consistency::strict(1), ..delete_request(&k, 99, &token) })
+            .put(0, &PutRequest { consistency: Consistency::strict(1), ..delete_request(&k, id, &token) })
             .unwrap_put();
         heal_network(&mut cluster);
         run_exchanges(&mut cluster);

@@ -583,13 +583,27 @@ const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
+        SimBug::Shard(InjectedBug::StampUncheckedAtArrival),
+        "`unchecked_attempt_does_not_outrank_a_write_that_it_has_missed`",
+    ),
+    (
+        SimBug::Shard(InjectedBug::StampCheckedWithIdTime),
+        "`checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock`",
+    ),
+    (SimBug::Shard(InjectedBug::StampAboveItem), "`unchecked_attempt_spares_a_newer_version_of_its_coordinator`"),
+    (SimBug::Shard(InjectedBug::UncheckedFollowsAll), "`unchecked_attempt_spares_a_newer_version_of_its_coordinator`"),
+    (SimBug::Shard(InjectedBug::WriteAlone), "`coordinator_that_is_cut_off_stores_nothing`"),
+    (SimBug::Shard(InjectedBug::KeepReceiptsOpen), "`delete_drops_a_stranded_update_with_other_bytes`"),
+    (SimBug::Shard(InjectedBug::PatchClosesReceipts), "`update_keeps_a_duplicate_that_holds_another_change`"),
+    (SimBug::Shard(InjectedBug::DropEveryDuplicate), "`overwrites_whose_attempts_replace_each_other_are_not_all_lost`"),
+    (
         SimBug::AcceptUnknownEpochs,
         "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \
          and a copied one by its directory identity, and the simulator never restores a volume snapshot",
     ),
     (
         SimBug::Shard(InjectedBug::UseStalePreRead),
-        "`lww_attempt_with_stale_pre_read_does_not_beat_later_write`: \
+        "`attempt_with_a_stale_pre_read_does_not_replace_a_later_write`: \
          the later write nearly always brings the receipt along",
     ),
     (

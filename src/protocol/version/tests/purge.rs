@@ -21,6 +21,13 @@ fn receipt_of(version: &Version) -> Receipt {
     }
 }
 
+/// Replaces all versions of `item` and closes its receipts.
+fn overwrite(item: &mut Siblings, version: Version, policy: ConflictPolicy) {
+    let stamp = version.hlc;
+    item.put(&CausalContext::of(item), version, policy);
+    item.close_receipts(stamp, policy, |_| true);
+}
+
 /// Generates the replicas of an item after writes, deletes, expiry and exchanges. With few `write_ids`, many writes are
 /// executed more than once.
 fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS], ConflictPolicy)> {
@@ -46,9 +53,13 @@ fn any_replicas(write_ids: u128) -> impl Strategy<Value = ([Siblings; REPLICAS],
             }
             let (item, receipt) = (&mut items[at], receipt_of(&new));
             if item.receipts().of(new.write_id).next().is_none() && item.versions_of(new.write_id).next().is_none() {
-                item.put(&if has_context { CausalContext::of(item) } else { CausalContext::default() }, new, policy);
+                if has_context {
+                    overwrite(item, new, policy);
+                } else {
+                    item.put(&CausalContext::default(), new, policy);
+                }
                 if is_repeat {
-                    item.add_receipt(receipt, policy);
+                    item.add_receipt(receipt);
                 }
             }
         }
@@ -151,7 +162,7 @@ fn join_keeps_the_newest_receipts_and_remembers_the_highest_evicted_id() {
         // The first ID is from a clock that is far ahead, and must not make the item reject all later ones.
         let write_id = id(if time == 1 { 1 << 40 } else { time });
         let receipt = receipt_of(&Version { write_id, ..version(dot(1, time), stamp(time).to_bits()) });
-        items[usize::from(time % 2 == 0)].add_receipt(receipt, KeepSiblings);
+        items[usize::from(time % 2 == 0)].add_receipt(receipt);
     }
     let both = joined(&items[0], &items[1], KeepSiblings);
     assert_laws(&items[0], &items[1], &both, KeepSiblings);
@@ -170,30 +181,40 @@ fn vector_joins_counter_and_timestamp_separately() {
     assert_eq!(vector.entries(), [VectorEntry { dot: dot(1, 9), stamp: stamp(2) }]);
 }
 
-/// Two overwrites each run on two coordinators, in opposite order, and the replaced attempt of each has the receipt.
+/// Each coordinator runs a repeat of one overwrite and then the first attempt of the next, which closes the receipt.
 #[test]
-fn overwrites_whose_attempts_replace_each_other_both_survive() {
-    let [a, b] = [(1, [1, 2]), (2, [2, 1])].map(|(actor, write_ids)| {
-        let attempt = |counter, write_id| Version {
-            write_id: WriteId::new(write_id),
-            ..version(dot(actor, counter), 10 * counter + actor)
+fn latest_duplicate_of_a_cycle_survives_joins_and_purges() {
+    for writes in [2, 3] {
+        let copy = |actor: u64| {
+            let attempt = |counter, write: u64| Version {
+                write_id: WriteId::new((write % writes).into()),
+                ..version(dot(actor, counter), stamp(10 * counter + actor).to_bits())
+            };
+            let mut item = item(&[], vec![attempt(1, actor)]);
+            item.add_receipt(receipt_of(&item.versions()[0]));
+            overwrite(&mut item, attempt(2, actor + 1), KeepSiblings);
+            item
         };
-        let mut item = item(&[], vec![attempt(1, write_ids[0])]);
-        item.add_receipt(receipt_of(&item.versions()[0]), KeepSiblings);
-        item.put(&CausalContext::of(&item), attempt(2, write_ids[1]), KeepSiblings);
-        item
-    });
-    let sibling = item(&[], vec![version(dot(3, 1), 30)]);
-    assert_laws(&a, &b, &sibling, KeepSiblings);
-    let mut all = joined(&joined(&a, &b, KeepSiblings), &sibling, KeepSiblings);
-    assert_eq!(all.versions().len(), 3);
-    // An unrelated chain of writes raises the vector entry that covers a receipt's dot.
-    all.put(&CausalContext::default(), version(dot(1, 3), 31), KeepSiblings);
-    all.put(&CausalContext::default().after_write(dot(1, 3), &all), version(dot(1, 4), 32), KeepSiblings);
-    assert_eq!(all.versions().len(), 4);
-    assert_round_trip(&all);
-    all.put(&CausalContext::of(&all), version(dot(3, 2), 40), KeepSiblings);
-    assert_eq!(all.versions().len(), 1);
+        let all = (1..=writes).map(copy).reduce(|all, copy| joined(&all, &copy, KeepSiblings)).unwrap();
+        let later = purged(&all, 1_000);
+        for item in [all, joined(&later, &later, KeepSiblings)] {
+            assert_eq!(item.versions().iter().map(|it| it.dot).collect::<Vec<_>>(), [dot(writes, 2)]);
+            assert_round_trip(&item);
+        }
+    }
+}
+
+/// The duplicate has other bytes than the attempt in the receipt, and its coordinator's clock may be ahead.
+#[test]
+fn closed_receipt_drops_a_duplicate_whatever_its_value_and_timestamp() {
+    for hlc in [10, 20, 30] {
+        let first = version(dot(1, 1), 1);
+        let duplicate = Version { write_id: first.write_id, checksum: 7, ..version(dot(2, 1), hlc) };
+        let mut closed = item(&[], vec![first.clone()]);
+        closed.add_receipt(receipt_of(&first));
+        overwrite(&mut closed, version(dot(1, 2), 20), KeepSiblings);
+        assert!(joined(&closed, &item(&[], vec![duplicate]), KeepSiblings).has_replaced(dot(2, 1)), "{hlc}");
+    }
 }
 
 /// A retry that missed its first attempt overwrites a later write, and another retry then finds the first attempt.
@@ -203,13 +224,13 @@ fn open_receipt_drops_no_attempt_until_a_write_covers_its_dot() {
     let (receipt, retry) = (receipt_of(&first), Version { dot: dot(2, 1), hlc: Hlc::from_bits(3), ..first });
     let mut a = item(&[(1, 1)], vec![version(dot(1, 2), 2)]);
     let mut b = a.clone();
-    b.put(&CausalContext::of(&b), retry, KeepSiblings);
+    overwrite(&mut b, retry, KeepSiblings);
     b.put(&CausalContext::default(), version(dot(3, 1), 4), KeepSiblings);
-    a.add_receipt(receipt, KeepSiblings);
+    a.add_receipt(receipt);
     assert_round_trip(&a);
     b.join(&a, KeepSiblings);
     assert!(b.version(dot(2, 1)).is_some() && CausalContext::of(&a).has_open_receipt);
-    a.put(&CausalContext::of(&a), version(dot(1, 3), 5), KeepSiblings);
+    overwrite(&mut a, version(dot(1, 3), 5), KeepSiblings);
     assert!(joined(&b, &a, KeepSiblings).has_replaced(dot(2, 1)));
     assert!(!CausalContext::of(&a).has_open_receipt);
 }
@@ -220,10 +241,10 @@ fn lww_attempt_is_dropped_only_if_older_than_the_overwrite_of_its_retry() {
     for (hlc, stays) in [(10, false), (40, true)] {
         let first = version(dot(1, 1), hlc);
         let retry = Version { dot: dot(2, 1), hlc: Hlc::ZERO, policy_flipped: true, ..first.clone() };
-        let overwrite = Version { policy_flipped: true, ..version(dot(2, 2), 30) };
+        let later = Version { policy_flipped: true, ..version(dot(2, 2), 30) };
         let (a, mut b) = (item(&[], vec![first]), item(&[], vec![retry.clone()]));
-        b.add_receipt(receipt_of(&retry), LastWriterWins);
-        b.put(&CausalContext::of(&b), overwrite, LastWriterWins);
+        b.add_receipt(receipt_of(&retry));
+        overwrite(&mut b, later, LastWriterWins);
         let both = joined(&a, &b, LastWriterWins);
         assert_eq!((both.version(dot(1, 1)).is_some(), both.version(dot(2, 2)).is_some()), (stays, true));
         assert_laws(&a, &b, &both, LastWriterWins);

@@ -1,0 +1,157 @@
+//! The timestamp of an attempt and the versions that it replaces, which keep a late attempt from undoing later writes.
+//!
+//! A client that gets no reply sends its write again, and the abandoned attempt can run at any later time. It must not
+//! replace or outrank a write that began after the acknowledgment: I3 (retries are idempotent). Every attempt is
+//! therefore placed at a time at which its write was still unacknowledged, and follows only what existed by then.
+//!
+//! An attempt is *checked* if its pre-read found no receipt on a quorum of owners. An acknowledged retry has left one,
+//! so the write was unacknowledged when the attempt arrived. Any other attempt knows only that the write was
+//! unacknowledged when its ID was generated.
+//!
+//! | Attempt                   | Time                     | Follows                                              |
+//! |---------------------------|--------------------------|------------------------------------------------------|
+//! | Checked                   | Its arrival              | What the pre-read found, and replaceable versions    |
+//! | Unchecked                 | That of its ID           | The versions stamped up to that millisecond          |
+//! | Unchecked, ID has no time | The cut                  | Nothing                                              |
+//!
+//! Every put replaces its context. An overwrite also replaces the versions that it follows, and a last-writer-wins put
+//! outranks them. The timestamp is raised above these versions, but not above the rest of the item.
+//!
+//! # Hot keys
+//!
+//! The pre-reads of concurrent overwrites miss each other's versions. If each added a sibling, an item would hold one
+//! value per writer. A checked attempt therefore also follows the *replaceable* versions, those of other checked
+//! overwrites. If such a write began after the acknowledgment of this one, its own pre-read found the receipt. Items
+//! are replicated whole, so the coordinator would have that receipt too, and would have recognized a retry.
+//!
+//! # Limitations
+//!
+//! The client's clock orders an unchecked attempt, and the coordinator's clock a checked one. In a last-writer-wins
+//! table or a record, a late attempt can win by as much as that clock is ahead.
+
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{ConflictPolicy, Hlc, WallTime, WriteId};
+use quorate_protocol::version::{Receipt, Siblings, Version, VersionVector};
+use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
+
+use super::lww::next_timestamp;
+use super::operation::PutState;
+use super::write::above_cut;
+use crate::env::{InjectedBug, ShardEnv};
+use crate::local::ShardContext;
+
+/// The position of one attempt among the other writes of its item.
+pub(super) struct WriteOrder<'a> {
+    env: &'a ShardEnv,
+    put: &'a PutState,
+    policy: ConflictPolicy,
+    time: WallTime,
+    predecessors: Predecessors<'a>,
+}
+
+/// The versions that an attempt follows, apart from its context.
+enum Predecessors<'a> {
+    /// The attempt is checked. It follows the versions that the vector covers, and replaceable ones.
+    Read(&'a VersionVector),
+    /// The versions whose timestamps are not in a later millisecond than the attempt's.
+    Older,
+    None,
+}
+
+impl<'a> WriteOrder<'a> {
+    /// Places an attempt that has finished its reads.
+    ///
+    /// Fails if the attempt has no time although its timestamp would decide whether it takes effect.
+    pub(super) fn new(
+        cx: &'a ShardContext<'_>,
+        put: &'a PutState,
+        arrival: WallTime,
+        policy: ConflictPolicy,
+    ) -> Result<Self, Failure> {
+        let env = cx.env();
+        let write_id = put.request.write_id;
+        let id_time = id_time(cx, write_id).map(|time| time.min(arrival));
+        let (time, predecessors) = match (put.stage.checked_pre_read(), id_time) {
+            (Some(pre_read), Some(time)) if env.has_bug(InjectedBug::StampCheckedWithIdTime) => {
+                (time, Predecessors::Read(&pre_read.found))
+            }
+            (Some(pre_read), _) => (arrival, Predecessors::Read(&pre_read.found)),
+            (None, _) if env.has_bug(InjectedBug::StampUncheckedAtArrival) => (arrival, Predecessors::Older),
+            (None, Some(time)) => (time, Predecessors::Older),
+            (None, None) if policy == ConflictPolicy::LastWriterWins || put.request.mode == WriteMode::Patch => {
+                let message = format!(
+                    "cannot order the write: too few owners replied, and write ID {write_id} does not begin with the \
+                     current time; this attempt wrote nothing; retry later, or use a UUIDv7 and check the client's \
+                     clock"
+                );
+                return Err(Failure::new(FailureCode::QuorumNotMet, message));
+            }
+            (None, None) => (env.purge.cut.wall_time(), Predecessors::None),
+        };
+        Ok(Self { env, put, policy, time: above_cut(cx, time), predecessors })
+    }
+
+    fn follows(&self, version: &Version) -> bool {
+        match self.predecessors {
+            Predecessors::Read(found) => {
+                // A value survives a concurrent delete. Sets rely on this to let an addition win over a removal.
+                let is_spared =
+                    self.put.request.mode.is_delete() && !version.tombstone && self.policy == ConflictPolicy::Siblings;
+                found.covers(version.dot) || version.replaceable && !is_spared
+            }
+            _ if self.env.has_bug(InjectedBug::UncheckedFollowsAll) => true,
+            Predecessors::Older => version.hlc.wall_time() <= self.time,
+            Predecessors::None => false,
+        }
+    }
+
+    /// Returns whether the attempt removes `version` from the item, whatever the timestamps.
+    pub(super) fn replaces(&self, version: &Version) -> bool {
+        self.put.context.covers(version.dot) || self.put.request.mode.reads_first() && self.follows(version)
+    }
+
+    /// Returns whether the attempt replaces a version of `item` that neither its client nor its pre-read has seen.
+    pub(super) fn replaces_concurrent(&self, item: &Siblings) -> bool {
+        let Predecessors::Read(found) = self.predecessors else { return false };
+        let is_unseen = |version: &Version| !found.covers(version.dot) && !self.put.context.covers(version.dot);
+        item.versions().iter().any(|version| is_unseen(version) && self.replaces(version))
+    }
+
+    /// Returns the timestamp of the attempt's version.
+    pub(super) fn timestamp(&self, item: &Siblings) -> Result<Hlc, Failure> {
+        let is_outranked = |version: &&Version| {
+            self.replaces(version)
+                || self.policy == ConflictPolicy::LastWriterWins && self.follows(version)
+                || self.env.has_bug(InjectedBug::StampAboveItem)
+        };
+        let outranked = item.versions().iter().filter(is_outranked).map(|version| version.hlc);
+        let latest = outranked.fold(self.put.context.hlc, Hlc::max);
+        let may_have_lww_versions = self.env.view.may_have_lww_versions(self.put.request.address.table());
+        next_timestamp(self.time, latest, self.policy, may_have_lww_versions)
+    }
+
+    /// Returns whether concurrent overwrites may replace the attempt's version.
+    pub(super) fn is_replaceable(&self) -> bool {
+        let is_checked = matches!(self.predecessors, Predecessors::Read(_));
+        (self.put.is_overwrite(self.policy) || self.env.has_bug(InjectedBug::ReplaceableWithContext))
+            && (is_checked || self.env.has_bug(InjectedBug::ReplaceableWithoutQuorum))
+    }
+}
+
+/// Returns whether a put closes a receipt whose version has been replaced, or raises the time of a closed one.
+pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt) -> bool {
+    match put.request.mode {
+        _ if env.has_bug(InjectedBug::KeepReceiptsOpen) => false,
+        WriteMode::Replace | WriteMode::DeleteCurrent => true,
+        // The duplicate of an update can hold the only copy of a change that it has read and replaced.
+        WriteMode::Patch if receipt.covered_at.is_none() && !env.has_bug(InjectedBug::PatchClosesReceipts) => false,
+        WriteMode::Put | WriteMode::Delete | WriteMode::Patch => put.context.covers(receipt.dot),
+    }
+}
+
+/// Returns the time in a write ID, unless it is before the cut or too far ahead to be a time.
+pub(super) fn id_time(cx: &ShardContext<'_>, write_id: WriteId) -> Option<WallTime> {
+    let now = above_cut(cx, cx.env().corrected_wall_time(cx.now()));
+    let time = write_id.time();
+    (time >= cx.env().purge.cut.wall_time() && Hlc::at(time).ahead_of(now) <= HLC_AHEAD_MAX).then_some(time)
+}

@@ -1,0 +1,206 @@
+//! Tests of the rules that keep an abandoned attempt from undoing later writes (see `requests::write_order`).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::types::{Address, Consistency, Durability, WallTime, WriteId};
+use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
+
+use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
+use super::cluster::{TestCluster, address, put_request, table_address};
+use super::overwrite::{generated_overwrite, overwrite_request};
+use super::purge::{assert_values, delete, isolate};
+use crate::InjectedBug;
+
+/// Returns a new overwrite that a coordinator stores even if it is cut off. Its ID is later than all earlier ones.
+fn lone_overwrite(cluster: &mut TestCluster, address: &Address, value: &str) -> PutRequest {
+    cluster.advance(Duration::from_millis(5));
+    PutRequest { consistency: Consistency::sloppy(1), ..generated_overwrite(cluster, address, value) }
+}
+
+fn patch(address: &Address, id: u128, value: &str, token: &Bytes) -> PutRequest {
+    PutRequest { mode: WriteMode::Patch, ..put_request(address, id, value, token) }
+}
+
+fn converge(cluster: &mut TestCluster) {
+    heal_network(cluster);
+    run_exchanges(cluster);
+}
+
+/// n3 was frozen with the first attempt in its socket buffer, and resumes before its links do.
+#[test]
+fn unchecked_attempt_does_not_outrank_a_write_that_it_has_missed() {
+    for bug in [None, Some(InjectedBug::StampUncheckedAtArrival)] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = table_address("latest", "k");
+        cluster.inject_bug(bug);
+        isolate(&mut cluster, 2);
+        let retried = lone_overwrite(&mut cluster, &k, "retried");
+        cluster.repeat(0, &retried).unwrap_put();
+        let later = lone_overwrite(&mut cluster, &k, "later");
+        cluster.put(0, &later).unwrap_put();
+        cluster.advance(Duration::from_millis(5));
+        cluster.put(2, &retried).unwrap_put();
+        converge(&mut cluster);
+        assert_values(&mut cluster, &k, &[if bug.is_some() { "retried" } else { "later" }]);
+    }
+}
+
+#[test]
+fn unchecked_attempt_spares_a_newer_version_of_its_coordinator() {
+    for (table, bug, expected) in [
+        ("t", None, &["later", "retried"][..]),
+        ("t", Some(InjectedBug::UncheckedFollowsAll), &["retried"]),
+        ("latest", None, &["later"]),
+        ("latest", Some(InjectedBug::StampAboveItem), &["retried"]),
+    ] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = table_address(table, "k");
+        cluster.inject_bug(bug);
+        isolate(&mut cluster, 2);
+        let [older, retried] = ["older", "retried"].map(|value| lone_overwrite(&mut cluster, &k, value));
+        let later = PutRequest { mode: WriteMode::Put, ..lone_overwrite(&mut cluster, &k, "later") };
+        for put in [older, later, retried] {
+            cluster.put(2, &put).unwrap_put();
+        }
+        converge(&mut cluster);
+        assert_values(&mut cluster, &k, expected);
+    }
+}
+
+#[test]
+fn checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock() {
+    for bug in [None, Some(InjectedBug::StampCheckedWithIdTime)] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = table_address("latest", "k");
+        cluster.inject_bug(bug);
+        let put = generated_overwrite(&cluster, &k, "v");
+        cluster.advance(Duration::from_secs(1));
+        let arrival = cluster.now.wall_time;
+        cluster.put(0, &put).unwrap_put();
+        assert_eq!(cluster.stored_item(0, &k).hlc().wall_time() == arrival, bug.is_none());
+    }
+}
+
+#[test]
+fn id_from_a_fast_clock_is_capped_by_the_arrival() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    let arrival = cluster.now.wall_time;
+    let id = WriteId::generate(WallTime::from_millis(arrival.as_millis() + 60_000), 1);
+    cluster.put(0, &put_request(&k, id.as_u128(), "v", &Bytes::new())).unwrap_put();
+    assert_eq!(cluster.stored_item(0, &k).hlc().wall_time(), arrival);
+}
+
+#[test]
+fn coordinator_that_is_cut_off_stores_nothing() {
+    let k = address("k");
+    for bug in [None, Some(InjectedBug::WriteAlone)] {
+        for put in [overwrite_request(&k, 1, "v"), patch(&k, 1, "v", &Bytes::new())] {
+            for knows_it in [false, true] {
+                let mut cluster = three_nodes(Durability::Os);
+                cluster.inject_bug(bug);
+                isolate(&mut cluster, 2);
+                (0..2).for_each(|peer| cluster.set_peer_up(2, peer, !knows_it));
+                let put = PutRequest { consistency: Consistency::sloppy(0), ..put.clone() };
+                let failure = cluster.put(2, &put).unwrap_failure();
+                assert_eq!(failure.code, FailureCode::QuorumNotMet);
+                assert_eq!(
+                    failure.message.contains("(n1, n2 did not); nothing was written"),
+                    bug.is_none(),
+                    "{failure}"
+                );
+                assert_eq!(cluster.stored_item(2, &k).is_empty(), bug.is_none());
+            }
+        }
+    }
+}
+
+#[test]
+fn attempt_without_a_time_needs_a_quorum_to_replace_or_outrank() {
+    const RANDOM_ID: u128 = u128::MAX / 3;
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    let lone = |put| PutRequest { consistency: Consistency::sloppy(1), ..put };
+    cluster.send_put(0, &put_request(&k, RANDOM_ID, "old", &Bytes::new()));
+    assert_eq!(cluster.network[0].frame.kind(), Some(Kind::PreRead));
+    cluster.deliver_all();
+    isolate(&mut cluster, 2);
+    let lww_put = overwrite_request(&table_address("latest", "k"), RANDOM_ID, "v");
+    for put in [lww_put, patch(&k, RANDOM_ID + 1, "v", &Bytes::new())] {
+        let failure = cluster.put(2, &lone(put)).unwrap_failure();
+        assert!(failure.message.contains("does not begin with the current time"), "{failure}");
+    }
+    cluster.put(2, &lone(overwrite_request(&k, RANDOM_ID + 2, "new"))).unwrap_put();
+    converge(&mut cluster);
+    assert_values(&mut cluster, &k, &["new", "old"]);
+}
+
+#[test]
+fn delete_drops_a_stranded_update_with_other_bytes() {
+    for bug in [None, Some(InjectedBug::KeepReceiptsOpen)] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = address("k");
+        cluster.inject_bug(bug);
+        let absent = cluster.get(2, &k, 2).unwrap_get().token;
+        isolate(&mut cluster, 2);
+        cluster.put(2, &patch(&k, 1, "first attempt", &absent)).unwrap_failure();
+        cluster.repeat(0, &patch(&k, 1, "second attempt", &absent)).unwrap_put();
+        delete(&mut cluster, 0, &k, 2);
+        converge(&mut cluster);
+        assert_values(&mut cluster, &k, if bug.is_some() { &["first attempt"] } else { &[] });
+    }
+}
+
+/// The stranded attempt has read and replaced another client's change, which the acknowledged attempt has missed.
+#[test]
+fn update_keeps_a_duplicate_that_holds_another_change() {
+    for bug in [None, Some(InjectedBug::PatchClosesReceipts)] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = address("k");
+        cluster.inject_bug(bug);
+        let absent = cluster.get(2, &k, 2).unwrap_get().token;
+        isolate(&mut cluster, 2);
+        let other = PutRequest { consistency: Consistency::sloppy(1), ..patch(&k, 1, "other", &absent) };
+        let other = cluster.put(2, &other).unwrap_put().token;
+        cluster.put(2, &patch(&k, 2, "other+retried", &other)).unwrap_failure();
+        let retried = cluster.repeat(0, &patch(&k, 2, "retried", &absent)).unwrap_put().token;
+        cluster.put(0, &patch(&k, 3, "retried+next", &retried)).unwrap_put();
+        converge(&mut cluster);
+        assert_values(&mut cluster, &k, &["other+retried", "retried+next"][usize::from(bug.is_some())..]);
+    }
+}
+
+/// A late attempt has read a later write, whose record has the receipt, and its coordinator is then cut off.
+#[test]
+fn update_fails_if_its_coordinator_cannot_fetch_what_it_has_read() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    isolate(&mut cluster, 2);
+    let retried = cluster.repeat(0, &patch(&k, 1, "retried", &Bytes::new())).unwrap_put().token;
+    let later = cluster.put(0, &patch(&k, 2, "later", &retried)).unwrap_put().token;
+    cluster.put(2, &patch(&k, 1, "retried again", &later)).unwrap_failure();
+    converge(&mut cluster);
+    assert_values(&mut cluster, &k, &["later"]);
+}
+
+/// Two coordinators run the same two overwrites in opposite order, and the replaced attempt of each has the receipt.
+#[test]
+fn overwrites_whose_attempts_replace_each_other_are_not_all_lost() {
+    for bug in [None, Some(InjectedBug::DropEveryDuplicate)] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = address("k");
+        cluster.inject_bug(bug);
+        cluster.drop_filter = Box::new(|_| true);
+        let [a, b] = [(1, "a"), (2, "b")].map(|(unique, value)| {
+            let id = WriteId::generate(cluster.now.wall_time, unique).as_u128();
+            PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, id, value) }
+        });
+        for (at, repeat, first) in [(0, &a, &b), (2, &b, &a)] {
+            cluster.repeat(at, repeat).unwrap_put();
+            cluster.put(at, first).unwrap_put();
+        }
+        converge(&mut cluster);
+        assert_values(&mut cluster, &k, if bug.is_some() { &[] } else { &["a", "b"] });
+    }
+}
