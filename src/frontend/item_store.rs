@@ -92,6 +92,8 @@ impl NodeItemStore {
 impl ItemStore for NodeItemStore {
     type Error = Failure;
 
+    const HAS_NODE_CLOCK: bool = true;
+
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
         let reply = self.shards.get(&self.client, &request, self.next_timeout()).await?;
         self.charge_reply(&reply)?;

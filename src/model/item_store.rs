@@ -43,6 +43,9 @@ pub trait ItemStore: Clone + Send + Sync + 'static {
     /// The error of a failed request.
     type Error: std::error::Error + Send + Sync + 'static;
 
+    /// Whether [`Self::now`] is a node's clock, which the other members correct, rather than a client's.
+    const HAS_NODE_CLOCK: bool = false;
+
     /// Reads the current versions and causal context of one item from the cluster.
     fn get(&self, request: GetRequest) -> impl Future<Output = Result<GetReply, Self::Error>> + Send;
 

@@ -16,9 +16,8 @@
 //! Attributes are sorted by name, and the history by actor.
 //!
 //! For each attribute, the change with the greatest stamp wins. A change has the stamp of the write that introduced it.
-//! That write does not encode its own stamp, which comes from the stored version, so a record never depends on a
-//! client's clock. `seen` is the latest timestamp that the writer read; its own write counts as later regardless of
-//! clocks.
+//! That write does not encode its own stamp, which comes from the stored version. `seen` is the latest timestamp
+//! that the writer read; its own write counts as later regardless of clocks.
 //!
 //! Replacing the entire record removes every older attribute.
 //!

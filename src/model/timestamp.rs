@@ -39,7 +39,7 @@ impl<'a> From<(WriteStamp, &'a Bytes)> for StampedValue<'a> {
 /// A restore keeps timestamps and values but assigns new dots, so the dot must not decide between different values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteStamp {
-    /// The coordinator's timestamp, or the original one if the write was imported.
+    /// The version's timestamp, or the original one if the write was imported.
     pub hlc: Hlc,
     /// A hash of the written value, which breaks ties between equal timestamps.
     pub value_hash: u32,

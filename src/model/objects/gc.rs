@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::Version;
-use quorate_protocol::wire::{GetReply, RangeRequest};
+use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
 
 use super::error::ObjectError;
 use super::gc_record::{GcCause, GcGracePeriods, GcRecord, gc_record_address};
@@ -114,7 +114,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         gc_record: &GcRecord,
         due: WallTime,
     ) -> Result<(), StoreError<I>> {
-        self.write(gc_record_address(bucket, due, self.items.random_id()), gc_record.encode()).await
+        // The grace period counts from the record's timestamp. A sibling put takes that from the writer's clock, and
+        // a strict overwrite from the coordinator's, at the cost of a round trip.
+        let mode = if I::HAS_NODE_CLOCK { WriteMode::Put } else { WriteMode::Replace };
+        let address = gc_record_address(bucket, due, self.items.random_id());
+        self.put_item(address, mode, gc_record.encode(), Bytes::new()).await
     }
 
     /// Abandons an upload that has been idle for its grace period. Returns whether the upload was abandoned.
