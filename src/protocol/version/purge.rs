@@ -65,10 +65,15 @@ impl Siblings {
         DueTimes { expiry, purge: tombstones.chain(receipts).chain(entries.iter().map(|entry| entry.stamp)).min() }
     }
 
-    /// Returns the write ID, dot and timestamp of each version whose write has a receipt for another dot.
-    fn duplicates(&self) -> Vec<(WriteId, Dot, Hlc)> {
+    /// Returns the versions whose writes have a receipt for another dot.
+    fn duplicates(&self) -> Vec<Duplicate> {
         let is_duplicate = |it: &&Version| self.receipts.of(it.write_id).any(|receipt| receipt.dot != it.dot);
-        self.versions.iter().filter(is_duplicate).map(|it| (it.write_id, it.dot, it.hlc)).collect()
+        let duplicate = |it: &Version| Duplicate {
+            write_id: it.write_id,
+            dot: it.dot,
+            spared_by: self.receipts.closed_at(it.write_id).map(|_| it.hlc),
+        };
+        self.versions.iter().filter(is_duplicate).map(duplicate).collect()
     }
 
     fn has_prunable_vector(&self) -> bool {
@@ -83,12 +88,20 @@ fn purge_stamp(version: &Version) -> Option<Hlc> {
     version.tombstone.then(|| version.hlc.max(expired_at))
 }
 
-/// Returns whether a receipt decides the fate of one of an item's `duplicates`, and must therefore not be purged.
+/// A version of a write that has a receipt for another attempt.
+struct Duplicate {
+    write_id: WriteId,
+    dot: Dot,
+    /// The version's timestamp, if it stays only because it has closed the receipt of another write at that time.
+    spared_by: Option<Hlc>,
+}
+
+/// Returns whether a receipt decides if one of an item's `duplicates` is dropped, and must therefore not be purged.
 ///
-/// A client that has seen only the receipt's attempt may still replace it, which must drop the duplicate. And the
-/// receipt that a duplicate has closed can be all that keeps it from being dropped.
-fn is_needed(receipt: &Receipt, duplicates: &[(WriteId, Dot, Hlc)]) -> bool {
-    duplicates.iter().any(|&(write_id, dot, hlc)| {
-        write_id == receipt.write_id && dot != receipt.dot || receipt.covered_at == Some(hlc)
+/// A client that has seen only the receipt's attempt may still replace it, which must drop the duplicate.
+fn is_needed(receipt: &Receipt, duplicates: &[Duplicate]) -> bool {
+    duplicates.iter().any(|duplicate| {
+        duplicate.write_id == receipt.write_id && duplicate.dot != receipt.dot
+            || duplicate.spared_by.is_some() && duplicate.spared_by == receipt.covered_at
     })
 }

@@ -87,9 +87,8 @@ pub(crate) struct ReadQuorum {
     fetches: Vec<ValueFetch>,
     /// Whether a fallback may still reply in place of a failed owner.
     fallbacks_expected: bool,
-    /// Whether the read may count a reply from one replica set toward another set's quorum, in place of a failed owner.
-    /// A partition has several replica sets while it moves between nodes.
-    lending: bool,
+    /// Whether other nodes may count in place of failed owners (see [`Self::with_substitutes`]).
+    has_substitutes: bool,
 }
 
 /// One replica's recorded reply to a read, and whether it counts toward R.
@@ -121,16 +120,16 @@ impl ReadQuorum {
             dots_with_values: Vec::new(),
             fetches: Vec::new(),
             fallbacks_expected: false,
-            lending: false,
+            has_substitutes: false,
             quorums,
         }
     }
 
-    /// Sets whether the read may count a reply from one replica set toward another set's quorum, in place of a failed
-    /// owner. Sloppy reads allow this while a partition moves from old to new replicas.
+    /// Sets whether other nodes may count in place of failed owners, as in a sloppy get. These are fallbacks with a
+    /// hint and, while a partition moves, the owners in another replica set.
     #[must_use]
-    pub(crate) fn with_lending(self, lending: bool) -> Self {
-        Self { lending, ..self }
+    pub(crate) fn with_substitutes(self, has_substitutes: bool) -> Self {
+        Self { has_substitutes, ..self }
     }
 
     /// Records one replica's reply to the read.
@@ -245,8 +244,8 @@ impl ReadQuorum {
         self.fallbacks_expected = expected;
     }
 
-    /// Merges the hinted writes that a fallback node returned for the read, and counts that reply toward R in place of
-    /// a failed owner.
+    /// Merges the hinted writes that a fallback node returned for the read. If the read allows substitutes, the
+    /// reply counts toward R in place of a failed owner.
     ///
     /// An empty reply does not count. A fallback knows only the writes that it received, so it cannot tell that the
     /// item is absent (invariant I4).
@@ -256,7 +255,9 @@ impl ReadQuorum {
         }
         merge_into(&mut self.fallback_merged, item, self.policy);
         merge_into(&mut self.merged, item, self.policy);
-        if let Some((_, recorded)) = self.replies.iter_mut().find(|(_, recorded)| !recorded.counts) {
+        if self.has_substitutes
+            && let Some((_, recorded)) = self.replies.iter_mut().find(|(_, recorded)| !recorded.counts)
+        {
             recorded.counts = true;
         }
     }
@@ -309,16 +310,9 @@ impl ReadQuorum {
         let (counting, uncounted) = self.classify_slots();
         match self.quorums.status(counting, uncounted) {
             QuorumStatus::Failed if self.fallbacks_expected => QuorumStatus::Pending,
-            QuorumStatus::Failed if self.lending => self.quorums.status_with_lending(counting, uncounted),
+            QuorumStatus::Failed if self.has_substitutes => self.quorums.status_with_lending(counting, uncounted),
             status => status,
         }
-    }
-
-    /// Returns whether the quorum is met as a strict read requires: without any fallback.
-    #[must_use]
-    pub(crate) fn is_met_by_owners(&self) -> bool {
-        let (counting, uncounted) = self.classify_slots();
-        self.fallback_merged.is_empty() && self.quorums.status(counting, uncounted) == QuorumStatus::Met
     }
 
     /// Returns whether every replica has replied or failed.

@@ -157,7 +157,7 @@ fn sloppy_write_fails_only_when_fallbacks_are_exhausted() {
 
 #[test]
 fn empty_fallback_reply_does_not_count() {
-    let mut get = get(2);
+    let mut get = get(2).with_substitutes(true);
     get.expect_fallbacks(true);
     get.add_result(slot(0), copy(item(1)));
     get.add_result(slot(1), ReplicaRead::Unknown);
@@ -328,8 +328,8 @@ fn owner_in_another_replica_set_acts_as_last_fallback() {
                     PutResponse::Fail { copies: vec![stored(0, CopyHolder::Owner), stored(2, CopyHolder::Owner)] },
             }
         );
-        let mut get =
-            ReadQuorum::new(replica_sets(), ConflictPolicy::Siblings).with_lending(strictness == Strictness::Sloppy);
+        let mut get = ReadQuorum::new(replica_sets(), ConflictPolicy::Siblings)
+            .with_substitutes(strictness == Strictness::Sloppy);
         for at in 0..4 {
             get.add_result(slot(at), if at % 2 == 0 { copy(item(1)) } else { ReplicaRead::Unknown });
         }

@@ -104,12 +104,10 @@ pub(super) fn can_skip_read_quorum(operation: &Operation) -> bool {
         && matches!(&operation.request, ClientRequest::Put(put) if put.request.mode != WriteMode::DeleteCurrent)
 }
 
-/// Returns whether so many nodes have answered a pre-read that the put is unlikely to end with a single copy.
+/// Returns whether W nodes have answered a pre-read, so that the put is likely to reach its quorum.
 pub(super) fn has_enough_answers(cx: &ShardContext<'_>, operation: &Operation) -> bool {
-    let Some(read) = &operation.read else { return false };
-    // A pre-read asks no further nodes once R replies count.
-    let required = operation.consistency.required.min(operation.request.put().read_quorum.required);
-    read.answers() >= usize::from(required) || cx.env().has_bug(InjectedBug::WriteAlone)
+    operation.read.as_ref().is_some_and(|read| read.answers() >= usize::from(operation.consistency.required))
+        || cx.env().has_bug(InjectedBug::WriteAlone)
 }
 
 /// Returns whether a put must run its pre-read, or run it again, before it is applied to `item`.

@@ -99,8 +99,9 @@ impl ReadCoordinator {
         let Some(operation) = replicator.operation(id) else { return NextStep::Wait };
         let initial_policy = cx.env().initial_policy(operation.address.table());
         let quorums = cx.env().quorums(&operation.owners, consistency.required, Some(InjectedBug::ReadCurrentSetOnly));
-        // While a partition moves, a sloppy read may count an owner from one replica set as a fallback in another.
-        let quorum = ReadQuorum::new(quorums, initial_policy).with_lending(consistency.is_sloppy());
+        // Only owners can prove that a write has no receipt.
+        let has_substitutes = consistency.is_sloppy() && purpose != ReadPurpose::PreRead;
+        let quorum = ReadQuorum::new(quorums, initial_policy).with_substitutes(has_substitutes);
         let local_slot = operation.local_slot;
         operation.read = Some(ReadState::new(quorum, purpose, local_slot));
         operation.sent_at = cx.now().instant;
@@ -656,7 +657,7 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
         merged.join(&earlier.item, cx.env().initial_policy(operation.address.table()));
     }
     let reads = stage.reads_mut();
-    let is_checked = read.quorum.is_met_by_owners() && read.quorum.is_complete();
+    let is_checked = read.quorum.status() == QuorumStatus::Met && read.quorum.is_complete();
     match (read.purpose, &mut reads.pre_read) {
         (ReadPurpose::FetchContext, _) => reads.fetched_context = true,
         (_, Some(pre_read)) => pre_read.is_checked = is_checked,

@@ -4,13 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, Consistency, Durability, WallTime, WriteId};
+use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, Kind, PutRequest, WriteMode};
 
 use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
 use super::cluster::{TestCluster, address, put_request, table_address};
+use super::hinted_handoff::{KeyFixture, five_nodes, sloppy_put};
 use super::overwrite::{generated_overwrite, overwrite_request};
 use super::purge::{assert_values, delete, isolate};
 use crate::InjectedBug;
+
+/// A write ID without a time.
+const RANDOM_ID: u128 = u128::MAX / 3;
 
 /// Returns a new overwrite that a coordinator stores even if it is cut off. Its ID is later than all earlier ones.
 fn lone_overwrite(cluster: &mut TestCluster, address: &Address, value: &str) -> PutRequest {
@@ -118,7 +123,6 @@ fn coordinator_that_is_cut_off_stores_nothing() {
 
 #[test]
 fn attempt_without_a_time_needs_a_quorum_to_replace_or_outrank() {
-    const RANDOM_ID: u128 = u128::MAX / 3;
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
     let lone = |put| PutRequest { consistency: Consistency::sloppy(1), ..put };
@@ -134,6 +138,27 @@ fn attempt_without_a_time_needs_a_quorum_to_replace_or_outrank() {
     cluster.put(2, &lone(overwrite_request(&k, RANDOM_ID + 2, "new"))).unwrap_put();
     converge(&mut cluster);
     assert_values(&mut cluster, &k, &["new", "old"]);
+}
+
+/// One owner is down and another is slow, so the coordinator also asks a fallback, which has a hint.
+#[test]
+fn hint_does_not_end_the_pre_read_of_a_blind_delete() {
+    let KeyFixture { mut cluster, k, owners, .. } = five_nodes();
+    cluster.crash(owners[2]);
+    cluster.put(owners[0], &sloppy_put(&k, 1, "v", &Bytes::new())).unwrap_put();
+    let put = sloppy_put(&k, RANDOM_ID, "", &Bytes::new());
+    let checksum = checksum(&k, put.write_id, true, &[]);
+    let request = cluster.send_repeat(owners[0], &PutRequest { mode: WriteMode::DeleteCurrent, checksum, ..put });
+    let slow = cluster.network.pop_front().unwrap();
+    assert_eq!((slow.to, slow.frame.kind()), (owners[1], Some(Kind::PreRead)));
+    while !cluster.network.iter().any(|packet| packet.frame.kind() == Some(Kind::Read)) {
+        assert!(cluster.responses.is_empty(), "the coordinator must ask a fallback");
+        cluster.advance(Duration::from_millis(1));
+    }
+    cluster.deliver_all();
+    cluster.deliver(slow);
+    cluster.deliver_all();
+    assert_eq!(cluster.wait_response(request).unwrap_put().versions, 0);
 }
 
 #[test]
