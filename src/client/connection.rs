@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::ExpectedNode;
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
+use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
 use quorate_protocol::types::{HostPort, NodeId};
@@ -67,11 +68,12 @@ pub(crate) enum LivenessStatus {
 pub(crate) struct RequestKind {
     pub(crate) kind: Kind,
     pub(crate) attempt: Attempt,
+    pub(crate) receipt_key: ReceiptKey,
 }
 
 impl From<Kind> for RequestKind {
     fn from(kind: Kind) -> Self {
-        Self { kind, attempt: Attempt::First }
+        Self { kind, attempt: Attempt::First, receipt_key: ReceiptKey::WriteId }
     }
 }
 
@@ -245,7 +247,7 @@ impl NodeConnection {
         // Give the node slightly less time, so that its more informative error arrives before the client times out.
         let granted = budget.saturating_sub((budget / 10).min(GRACE));
         let header = Header::new(request_kind.kind, call.correlation(), budget_ms(granted), layout);
-        let frame = Frame::encode(request_kind.attempt.mark(header), body);
+        let frame = Frame::encode(request_kind.attempt.mark(header).with_receipt_key(request_kind.receipt_key), body);
         let class = if frame.len() > BULK_FRAME_BYTES { StreamClass::Bulk } else { StreamClass::Normal };
         // Record the request first, because another thread may receive the reply at once.
         let needs_ping = self.latency.with(|tracker, now| {

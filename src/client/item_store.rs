@@ -130,7 +130,7 @@ impl RegisterStore for ClientItemStore {
         if !matches!(request.change, Change::Delete) || require_known(&request.address).is_ok() {
             self.require_writable(&request.address).map_err(WriteError::NotApplied)?;
         }
-        let kind = RequestKind { kind: Kind::Update, attempt };
+        let kind = RequestKind { kind: Kind::Update, attempt, receipt_key: request.receipt_key };
         RetryingRequest::new(&self.shared, &request.address, kind, None, self.next_timeout()).run_update(request).await
     }
 

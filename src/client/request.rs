@@ -391,7 +391,7 @@ pub(crate) async fn write(
     timeout: Duration,
 ) -> Result<PutReply, ClientError> {
     check_size(request)?;
-    let request_kind = RequestKind { kind: Kind::Put, attempt };
+    let request_kind = RequestKind { attempt, ..Kind::Put.into() };
     let mut retrying = RetryingRequest::new(shared, &request.address, request_kind, Some(request.write_id), timeout);
     let spec =
         RequestSpec { body: request, reply_kind: Kind::PutReply, decode: |body: Bytes| Ok(PutReply::decode(body)?) };

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use quorate_model::item_store::Attempt;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::types::{Instant, NodeId, WallTime};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
@@ -90,6 +91,8 @@ pub struct ShardRequest<'a> {
     pub body: Bytes,
     /// Whether the write ID may have been sent before.
     pub attempt: Attempt,
+    /// The receipt key of an `Update`.
+    pub receipt_key: ReceiptKey,
     /// The time that the request may take.
     pub timeout: Duration,
 }
@@ -97,7 +100,7 @@ pub struct ShardRequest<'a> {
 impl<'a> ShardRequest<'a> {
     /// Creates a first attempt.
     pub const fn new(client: &'a ClientIdentity, kind: Kind, body: Bytes, timeout: Duration) -> Self {
-        Self { client, kind, body, attempt: Attempt::First, timeout }
+        Self { client, kind, body, attempt: Attempt::First, receipt_key: ReceiptKey::WriteId, timeout }
     }
 }
 

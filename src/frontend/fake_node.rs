@@ -13,7 +13,7 @@ use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::evaluate;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
-use quorate_protocol::register::RegisterState;
+use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::ring::{LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, ClusterId, Consistency, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
@@ -67,6 +67,7 @@ struct State {
     requests: Vec<RecordedRequest>,
     clients: Vec<ClientIdentity>,
     last_attempt: Option<Attempt>,
+    last_receipt_key: ReceiptKey,
     minted: u64,
     queued: usize,
     is_revoked: bool,
@@ -255,7 +256,8 @@ impl FakeBackend {
                 Kind::PutReply
             }
             Kind::Update => {
-                let request = UpdateRequest::decode(body).map_err(|error| bad(error.to_string()))?;
+                let mut request = UpdateRequest::decode(body).map_err(|error| bad(error.to_string()))?;
+                request.receipt_key = state.last_receipt_key;
                 let is_repeat = state.last_attempt == Some(Attempt::Repeat);
                 let item = state.items.entry(request.address.clone()).or_default();
                 evaluate(item, &request, is_repeat, wall_clock())
@@ -334,6 +336,7 @@ impl Backend for FakeBackend {
         let mut state = self.state.lock().unwrap();
         state.clients.push(request.client.clone());
         state.last_attempt = Some(request.attempt);
+        state.last_receipt_key = request.receipt_key;
         let script = state.script.take();
         if let Some(ScriptedReply::Reply(Err(failure))) = script {
             return Err(failure);

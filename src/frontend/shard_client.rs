@@ -149,7 +149,8 @@ impl ShardClient {
         timeout: Duration,
     ) -> Result<UpdateReply, WriteError<Failure>> {
         self.check_writable(request.address.table()).map_err(WriteError::NotApplied)?;
-        let message = ShardRequest::new(client, Kind::Update, request.to_body(), timeout);
+        let mut message = ShardRequest::new(client, Kind::Update, request.to_body(), timeout);
+        message.receipt_key = request.receipt_key;
         let mut attempts = OpenAttempts::new(attempt);
         let decode = |body| UpdateReply::decode_for(request, body).map_err(malformed_reply);
         let reply = self.call(message, Some(&mut attempts), Kind::UpdateReply, decode).await;

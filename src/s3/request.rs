@@ -10,7 +10,8 @@ use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use quorate_config::server::S3Tls;
 use quorate_frontend::NodeItemStore;
-use quorate_model::objects::{BucketName, ObjectName, ObjectStore};
+use quorate_model::item_store::Attempt;
+use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectStore};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 
 use crate::address::{AddressingStyle, S3Address};
@@ -34,6 +35,8 @@ pub(super) struct S3Request {
     pub(super) caller: S3Caller,
     /// A hash that identifies the presigned URL or form of the request, if it has one.
     pub(super) presigned: Option<u128>,
+    /// The identity that the request shares with its other attempts, if it has one.
+    pub(super) invocation: Option<Invocation>,
     pub(super) address: S3Address,
     pub(super) query: Query,
     /// The headers, each with one value, including those that were sent as query parameters or form fields.
@@ -49,10 +52,18 @@ pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Optio
     str::from_utf8(headers.get(name)?.as_bytes()).ok().filter(|value| !value.is_empty())
 }
 
+/// Identifies a signed request by the headers with which the AWS SDKs describe their retries. `operation` is its name.
+pub(super) fn parse_invocation(caller: &S3Caller, operation: &str, headers: &HeaderMap) -> Option<Invocation> {
+    let id = header_text(headers, "amz-sdk-invocation-id")?;
+    let retry = header_text(headers, "amz-sdk-request").unwrap_or_default();
+    let attempt = if retry.split(';').any(|it| it.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
+    Some(Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes()))
+}
+
 impl S3Request {
-    /// Returns an object store whose requests count against the quota of the caller.
+    /// Returns an object store for this attempt, whose requests count against the quota of the caller.
     pub(super) fn objects(&self) -> ObjectStore<NodeItemStore> {
-        ObjectStore::new(self.shared.store(self.caller.identity()))
+        ObjectStore::new(self.shared.store(self.caller.identity())).with_invocation(self.invocation)
     }
 
     pub(super) fn bucket(&self) -> &BucketName {

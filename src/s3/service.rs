@@ -22,7 +22,7 @@ use crate::buckets::cors::{self, CorsRequest};
 use crate::error_xml::{error_response, listener_error};
 use crate::operations::Operation;
 use crate::query::Query;
-use crate::request::S3Request;
+use crate::request::{S3Request, parse_invocation};
 use crate::response::{self, set_header};
 use crate::state::S3Shared;
 use crate::transfer;
@@ -139,8 +139,18 @@ impl S3Service {
 
         let body = Mutex::new(Some(transfer::request_body(&self.shared, &caller, signed.body)));
         let (shared, headers, trailers) = (self.shared.clone(), signed.headers, signed.trailers);
-        let request =
-            S3Request { shared, caller, presigned: signed.presigned, address, query, headers, trailers, body };
+        let invocation = parse_invocation(&caller, operation.name, &headers);
+        let request = S3Request {
+            shared,
+            caller,
+            presigned: signed.presigned,
+            invocation,
+            address,
+            query,
+            headers,
+            trailers,
+            body,
+        };
         self.host_names.check(&request).await?;
         let _upload = transfer::start_presigned_upload(&request, body_bytes)?;
         let charge = transfer::reserve_request(&request, operation, body_bytes).await?;

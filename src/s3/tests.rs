@@ -30,10 +30,22 @@ fn open() -> (FakeBackend, Arc<S3Shared>) {
 
 /// Sends a request with a presigned URL of version 2, which is the simplest signature.
 async fn send(s3: &Arc<S3Shared>, method: &str, path: &str, body: &str) -> Response<String> {
+    send_with_headers(s3, method, path, body, &[]).await
+}
+
+async fn send_with_headers(
+    s3: &Arc<S3Shared>,
+    method: &str,
+    path: &str,
+    body: &str,
+    headers: &[(&str, &str)],
+) -> Response<String> {
     let expires = wall_clock().as_millis() / 1_000 + 3_600;
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, SECRET.as_bytes());
     let signature = STANDARD.encode(hmac::sign(&key, format!("{method}\n\n\n{expires}\n{path}").as_bytes()));
-    let request = Request::builder()
+    let request = headers
+        .iter()
+        .fold(Request::builder(), |request, (name, value)| request.header(*name, *value))
         .method(method)
         .uri(format!("{path}?AWSAccessKeyId={TOKEN}&Expires={expires}&Signature={}", url_encode(&signature)))
         .header("host", "localhost")
@@ -57,6 +69,22 @@ async fn put_stores_an_object_despite_transient_failures() {
     }
     assert_eq!(*send(&s3, "GET", "/photos/cat", "").await.body(), content);
     assert_eq!(s3.stats().received_bytes, content.len() as u64);
+}
+
+#[tokio::test]
+async fn late_attempt_of_an_sdk_request_spares_a_newer_object() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    for (method, body) in [("DELETE", ""), ("PUT", "old")] {
+        let attempt = async |retry| {
+            let headers = [("amz-sdk-invocation-id", "b1946ac9"), ("amz-sdk-request", retry)];
+            assert!(send_with_headers(&s3, method, "/photos/cat", body, &headers).await.status().is_success());
+            send(&s3, "GET", "/photos/cat", "").await.into_body()
+        };
+        assert!(attempt("ttl=20261229T100000Z; attempt=12; max=20").await.contains(body));
+        send(&s3, "PUT", "/photos/cat", "new").await;
+        assert_eq!(attempt("attempt=1").await, "new", "{method}");
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
-use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::register::{Change, Condition, ReceiptKey};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::checksum;
@@ -142,6 +142,7 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
                     condition,
                     change,
                     revision_floor: None,
+                    receipt_key: ReceiptKey::WriteId,
                 }
                 .to_body(),
                 AccessLevel::Write,

@@ -8,8 +8,9 @@
 //! 4. Write the manifest if it still has the revision from step 1. Otherwise, start again.
 //!
 //! No write can thus come between a condition and its change. [Object GC](super::gc_record) relies on this order.
+//! The write of step 4 also [recognizes other attempts](super::invocation) of the request.
 
-use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Expiry, Hlc};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::GetReply;
@@ -17,6 +18,7 @@ use quorate_protocol::wire::GetReply;
 use super::error::ObjectError;
 use super::extent::Extent;
 use super::gc_record::{GcCause, GcRecord};
+use super::invocation::{Target, TargetWrite};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels};
 use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
@@ -44,6 +46,8 @@ pub enum ObjectCondition {
 pub(super) enum CommitOutcome {
     /// The manifest was written or deleted.
     Written,
+    /// An attempt of the same request wrote this revision. Its manifest may reference another upload.
+    WrittenEarlier(Revision),
     /// The object to delete did not exist.
     AlreadyAbsent,
     /// An unconditional change lost a race with an unconditional put. It counts as applied immediately before that put,
@@ -65,6 +69,16 @@ impl ObjectCondition {
             }
             (_, None) => Err(ObjectError::NoSuchObject(bucket.clone(), name.clone())),
             (_, Some(_)) => Err(ObjectError::ConditionFailed(self.clone())),
+        }
+    }
+
+    /// Returns the result of a change with this condition that `write` has decided.
+    fn outcome<E: std::error::Error>(&self, write: &TargetWrite) -> Result<CommitOutcome, ObjectError<E>> {
+        match write {
+            TargetWrite::Applied => Ok(CommitOutcome::Written),
+            TargetWrite::AppliedEarlier(revision) => Ok(CommitOutcome::WrittenEarlier(*revision)),
+            TargetWrite::Canceled if *self == Self::None => Ok(CommitOutcome::Superseded),
+            TargetWrite::Canceled | TargetWrite::ConditionFailed(_) => Err(ObjectError::ConditionFailed(self.clone())),
         }
     }
 }
@@ -94,6 +108,28 @@ impl<I: RegisterStore> ObjectStore<I> {
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
+        let mut target = self.target(manifest_address(bucket, name));
+        let result = self.try_commit(&mut target, (bucket, name), condition, new, preserved_time).await;
+        let ends_without_write = match &result {
+            Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),
+            // This condition is not the client's. The next attempt reads the object again, and may succeed.
+            Err(_) if matches!(condition, ObjectCondition::Unchanged(..)) => false,
+            Err(error) => matches!(error, ObjectError::ConditionFailed(_) | ObjectError::NoSuchObject(..)),
+        };
+        if ends_without_write && let Some(revision) = target.resolve().await? {
+            return Ok(CommitOutcome::WrittenEarlier(revision));
+        }
+        result
+    }
+
+    async fn try_commit(
+        &self,
+        target: &mut Target<'_, I>,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        new: Option<&Manifest>,
+        preserved_time: Option<Hlc>,
+    ) -> Result<CommitOutcome, StoreError<I>> {
         let (address, upload) = (manifest_address(bucket, name), new.and_then(Manifest::upload));
         let change = new.map_or(Change::Delete, |new| Change::Put {
             value: new.encode(),
@@ -103,9 +139,9 @@ impl<I: RegisterStore> ObjectStore<I> {
         let may_create = matches!(condition, ObjectCondition::None | ObjectCondition::Absent);
         let mut found = if may_create && new.is_some() && upload.is_none() {
             // Creating an inline object involves no chunks, so it needs no read.
-            match self.write_if(address.clone(), Condition::Absent, change.clone()).await? {
-                Ok(()) => return Ok(CommitOutcome::Written),
-                Err(current) => current,
+            match target.write_if(Condition::Absent, change.clone()).await? {
+                TargetWrite::ConditionFailed(current) => current,
+                decided => return condition.outcome(&decided),
             }
         } else {
             self.read(address.clone()).await?
@@ -139,9 +175,9 @@ impl<I: RegisterStore> ObjectStore<I> {
                 None if new.is_none() && !exists => return Ok(CommitOutcome::AlreadyAbsent),
                 None => {}
             }
-            match self.write_if(address.clone(), if_unchanged(&found)?, change.clone()).await? {
-                Ok(()) => return Ok(CommitOutcome::Written),
-                Err(current) => found = current,
+            match target.write_if(if_unchanged(&found)?, change.clone()).await? {
+                TargetWrite::ConditionFailed(current) => found = current,
+                decided => return condition.outcome(&decided),
             }
         }
         Err(ObjectError::Contended)

@@ -11,6 +11,7 @@ use quorate_protocol::wire::{GetReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode}
 
 use super::error::ObjectError;
 use super::gc_record::GcGracePeriods;
+use super::invocation::Invocation;
 use super::record;
 use crate::item_store::{ItemStore, QuorumOptions, read_page};
 use crate::registers::{self, RegisterStore, WriteError};
@@ -24,6 +25,7 @@ pub(super) const CAS_ATTEMPTS_MAX: usize = 64;
 pub struct ObjectStore<I> {
     pub(super) items: I,
     pub(super) grace: GcGracePeriods,
+    pub(super) invocation: Option<Invocation>,
 }
 
 /// The error type of an object store that is built on the item store `I`.
@@ -42,7 +44,7 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Creates an object store with custom GC grace periods, such as the short ones of the simulator.
     #[must_use]
     pub const fn with_grace_periods(items: I, grace: GcGracePeriods) -> Self {
-        Self { items, grace }
+        Self { items, grace, invocation: None }
     }
 
     /// Returns strict majority quorums, so that any two quorums overlap.
@@ -68,11 +70,8 @@ impl<I: RegisterStore> ObjectStore<I> {
         condition: Condition,
         change: Change,
     ) -> Result<CasResult, StoreError<I>> {
-        match registers::write(&self.items, address, condition, change).await {
-            Ok(decision) => Ok(decision.current.map_or(Ok(()), Err)),
-            Err(WriteError::NotApplied(cause)) => Err(store_error(cause)),
-            Err(WriteError::OutcomeUnknown { cause, .. }) => Err(ObjectError::OutcomeUnknown(Box::new(cause))),
-        }
+        let decision = registers::write(&self.items, address, condition, change).await.map_err(write_error)?;
+        Ok(decision.current.map_or(Ok(()), Err))
     }
 
     /// Writes a linearizable item unless it exists.
@@ -170,6 +169,13 @@ pub(super) fn with_sort_key(address: &Address, sort: Bytes) -> Result<Address, r
 
 pub(super) fn store_error<E: std::error::Error + 'static>(error: E) -> ObjectError<E> {
     ObjectError::Store(Box::new(error))
+}
+
+pub(super) fn write_error<E: std::error::Error + 'static>(error: WriteError<E>) -> ObjectError<E> {
+    match error {
+        WriteError::NotApplied(cause) => store_error(cause),
+        WriteError::OutcomeUnknown { cause, .. } => ObjectError::OutcomeUnknown(Box::new(cause)),
+    }
 }
 
 /// Returns the smallest valid sort key that is greater than `sort`, if there is one. `sort` may have any length.

@@ -10,6 +10,7 @@ use quorate_protocol::register::Change;
 use quorate_protocol::types::Expiry;
 
 use super::error::ObjectError;
+use super::invocation::TargetWrite;
 use super::manifest::{LabelError, Manifest};
 use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
@@ -77,10 +78,14 @@ impl<I: RegisterStore> ObjectStore<I> {
     ) -> Result<(), StoreError<I>> {
         validate_tags(&tags).map_err(LabelError::Tags)?;
         let address = manifest_address(bucket, name);
-        let mut found = self.read(address.clone()).await?;
+        let mut target = self.target(address.clone());
+        let mut found = self.read(address).await?;
         let mut first_seen = None;
         for _ in 0..CAS_ATTEMPTS_MAX {
             let Some(version) = found.versions.first() else {
+                if target.resolve().await?.is_some() {
+                    return Ok(());
+                }
                 self.find_bucket(bucket).await?;
                 return Err(ObjectError::NoSuchObject(bucket.clone(), name.clone()));
             };
@@ -88,14 +93,15 @@ impl<I: RegisterStore> ObjectStore<I> {
             let is_superseded = *first_seen.get_or_insert_with(|| seen.clone()) != seen;
             let mut manifest = Manifest::decode(&version.value)?;
             if is_superseded || manifest.labels.tags == tags {
-                return Ok(());
+                return target.resolve().await.map(drop);
             }
             manifest.labels.tags.clone_from(&tags);
             let preserved_time = Some(version.write_time());
             let change = Change::Put { value: manifest.encode(), expires_at: Expiry::NEVER, preserved_time };
-            match self.write_if(address.clone(), if_unchanged(&found)?, change).await? {
-                Ok(()) => return Ok(()),
-                Err(current) => found = current,
+            match target.write_if(if_unchanged(&found)?, change).await? {
+                TargetWrite::ConditionFailed(current) => found = current,
+                // The attempt that canceled the request found these tags, or came before a write that replaced them.
+                TargetWrite::Applied | TargetWrite::AppliedEarlier(_) | TargetWrite::Canceled => return Ok(()),
             }
         }
         Err(ObjectError::Contended)

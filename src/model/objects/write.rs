@@ -24,7 +24,7 @@ use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
 use super::manifest::{DIGEST_BYTES_MAX, INLINE_BYTES_MAX, Manifest, ManifestContent, ObjectDigest, ObjectLabels};
 use super::names::{BucketName, ObjectName};
-use super::read::ObjectInfo;
+use super::read::{ObjectInfo, manifest_address};
 use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
 use crate::registers::RegisterStore;
@@ -105,8 +105,8 @@ impl<I: RegisterStore> ObjectStore<I> {
                 let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
                 labels.headers.extend(headers);
                 let manifest = Manifest { etag, labels, ..manifest };
-                self.commit((bucket, name), condition, Some(&manifest), preserved_time).await?;
-                return Ok(ObjectInfo::new(name, manifest, self.items.now()));
+                let outcome = self.commit((bucket, name), condition, Some(&manifest), preserved_time).await?;
+                return self.committed_info((bucket, name), manifest, outcome).await;
             }
         }
         let (id, now) = (self.items.random_id(), self.items.now().as_millis());
@@ -142,7 +142,24 @@ impl<I: RegisterStore> ObjectStore<I> {
         if is_finished {
             drop(self.delete_register(lease.address).await);
         }
-        outcome.map(|_| ObjectInfo::new(name, manifest, self.items.now()))
+        self.committed_info((bucket, name), manifest, outcome?).await
+    }
+
+    /// Describes the object that a put has stored. An earlier attempt of a copy may have read another source, so its
+    /// manifest takes precedence for as long as it exists.
+    async fn committed_info(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        manifest: Manifest,
+        outcome: CommitOutcome,
+    ) -> Result<ObjectInfo, StoreError<I>> {
+        if let CommitOutcome::WrittenEarlier(revision) = outcome {
+            let found = self.read(manifest_address(bucket, name)).await?;
+            if let Some(version) = found.versions.first().filter(|it| it.write_time().to_bits() == revision.as_u64()) {
+                return Ok(ObjectInfo::new(name, Manifest::decode(&version.value)?, version.write_time().wall_time()));
+            }
+        }
+        Ok(ObjectInfo::new(name, manifest, self.items.now()))
     }
 
     /// Stores the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns the

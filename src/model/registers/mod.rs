@@ -17,7 +17,7 @@ mod update;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
 use quorate_protocol::types::{Address, Consistency, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
@@ -200,19 +200,31 @@ pub async fn write_above<S: RegisterStore>(
 ) -> Result<Decision, WriteError<S::Error>> {
     check_table::<S>(&address)?;
     let callers = &store.session().callers;
-    let new_caller = || store.new_write_id().caller();
-    let write_id = callers.take(&address, store.now(), new_caller);
+    let write_id = callers.take(&address, store.now(), || store.new_write_id().caller());
     let mut request = UpdateRequest { revision_floor, ..UpdateRequest::new(address, write_id, condition, change) };
+    // After an error, the caller is not used again. Its next write would replace the receipt of this one.
+    let decision = write_in_range(store, &mut request).await?;
+    callers.put_back(&request.address, request.write_id);
+    Ok(decision)
+}
+
+/// Sends a write whose ID has never been sent, and gives it another ID if its sequence number is out of range.
+pub(crate) async fn write_in_range<S: RegisterStore>(
+    store: &S,
+    request: &mut UpdateRequest,
+) -> Result<Decision, WriteError<S::Error>> {
     for _ in 0..WRITE_IDS_MAX {
-        // After an error, the caller is not used again. Its next write would replace the receipt of this one.
-        match store.send_update(&request, Attempt::First).await? {
-            UpdateReply::Decided(decision) => {
-                callers.put_back(&request.address, request.write_id);
-                return Ok(decision);
-            }
+        match store.send_update(request, Attempt::First).await? {
+            UpdateReply::Decided(decision) => return Ok(decision),
             UpdateReply::Renumber(sequence) => {
-                callers.adjust_clock(store.now(), sequence);
-                request.write_id = WriteId::of_caller(new_caller(), sequence);
+                let caller = match request.receipt_key {
+                    ReceiptKey::Caller => request.write_id.caller(),
+                    ReceiptKey::WriteId => {
+                        store.session().callers.adjust_clock(store.now(), sequence);
+                        store.new_write_id().caller()
+                    }
+                };
+                request.write_id = WriteId::of_caller(caller, sequence);
                 request.checksum = request.expected_checksum();
             }
         }

@@ -14,7 +14,7 @@ mod state;
 
 pub use ballot::{Ballot, ProposalId};
 pub use operation::{Change, Condition, Outcome, Revision, RevisionError};
-pub use receipts::{CALLERS_MAX, CallerReceipt, CallerReceipts};
+pub use receipts::{CALLERS_MAX, CallerReceipt, CallerReceipts, ReceiptKey};
 pub use state::{Evaluation, RegisterClock, RegisterState};
 
 #[cfg(test)]

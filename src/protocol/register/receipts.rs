@@ -10,6 +10,17 @@ use crate::types::{Hlc, WriteId};
 /// The maximum number of callers whose receipts an item keeps. That many add 37 KiB to its record.
 pub const CALLERS_MAX: usize = 1_024;
 
+/// The part of a write ID by which an item recognizes the other attempts of a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ReceiptKey {
+    /// The whole ID.
+    #[default]
+    WriteId,
+    /// The caller, which writes to the item only once. Its attempts may differ in their sequence numbers, conditions
+    /// and changes. After one of them is applied or canceled, all others get that outcome.
+    Caller,
+}
+
 /// The recorded outcome of one caller's latest write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallerReceipt {

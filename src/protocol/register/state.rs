@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{CallerReceipt, CallerReceipts, Change, Condition, Outcome, ProposalId, Revision};
+use super::{CallerReceipt, CallerReceipts, Change, Condition, Outcome, ProposalId, ReceiptKey, Revision};
 use crate::types::limits::HLC_AHEAD_MAX;
 use crate::types::{Address, Expiry, Hlc, WallTime, WriteId};
 use crate::version::{Siblings, Version, checksum};
@@ -118,12 +118,18 @@ impl RegisterState {
         let (write_id, fingerprint) = (request.write_id, request.fingerprint());
         let is_resolve = request.change == Change::Resolve;
         let latest = self.receipts.latest_of(write_id.caller());
+        let shared = latest.filter(|_| request.receipt_key == ReceiptKey::Caller);
+        if let Some(&receipt) = shared.filter(|it| it.outcome.is_applied() || it.outcome == Outcome::Canceled) {
+            return Evaluation::Replayed(receipt);
+        }
         if let Some(&receipt) = latest.filter(|receipt| receipt.write_id == write_id) {
             let is_same = is_resolve || receipt.outcome == Outcome::Canceled || receipt.fingerprint == fingerprint;
             return if is_same { Evaluation::Replayed(receipt) } else { Evaluation::Conflict };
         }
         let (sequence, needs_receipt) = (write_id.sequence(), is_repeat || is_resolve);
-        let in_range = self.receipts.horizon().tick(clock.timestamp().wall_time());
+        // A write that is recognized by its caller cannot take another one, so it must exceed that caller's receipt.
+        let floor = shared.map_or(Hlc::ZERO, |receipt| receipt.write_id.sequence()).max(self.receipts.horizon());
+        let in_range = floor.tick(clock.timestamp().wall_time());
         let is_forgotten = sequence <= self.receipts.horizon() || latest.is_some_and(|it| it.write_id > write_id);
         // A first attempt can still get a new ID. Its receipt would be evicted too early for its retries.
         let is_behind = !needs_receipt && clock.timestamp().ahead_of(sequence.wall_time()) > clock.receipt_window / 2;

@@ -182,3 +182,23 @@ fn floor_raises_only_applied_writes_and_is_part_of_the_fingerprint() {
     assert_eq!(delete(2, Condition::None, 1).0, Evaluation::Conflict);
     assert_eq!(delete(3, Condition::None, 1).1, high + 2);
 }
+
+#[test]
+fn caller_as_receipt_key_replays_only_final_outcomes() {
+    let attempt = |millis, condition, change| UpdateRequest {
+        receipt_key: ReceiptKey::Caller,
+        ..request(1, millis, condition, change)
+    };
+    for decisive in [Change::put("x"), Change::Resolve] {
+        let mut state = absent();
+        state.apply(&attempt(NOW + 9, Condition::Present, Change::Delete), true, &clock(NOW));
+        let mut next = attempt(NOW, Condition::None, decisive);
+        let Evaluation::OutOfRange(sequence) = state.apply(&next, false, &clock(NOW)) else { panic!("{next:?}") };
+        next.write_id = WriteId::of_caller(1, sequence);
+        let Evaluation::Executed(receipt) = state.apply(&next, false, &clock(NOW)) else { panic!("{next:?}") };
+        for millis in [NOW - 1, NOW + 9, NOW + 99] {
+            let late = attempt(millis, Condition::None, Change::Delete);
+            assert_eq!(state.apply(&late, false, &clock(NOW)), Evaluation::Replayed(receipt));
+        }
+    }
+}

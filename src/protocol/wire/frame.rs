@@ -7,6 +7,7 @@ use super::body::Body;
 use super::codec::HEADER_VERSION;
 use super::kind::Kind;
 use crate::purge::PurgeEpoch;
+use crate::register::ReceiptKey;
 use crate::ring::LayoutId;
 
 /// The size of a frame header in bytes, including the length field.
@@ -26,6 +27,8 @@ const FLAG_REPEAT: u16 = 4;
 /// The frame flag that lets a replica return only the causal metadata of a large item, because the coordinator gets the
 /// values elsewhere.
 const FLAG_HEADER_ONLY: u16 = 8;
+/// On an `Update`: [`ReceiptKey::Caller`]. Release 0.2 ignores the flag, and executes the write as a new one.
+const FLAG_MATCH_CALLER: u16 = 16;
 /// The request comes from the HTTP or S3 API of the receiving node, so no client has chosen a coordinator for it.
 const FLAG_UNROUTED: u16 = 32;
 /// The frame flag that allows a replica to acknowledge several replicated writes with one reply.
@@ -122,6 +125,22 @@ impl Header {
     #[must_use]
     pub const fn as_repeat(mut self) -> Self {
         self.flags |= FLAG_REPEAT;
+        self
+    }
+
+    /// Returns the [`receipt_key`](super::UpdateRequest::receipt_key) of an `Update`.
+    #[must_use]
+    pub const fn receipt_key(&self) -> ReceiptKey {
+        if self.flags & FLAG_MATCH_CALLER == 0 { ReceiptKey::WriteId } else { ReceiptKey::Caller }
+    }
+
+    /// Sets the [`receipt_key`](super::UpdateRequest::receipt_key) of an `Update`.
+    #[must_use]
+    pub const fn with_receipt_key(mut self, key: ReceiptKey) -> Self {
+        match key {
+            ReceiptKey::WriteId => self.flags &= !FLAG_MATCH_CALLER,
+            ReceiptKey::Caller => self.flags |= FLAG_MATCH_CALLER,
+        }
         self
     }
 

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::body::put_bytes_u32;
 use super::codec::Reader;
 use super::{Body, GetReply, Sink, StoredCopies, StoredCopy, WireError};
-use crate::register::{Change, Condition, Outcome, Revision};
+use crate::register::{Change, Condition, Outcome, ReceiptKey, Revision};
 use crate::types::{Address, Expiry, Hlc, NodeId, WriteId};
 use crate::version::{Dot, checksum};
 
@@ -42,6 +42,8 @@ pub struct UpdateRequest {
     pub change: Change,
     /// A revision that a put or delete must exceed if it is applied, for a restore. At most [`Revision::FLOOR_MAX`].
     pub revision_floor: Option<Revision>,
+    /// The part of `write_id` that identifies the write. It travels in the frame header, not in the body.
+    pub receipt_key: ReceiptKey,
 }
 
 /// The reply to an [`UpdateRequest`].
@@ -61,7 +63,7 @@ pub struct Decision {
     pub outcome: Outcome,
     /// The item's revision immediately after the write was evaluated.
     pub revision: Revision,
-    /// The ID of the write.
+    /// The ID of the write. With [`ReceiptKey::Caller`], it is that of the attempt that decided the outcome.
     pub write_id: WriteId,
     /// The dot of the proposal on which `voters` agreed.
     pub dot: Dot,
@@ -87,7 +89,8 @@ impl Decision {
 impl UpdateRequest {
     /// Creates a request and computes its checksum.
     pub fn new(address: Address, write_id: WriteId, condition: Condition, change: Change) -> Self {
-        let request = Self { address, write_id, checksum: 0, condition, change, revision_floor: None };
+        let receipt_key = ReceiptKey::WriteId;
+        let request = Self { address, write_id, checksum: 0, condition, change, revision_floor: None, receipt_key };
         Self { checksum: request.expected_checksum(), ..request }
     }
 
@@ -131,6 +134,7 @@ impl UpdateRequest {
                 true => None,
                 false => Some(Revision::new(reader.u64("revision floor")?)),
             },
+            receipt_key: ReceiptKey::WriteId,
         };
         reader.finish()?;
         Ok(request)
@@ -229,7 +233,11 @@ impl UpdateReply {
         if let Self::Decided(Decision { outcome, write_id, current, .. }) = &reply {
             let mut versions = current.iter().flat_map(|current| &current.versions);
             let is_mismatch = matches!((&request.change, outcome), (Change::Add { .. }, Outcome::Applied));
-            if *write_id != request.write_id || is_mismatch {
+            let is_same_write = match request.receipt_key {
+                ReceiptKey::WriteId => *write_id == request.write_id,
+                ReceiptKey::Caller => write_id.caller() == request.write_id.caller(),
+            };
+            if !is_same_write || is_mismatch {
                 return Err(WireError::Field { what: "outcome for this write", found: outcome.to_parts().0.into() });
             }
             if !versions.all(|it| it.has_valid_checksum(&request.address)) {

@@ -129,6 +129,11 @@ impl S3Caller {
         self.signer.is_none()
     }
 
+    /// Returns the ID of the access key that signed the request.
+    pub(super) fn key_id(&self) -> Option<&str> {
+        self.signer.as_ref().map(|(key_id, _)| key_id.as_str())
+    }
+
     /// Records a denied operation in the audit log, if it is administrative and signed.
     fn record_denial(&self, operation: &Operation, address: &S3Address) {
         let action = match operation.name {

@@ -36,11 +36,14 @@ impl Deletion {
         })
     }
 
-    async fn apply(&self, request: &S3Request) -> S3Result<()> {
+    async fn apply(&self, request: &S3Request, position: u16) -> S3Result<()> {
         check_version_id(self.version_id.as_deref())?;
         let condition = self.etag.as_deref().map_or(Ok(ObjectCondition::None), etag_condition)?;
         let name = object_name(&self.key)?;
-        request.objects().delete(request.bucket(), &name, &condition).await.map(drop).map_err(to_s3_error)
+        // A request may list one key several times, with different conditions.
+        let invocation = request.invocation.map(|invocation| invocation.scoped(&position.to_be_bytes()));
+        let objects = request.objects().with_invocation(invocation);
+        objects.delete(request.bucket(), &name, &condition).await.map(drop).map_err(to_s3_error)
     }
 }
 
@@ -61,7 +64,8 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
     }
     let deletions = objects.into_iter().map(Deletion::parse).collect::<S3Result<Vec<_>>>()?;
     request.objects().find_bucket(request.bucket()).await.map_err(to_s3_error)?;
-    let results = stream::iter(deletions).map(|deletion| async move { (deletion.apply(request).await, deletion) });
+    let results = stream::iter((0..).zip(deletions))
+        .map(|(position, deletion)| async move { (deletion.apply(request, position).await, deletion) });
     let (mut results, mut deleted, mut errors) = (results.buffered(DELETE_CONCURRENCY), Vec::new(), Vec::new());
     while let Some((result, Deletion { key, version_id, .. })) = results.next().await {
         match result {

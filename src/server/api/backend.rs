@@ -122,7 +122,7 @@ impl NodeShared {
 
     /// Passes an admitted request to a local shard, as if it had arrived over QUIC.
     fn enqueue(&self, request: &ShardRequest<'_>, permit: AdmissionPermit) -> Result<PendingReply, Failure> {
-        let ShardRequest { kind, ref body, attempt, timeout, .. } = *request;
+        let ShardRequest { kind, ref body, attempt, receipt_key, timeout, .. } = *request;
         let layout = &self.require_view()?.layout;
         // Shards forward misrouted requests and reject malformed ones.
         let partition = match address_of(kind, body) {
@@ -134,7 +134,8 @@ impl NodeShared {
         };
         let inbox = &self.inboxes[partition.map_or(0, |partition| partition.as_index() % self.inboxes.len())];
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        let frame = Frame::new(attempt.mark(Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted()), body.clone());
+        let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
+        let frame = Frame::new(attempt.mark(header), body.clone());
         let (sender, receiver) = oneshot::channel();
         let input = ShardInput::Request { reply_to: ReplyTo::Local(sender, permit), frame, arrived: self.instant() };
         Ok(PendingReply::new(request, receiver, inbox.push_batched(input)))

@@ -87,7 +87,8 @@ impl RegisterCoordinator {
         source: Source,
         frame: Frame,
     ) -> Result<(), Failure> {
-        let update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        let mut update = UpdateRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
+        update.receipt_key = frame.header.receipt_key();
         validate_linearizable(&update.address)?;
         self.handle_request(cx, monitor, (source, frame), update.address.clone(), Some(update))
     }

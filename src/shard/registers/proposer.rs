@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, decode_verified};
-use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, backoff};
+use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, TableOwner, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -41,6 +41,10 @@ const REPLY_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// Bounds on the assumed duration of a vote. Timers are no more precise, and a stall must not cause long pauses.
 const VOTE_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
+
+/// The factor by which the object store's receipts outlive others. That makes 30 minutes, for which the signature of
+/// a late S3 request can be valid: its date may be 15 minutes off either way.
+const OBJECT_RECEIPT_FACTOR: u32 = 6;
 
 /// The state that all proposers of a shard share.
 #[derive(Debug, Default)]
@@ -344,7 +348,11 @@ impl Proposer {
     fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
         let (env, now) = (cx.env(), cx.env().corrected_wall_time(cx.now()));
         let default_expiry = env.view.default_expiry(self.address.table(), now);
-        RegisterClock { now, cut: env.purge.cut, receipt_window: env.config.receipt_window, default_expiry }
+        let receipt_window = match TableOwner::of(self.address.table().as_bytes()) {
+            TableOwner::ObjectStore => env.config.receipt_window * OBJECT_RECEIPT_FACTOR,
+            _ => env.config.receipt_window,
+        };
+        RegisterClock { now, cut: env.purge.cut, receipt_window, default_expiry }
     }
 
     fn header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {

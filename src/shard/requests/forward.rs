@@ -89,6 +89,7 @@ impl Forwarder {
         );
         forward.strictness = consistency.strictness;
         forward.attempted = frame.header.is_repeat();
+        forward.receipt_key = frame.header.receipt_key();
         forward.purge_epoch = cx.env().purge.epoch;
         self.start(replicator, cx, forward)
     }

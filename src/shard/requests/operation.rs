@@ -12,6 +12,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::REPLICAS_MAX;
@@ -483,6 +484,8 @@ pub(crate) struct ForwardedRequest {
     /// Whether the put has been forwarded with the retry flag. If so, a success reply is accepted only if it also has
     /// that flag, because only flagged attempts store the write ID in the item for deduplication.
     pub(super) repeated: bool,
+    /// The receipt key in the header of the client's request.
+    pub(super) receipt_key: ReceiptKey,
     /// The owner of each attempt that has not been refused, and may therefore still be applied.
     pub(super) open_attempts: Vec<PeerIndex>,
     /// Whether an owner replied with a different replica configuration. The request restarts once the two nodes
@@ -513,7 +516,7 @@ impl ForwardedRequest {
     /// Returns a frame header for this request, with its remaining time as the budget.
     pub(super) fn header(&self, correlation: u64, now: Now, env: &ShardEnv) -> Header {
         let header = Header::new(self.kind, correlation, remaining_ms(now, self.deadline), env.view.layout.id());
-        let header = header.with_purge_epoch(env.purge.epoch);
+        let header = header.with_purge_epoch(env.purge.epoch).with_receipt_key(self.receipt_key);
         let is_repeat = self.kind.is_write() && (self.attempted || !self.open_attempts.is_empty());
         if is_repeat { header.as_repeat() } else { header }
     }
@@ -572,6 +575,7 @@ impl ForwardedRequest {
             purge_epoch: PurgeEpoch::NONE,
             attempted: false,
             repeated: false,
+            receipt_key: ReceiptKey::WriteId,
             open_attempts: Vec::new(),
             stale_owners: false,
             last_failure: None,

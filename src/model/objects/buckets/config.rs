@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::LifecycleRule;
 use super::{BUCKETS_KEY, bucket_address};
 use crate::objects::error::ObjectError;
+use crate::objects::invocation::TargetWrite;
 use crate::objects::names::BucketName;
 use crate::objects::record::{self, FormatError};
 use crate::objects::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
@@ -169,6 +170,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         name: &BucketName,
         edit: impl Fn(&mut BucketConfig) + Send,
     ) -> Result<(), StoreError<I>> {
+        let mut target = self.target(config_address(name.to_key()));
         for _ in 0..CAS_ATTEMPTS_MAX {
             let (found, generation) = self.read_config(name).await?;
             let generation = generation.ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?;
@@ -184,7 +186,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             // An unchanged configuration is written too, so that no earlier change with an unknown outcome can apply.
             let change = if config.is_default() { Change::Delete } else { Change::put(value) };
-            if self.write_if(config_address(name.to_key()), if_unchanged(&found)?, change).await?.is_ok() {
+            if !matches!(target.write_if(if_unchanged(&found)?, change).await?, TargetWrite::ConditionFailed(_)) {
                 return Ok(());
             }
         }

@@ -12,6 +12,7 @@ use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
 
 use super::error::ObjectError;
 use super::gc_record::gc_record_address;
+use super::invocation::{Target, TargetWrite};
 use super::listing::decode_object;
 use super::names::BucketName;
 use super::record::{self, FormatError};
@@ -48,8 +49,13 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Creates a bucket, or fails with [`ObjectError::BucketExists`]. Only one of several concurrent calls succeeds.
     pub async fn create_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let change = Change::put(record::encode(&self.items.now().as_millis()));
-        let written = self.write_if(bucket_address(name.to_key()), Condition::Absent, change).await?;
-        written.map_err(|_| ObjectError::BucketExists(name.clone()))
+        let mut target = self.target(bucket_address(name.to_key()));
+        let is_created = match target.write_if(Condition::Absent, change).await? {
+            TargetWrite::Applied | TargetWrite::AppliedEarlier(_) => true,
+            TargetWrite::Canceled => false,
+            TargetWrite::ConditionFailed(_) => target.resolve().await?.is_some(),
+        };
+        if is_created { Ok(()) } else { Err(ObjectError::BucketExists(name.clone())) }
     }
 
     /// Creates a bucket with its original creation time. An existing bucket is left unchanged.
@@ -67,20 +73,34 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// Deletes an empty bucket and aborts its multipart uploads. If an object is put into it concurrently, object GC
     /// later restores the bucket.
     pub async fn delete_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
+        let mut target = self.target(bucket_address(name.to_key()));
+        let result = self.try_delete_bucket(&mut target, name).await;
+        let is_refused = matches!(result, Err(ObjectError::NoSuchBucket(_) | ObjectError::BucketNotEmpty(_)));
+        if is_refused && target.resolve().await?.is_some() { Ok(()) } else { result }
+    }
+
+    async fn try_delete_bucket(&self, target: &mut Target<'_, I>, name: &BucketName) -> Result<(), StoreError<I>> {
         let address = bucket_address(name.to_key());
         for _ in 0..CAS_ATTEMPTS_MAX {
             let found = self.read(address.clone()).await?;
             let value = found.versions.first().ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))?.value.clone();
             self.ensure_empty(name).await?;
-            for (address, found) in self.all_uploads(name).await? {
+            let mut uploads = self.all_uploads(name).await?;
+            // A late attempt must not abort the uploads to a newer bucket of the same name.
+            if !uploads.is_empty() && !target.is_undecided().await? {
+                uploads.clear();
+            }
+            for (address, found) in uploads {
                 let upload = self.skip_undecodable(&address, Upload::of(&found)).flatten();
                 if let Some(upload) = upload.filter(|upload| upload.multipart.is_some()) {
                     self.abandon(name, &upload, address, &found).await?;
                 }
             }
             self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await?;
-            if self.write_if(address.clone(), if_unchanged(&found)?, Change::Delete).await?.is_ok() {
-                return Ok(());
+            match target.write_if(if_unchanged(&found)?, Change::Delete).await? {
+                TargetWrite::Applied | TargetWrite::AppliedEarlier(_) => return Ok(()),
+                TargetWrite::Canceled => return Err(ObjectError::BucketNotEmpty(name.clone())),
+                TargetWrite::ConditionFailed(_) => {}
             }
         }
         Err(ObjectError::Contended)

@@ -148,14 +148,16 @@ impl MemoryState {
         let (now, receipt_window) = (WallTime::from_millis(self.now), Duration::MAX);
         let clock = RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
         let mut state = RegisterState::of(&self.items.get(&request.address).cloned().unwrap_or_default(), Hlc::ZERO);
-        let Evaluation::Executed(receipt) = state.apply(request, false, &clock) else { panic!("{request:?}") };
+        let evaluation = state.apply(request, false, &clock);
+        let (Evaluation::Executed(receipt) | Evaluation::Replayed(receipt)) = evaluation else { panic!("{request:?}") };
+        let replayed = matches!(evaluation, Evaluation::Replayed(_));
         let current = (!receipt.outcome.is_applied()).then(|| state.read());
         let id = ProposalId { ballot: Ballot::from_bits(1), counter: self.next_id };
         if state.is_changed() {
             self.items.insert(request.address.clone(), state.into_proposal(&request.address, id, &clock));
         }
-        let (outcome, revision, write_id, dot) = (receipt.outcome, receipt.revision, request.write_id, id.dot());
-        Decision { outcome, revision, write_id, dot, replayed: false, contended: false, voters: Vec::new(), current }
+        let (outcome, revision, write_id, dot) = (receipt.outcome, receipt.revision, receipt.write_id, id.dot());
+        Decision { outcome, revision, write_id, dot, replayed, contended: false, voters: Vec::new(), current }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the object store against an in-memory item store.
 
 mod bucket_config;
+mod invocations;
 mod listing;
 mod memory;
 mod races;

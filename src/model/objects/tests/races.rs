@@ -18,14 +18,14 @@ impl Fixture {
         poll_once(self.objects.delete(&self.bucket, &object_name("a"), ALWAYS))
     }
 
-    fn upload_one_part(&self) -> u128 {
+    pub(super) fn upload_one_part(&self) -> u128 {
         let (bucket, name) = (&self.bucket, &object_name("a"));
         let id = poll_once(self.objects.create_upload((bucket, name), ObjectLabels::default(), "")).unwrap();
         poll_once(self.objects.put_part((bucket, name, id), 1, source(&bytes(9, 9)), || Ok(String::new()))).unwrap();
         id
     }
 
-    async fn complete(&self, id: u128, condition: &ObjectCondition) -> TestResult<ObjectInfo> {
+    pub(super) async fn complete(&self, id: u128, condition: &ObjectCondition) -> TestResult<ObjectInfo> {
         let (name, parts) = (object_name("a"), [PartSelection { number: 1, etag: None }]);
         self.objects.complete((&self.bucket, &name, id), condition, &parts, |_| Ok(String::new())).await
     }

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_protocol::register::{Change, Condition, Outcome};
-use quorate_protocol::wire::{FailureCode, Kind, UpdateRequest};
+use quorate_protocol::register::{Change, Condition, Outcome, ReceiptKey};
+use quorate_protocol::types::{BUCKETS_TABLE, WriteId};
+use quorate_protocol::wire::{Body as _, FailureCode, Header, Kind, UpdateRequest};
 
 use super::{ALL, check, check_on, decision, number};
 use crate::InjectedBug;
 use crate::tests::anti_entropy::{run_exchanges, shard};
+use crate::tests::cluster::table_address;
 use crate::tests::purge::assert_nothing_stored;
 use crate::tests::rebalance::three_owners_of;
 
@@ -53,6 +55,32 @@ fn i18_write_whose_receipt_was_evicted_is_not_applied_again() {
         s.add(0, &ALL);
         (number(s.repeat(0, &ALL, &request)), s.add(0, &ALL))
     });
+}
+
+/// Node 3 is no owner, so it forwards both attempts.
+#[test]
+fn object_store_recognizes_a_forwarded_caller_for_half_an_hour() {
+    check_on(
+        || three_owners_of(4),
+        &[],
+        [true, false],
+        |s| {
+            s.k = table_address(BUCKETS_TABLE, "k");
+            let is_replayed = |s: &mut super::Scenario| {
+                let write_id = WriteId::generate(s.cluster.now.wall_time, u64::MAX);
+                let body = UpdateRequest::new(s.k.clone(), write_id, Condition::None, Change::Delete).to_body();
+                let mark = |header: Header| header.with_receipt_key(ReceiptKey::Caller);
+                let id = s.cluster.send_with_header(3, Kind::Update, body.into(), mark);
+                decision(s.finish(id, &ALL)).replayed
+            };
+            assert!(!is_replayed(s));
+            [29, 2].map(|minutes| {
+                s.cluster.jump_time(Duration::from_mins(minutes));
+                s.delete();
+                is_replayed(s)
+            })
+        },
+    );
 }
 
 #[test]

@@ -115,6 +115,10 @@ fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     let header = Header::new(kind, id, budget_ms, sim.nodes[0].view.layout.id());
     let header = if pending.open.start() == Attempt::Repeat && kind.is_write() { header.as_repeat() } else { header };
     let header = if rng.chance(300_000) { header.as_unrouted() } else { header };
+    let header = match &pending.request {
+        RegisterRequest::Update(update, _) => header.with_receipt_key(update.receipt_key),
+        _ => header,
+    };
     let bytes = Frame::new(header, body).to_bytes();
     let (attempt, arrival) = (pending.attempt, sim.now + rng.between(20_000, CLIENT_LATENCY_NS_MAX));
     if is_loading && kind.is_write() && rng.chance(load.registers.stalled) {

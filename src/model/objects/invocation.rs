@@ -1,0 +1,130 @@
+//! Recognizes the attempts of one S3 request, so that a late attempt cannot undo a later write.
+//!
+//! An SDK that gets no response sends its request again, often to another node. The first attempt may wait in a TCP
+//! buffer, and execute long after the second was acknowledged. All attempts carry the same *invocation ID*.
+//!
+//! Every change of an object or bucket takes effect in one write to a linearizable item, its [`Target`]. That write has
+//! a hash of the invocation ID as its caller, and the node's time as its sequence number. With [`ReceiptKey::Caller`],
+//! the item applies at most one such write, and gives the others its receipt.
+//!
+//! An attempt can also end without a write, for example if the object to delete is absent. Unless it is the first, it
+//! then sends a `Resolve`. That finds the receipt of an earlier attempt, or cancels all later ones.
+//! A canceled receipt has no reason, so each operation resolves only the results that it can infer from its arguments.
+//!
+//! # Limitations
+//!
+//! - An attempt is recognized for 30 minutes, among the item's 1,024 newest callers, and until a tombstone is purged.
+//! - A request that fails for any other reason than its condition cancels nothing.
+
+use quorate_protocol::register::{Change, Condition, Outcome, ReceiptKey, Revision};
+use quorate_protocol::types::{Address, Hlc, WriteId};
+use quorate_protocol::wire::{GetReply, UpdateRequest};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::store::{ObjectStore, StoreError, write_error};
+use crate::item_store::Attempt;
+use crate::registers::{self, RegisterStore};
+
+/// The identity that all attempts of a request share, and the position of one attempt among them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Invocation {
+    caller: u64,
+    attempt: Attempt,
+}
+
+impl Invocation {
+    /// Identifies a request by the ID that its SDK chose. The access key keeps clients from canceling the requests of
+    /// others.
+    #[must_use]
+    pub fn new(access_key: &str, invocation_id: &[u8], attempt: Attempt) -> Self {
+        Self { caller: 0, attempt }.scoped(access_key.as_bytes()).scoped(invocation_id)
+    }
+
+    /// Returns the identity of one part of the request. Parts that may write the same item need different scopes.
+    #[must_use]
+    pub fn scoped(self, scope: &[u8]) -> Self {
+        Self { caller: xxh3_64_with_seed(scope, self.caller), ..self }
+    }
+}
+
+/// The result of a write to a [`Target`].
+#[derive(Debug)]
+pub(super) enum TargetWrite {
+    /// This write was applied.
+    Applied,
+    /// An attempt of the request was applied before, with this revision. It may have been this one.
+    AppliedEarlier(Revision),
+    /// Another attempt has ended the request without a write.
+    Canceled,
+    /// The condition did not hold for this state of the item.
+    ConditionFailed(GetReply),
+}
+
+/// The linearizable item in which a request takes effect.
+pub(super) struct Target<'a, I> {
+    store: &'a ObjectStore<I>,
+    address: Address,
+    last_sequence: Hlc,
+}
+
+impl<I: RegisterStore> ObjectStore<I> {
+    /// Returns a store for one attempt of a request. Of all attempts, at most one changes a given object or bucket.
+    #[must_use]
+    pub fn with_invocation(self, invocation: Option<Invocation>) -> Self {
+        Self { invocation, ..self }
+    }
+
+    pub(super) const fn target(&self, address: Address) -> Target<'_, I> {
+        Target { store: self, address, last_sequence: Hlc::ZERO }
+    }
+}
+
+impl<I: RegisterStore> Target<'_, I> {
+    /// Changes the item if `condition` holds and no attempt has decided the request.
+    pub(super) async fn write_if(
+        &mut self,
+        condition: Condition,
+        change: Change,
+    ) -> Result<TargetWrite, StoreError<I>> {
+        let Some(Invocation { caller, .. }) = self.store.invocation else {
+            let written = self.store.write_if(self.address.clone(), condition, change).await?;
+            return Ok(written.map_or_else(TargetWrite::ConditionFailed, |()| TargetWrite::Applied));
+        };
+        let items = &self.store.items;
+        // The random counter separates the attempts that different nodes execute in the same millisecond.
+        let [high, low, ..] = items.random_id().to_le_bytes();
+        let now = Hlc::from_bits(Hlc::at(items.now()).to_bits() | u64::from(u16::from_be_bytes([high, low])));
+        let write_id = WriteId::of_caller(caller, now.max(self.last_sequence.tick(now.wall_time())));
+        let mut request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
+        request.receipt_key = ReceiptKey::Caller;
+        let decision = registers::write_in_range(items, &mut request).await.map_err(write_error)?;
+        self.last_sequence = request.write_id.sequence();
+        Ok(match decision.current {
+            None if decision.replayed => TargetWrite::AppliedEarlier(decision.revision),
+            None => TargetWrite::Applied,
+            Some(_) if decision.outcome == Outcome::Canceled => TargetWrite::Canceled,
+            Some(current) => TargetWrite::ConditionFailed(current),
+        })
+    }
+
+    /// Ends the request without a write. Returns the revision of an earlier attempt that was applied, if any.
+    pub(super) async fn resolve(&mut self) -> Result<Option<Revision>, StoreError<I>> {
+        // A client that accepts the response to its first attempt has sent no other.
+        if self.store.invocation.is_none_or(|invocation| invocation.attempt == Attempt::First) {
+            return Ok(None);
+        }
+        Ok(match self.write_if(Condition::None, Change::Resolve).await? {
+            TargetWrite::AppliedEarlier(revision) => Some(revision),
+            _ => None,
+        })
+    }
+
+    /// Returns whether no attempt has decided the request yet.
+    pub(super) async fn is_undecided(&mut self) -> Result<bool, StoreError<I>> {
+        if self.store.invocation.is_none() {
+            return Ok(true);
+        }
+        let never = Condition::Revision(Revision::new(u64::MAX));
+        Ok(matches!(self.write_if(never, Change::Delete).await?, TargetWrite::ConditionFailed(_)))
+    }
+}
