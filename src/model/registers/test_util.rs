@@ -22,6 +22,7 @@ pub fn evaluate(
         Evaluation::Executed(receipt) | Evaluation::Replayed(receipt) => receipt,
         Evaluation::OutOfRange(sequence) if !is_repeat => return Ok(UpdateReply::Renumber(sequence)),
         Evaluation::OutOfRange(_) => return Err(FailureCode::OutcomeUnknown),
+        Evaluation::Deferred => return Err(FailureCode::NotApplied),
         Evaluation::Conflict => return Err(FailureCode::Conflict),
     };
     let current = (!outcome.is_applied()).then(|| register.read());

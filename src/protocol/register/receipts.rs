@@ -3,12 +3,24 @@
 //! A write ID consists of a *sequence number* and a *caller*. A caller has at most one write in flight per item, and
 //! its sequence numbers rise, so the item needs only the latest receipt of each caller. Receipts are part of the
 //! proposed state: a coordinator that completes another one's proposal carries them along.
+//!
+//! Evicting a receipt rejects every write at or below its sequence number, which comes from a client's clock. A receipt
+//! that is ahead of the coordinator's clock must therefore never be evicted, or it would lock out the clients whose
+//! clocks are right. Such receipts get only a part of the list, and a write that needs more room has to wait.
+
+use std::time::Duration;
 
 use super::{Outcome, Revision};
-use crate::types::{Hlc, WriteId};
+use crate::types::{Hlc, WallTime, WriteId};
 
 /// The maximum number of callers whose receipts an item keeps. That many add 37 KiB to its record.
 pub const CALLERS_MAX: usize = 1_024;
+/// The lead over the coordinator's clock that a synchronized clock can have.
+const SMALL_LEAD: Duration = Duration::from_millis(500);
+/// The number of receipts ahead of the clock at which an item refuses a write with a larger lead.
+const AHEAD_MAX: usize = CALLERS_MAX / 2;
+/// The same limit for a write with a small lead. It is higher so that wrong clocks cannot exhaust it.
+const AHEAD_MAX_SMALL_LEAD: usize = CALLERS_MAX * 3 / 4;
 
 /// The part of a write ID by which an item recognizes the other attempts of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -74,6 +86,17 @@ impl CallerReceipts {
 
     pub(super) fn latest_of(&self, caller: u64) -> Option<&CallerReceipt> {
         self.entries.get(self.position(caller).ok()?)
+    }
+
+    /// Returns whether the receipt of `write_id` can be stored without ever raising the horizon above the clock.
+    pub(super) fn has_room_for(&self, write_id: WriteId, now: WallTime) -> bool {
+        let limit = match write_id.sequence().ahead_of(now) {
+            Duration::ZERO => return true,
+            lead if lead <= SMALL_LEAD => AHEAD_MAX_SMALL_LEAD,
+            _ => AHEAD_MAX,
+        };
+        let others = self.entries.iter().filter(|receipt| receipt.write_id.caller() != write_id.caller());
+        self.entries.len() < limit || others.filter(|receipt| receipt.write_id.time() > now).count() < limit
     }
 
     pub(super) fn insert(&mut self, receipt: CallerReceipt) {

@@ -56,6 +56,9 @@ pub enum Evaluation {
     Conflict,
     /// The sequence number is too low or too high, so this attempt was not executed. Holds a number that is in range.
     OutOfRange(Hlc),
+    /// The sequence number is ahead of the clock, and the item has no room for another such receipt. This attempt was
+    /// not executed, but a later one may be. A first attempt gets [`Self::OutOfRange`] instead.
+    Deferred,
 }
 
 /// The state of a linearizable item on which the owners agree: value, revision and receipts.
@@ -137,6 +140,9 @@ impl RegisterState {
         let is_ahead = sequence > in_range && sequence.ahead_of(clock.timestamp().wall_time()) > clock.receipt_window;
         if is_forgotten || is_behind || is_ahead {
             return Evaluation::OutOfRange(in_range);
+        }
+        if !self.receipts.has_room_for(write_id, in_range.wall_time()) {
+            return if needs_receipt { Evaluation::Deferred } else { Evaluation::OutOfRange(in_range) };
         }
         let outcome = self.execute(request, clock);
         let receipt = CallerReceipt { write_id, fingerprint, outcome, revision: self.revision() };

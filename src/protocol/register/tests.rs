@@ -138,7 +138,7 @@ fn reused_or_implausible_write_ids_are_not_executed() {
 
 #[test]
 fn excess_receipts_are_evicted_oldest_first_and_raise_the_horizon() {
-    let add = |caller| request(caller, NOW + caller, Condition::None, Change::add(1));
+    let add = |caller| request(caller, NOW - 2_000 + caller, Condition::None, Change::add(1));
     let mut state = absent();
     for caller in 0..CALLERS_MAX as u64 + 2 {
         state.apply(&add(caller), false, &clock(NOW));
@@ -147,6 +147,27 @@ fn excess_receipts_are_evicted_oldest_first_and_raise_the_horizon() {
     let mut state = RegisterState::of(&Siblings::decode(&item.to_record()).unwrap(), Hlc::ZERO);
     assert!(matches!(state.apply(&add(1), true, &clock(NOW)), Evaluation::OutOfRange(_)));
     assert!(matches!(state.apply(&add(2), true, &clock(NOW)), Evaluation::Replayed(_)));
+}
+
+/// Evicting the receipts of a fast clock raised the horizon above the IDs of all other clients.
+#[test]
+fn client_with_a_fast_clock_does_not_lock_out_the_others() {
+    let add = |caller, millis| request(caller, millis, Condition::None, Change::add(1));
+    for (lead, admitted) in [(60_000, 512), (100, 768)] {
+        let mut state = absent();
+        let burst = (0..1_100).map(|caller| state.apply(&add(caller, NOW + lead), true, &clock(NOW)));
+        let executed = burst.filter(|it| matches!(it, Evaluation::Executed(_))).count();
+        let item = state.into_proposal(&address("t.cas"), ProposalId { ballot: ballot(1), counter: 1 }, &clock(NOW));
+        let mut state = RegisterState::of(&item, Hlc::ZERO);
+        let mut apply = |caller, millis, is_repeat, now| state.apply(&add(caller, millis), is_repeat, &clock(now));
+        assert!(matches!(apply(2_000, NOW, true, NOW), Evaluation::Executed(_)), "{lead}");
+        assert_eq!(executed, admitted);
+        assert_eq!(matches!(apply(2_001, NOW + 5, true, NOW), Evaluation::Executed(_)), lead == 60_000);
+        assert!(matches!(apply(0, NOW + lead, true, NOW), Evaluation::Replayed(_)));
+        assert_eq!(apply(1_099, NOW + lead, false, NOW), Evaluation::OutOfRange(Hlc::at(clock(NOW).now)));
+        assert_eq!(apply(1_099, NOW + lead, true, NOW), Evaluation::Deferred);
+        assert!(matches!(apply(1_099, NOW + lead, true, NOW + lead), Evaluation::Executed(_)));
+    }
 }
 
 #[test]

@@ -120,6 +120,11 @@ impl RegisterRequest {
                 );
                 return self.fail(cx, monitor, &Failure::new(FailureCode::OutcomeUnknown, message));
             }
+            Evaluation::Deferred => {
+                let reason = "the write ID is ahead of this node's clock, and the item has too many recent writes with \
+                              such IDs; correct the client's clock, or retry later";
+                return self.fail_undecided(cx, monitor, reason);
+            }
             Evaluation::Conflict => {
                 let message = "the write ID was already used for a different request; use a new ID for each write";
                 return self.fail(cx, monitor, &Failure::new(FailureCode::Conflict, message));
