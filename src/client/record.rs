@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::item_store::{Attempt, ItemStore as _, QuorumOptions};
+use quorate_model::item_store::{ItemStore as _, QuorumOptions};
 use quorate_model::records::{AttributeValue, Attributes, RecordUpdate};
 use quorate_protocol::types::{Address, Strictness};
 
@@ -113,6 +113,6 @@ impl<'a> Record<'a> {
         let Self { shared, address, changes, options, ttl, timeout } = self;
         let items = ClientItemStore::with_total_timeout(shared, timeout);
         let at = (address, shared.next_write_id());
-        changes.write(&items, at, Attempt::First, options, ttl, timeout).await.map(WriteResult::from_reply)
+        changes.write(&items, at, None, options, ttl, timeout).await.map(WriteResult::from_reply)
     }
 }

@@ -37,6 +37,8 @@ pub(crate) enum ErrorCode {
     NotFound,
     /// The state of a linearizable item does not allow the request.
     ConditionFailed,
+    /// A first attempt was not executed because of the time in its write ID.
+    WriteIdOutOfRange,
     /// No route matches the path.
     NoSuchPath,
     /// The route does not support the method. Holds the value of the `Allow` header.
@@ -55,9 +57,10 @@ pub(crate) enum ErrorCode {
 
 impl ErrorCode {
     /// The error codes that only the HTTP layer produces.
-    const HTTP_ONLY: [Self; 9] = [
+    const HTTP_ONLY: [Self; 10] = [
         Self::NotFound,
         Self::ConditionFailed,
+        Self::WriteIdOutOfRange,
         Self::NoSuchPath,
         Self::NoSuchMethod(""),
         Self::NotAuthenticated(""),
@@ -77,6 +80,7 @@ impl ErrorCode {
             Self::Failed(code) => code.as_str(),
             Self::NotFound => "not_found",
             Self::ConditionFailed => "condition_failed",
+            Self::WriteIdOutOfRange => "write_id_out_of_range",
             Self::NoSuchPath => "no_such_path",
             Self::NoSuchMethod(_) => "no_such_method",
             Self::NotAuthenticated(_) => "not_authenticated",
@@ -93,6 +97,7 @@ impl ErrorCode {
             Self::BodyTimedOut | Self::NotReady | Self::Internal => true,
             Self::NotFound
             | Self::ConditionFailed
+            | Self::WriteIdOutOfRange
             | Self::NoSuchPath
             | Self::NoSuchMethod(_)
             | Self::NotAuthenticated(_)
@@ -107,7 +112,7 @@ impl ErrorCode {
             Self::Failed(FailureCode::NotAllowed) => StatusCode::FORBIDDEN,
             Self::Failed(FailureCode::Overloaded) => StatusCode::TOO_MANY_REQUESTS,
             Self::Failed(FailureCode::TimedOut | FailureCode::OutcomeUnknown) => StatusCode::GATEWAY_TIMEOUT,
-            Self::Failed(FailureCode::Conflict) => StatusCode::CONFLICT,
+            Self::Failed(FailureCode::Conflict) | Self::WriteIdOutOfRange => StatusCode::CONFLICT,
             Self::Failed(FailureCode::DiskFull) => StatusCode::INSUFFICIENT_STORAGE,
             Self::Failed(
                 FailureCode::QuorumNotMet
@@ -148,6 +153,7 @@ pub(crate) struct ApiError {
 struct ApiErrorDetails {
     stored: Vec<StoredCopy>,
     write_id: Option<WriteId>,
+    next_write_id: Option<WriteId>,
     token: Bytes,
     retry_after_ms: u32,
     no_effect: bool,
@@ -181,6 +187,15 @@ impl ApiError {
             };
         let mut error = Self::new(ErrorCode::NotFound, message);
         error.details.token = token;
+        error
+    }
+
+    /// Returns the error for a first attempt that has to start again with the ID `next`.
+    pub(crate) fn write_id_out_of_range(reason: &str, next: WriteId) -> Self {
+        let message = format!("{reason}; nothing was written; send the write again as attempt 2 with the ID {next}");
+        let mut error = Self::new(ErrorCode::WriteIdOutOfRange, message);
+        error.details.next_write_id = Some(next);
+        error.details.no_effect = true;
         error
     }
 
@@ -232,6 +247,7 @@ impl ApiError {
             retryable: self.code.is_retryable(),
             stored: None,
             write_id: None,
+            next_write_id: None,
             retry_after_ms: None,
             no_effect: None,
             outcome: None,
@@ -246,10 +262,11 @@ impl ApiError {
 
     /// Returns the JSON form of the error. `view` supplies the names of the nodes that stored copies.
     pub(crate) fn to_json(&self, view: Option<&View>) -> ErrorJson {
-        let ApiErrorDetails { stored, write_id, retry_after_ms, no_effect, .. } = &*self.details;
+        let ApiErrorDetails { stored, write_id, next_write_id, retry_after_ms, no_effect, .. } = &*self.details;
         ErrorJson {
             stored: (!stored.is_empty()).then(|| StoredJson::new(stored, view)),
             write_id: write_id.map(|id| id.to_string()),
+            next_write_id: next_write_id.map(|id| id.to_string()),
             retry_after_ms: (*retry_after_ms > 0).then_some(*retry_after_ms),
             no_effect: no_effect.then_some(true),
             ..self.to_basic_json()
@@ -282,6 +299,7 @@ impl ApiError {
             | ErrorCode::BodyTimedOut
             | ErrorCode::NotFound
             | ErrorCode::ConditionFailed
+            | ErrorCode::WriteIdOutOfRange
             | ErrorCode::NoSuchPath
             | ErrorCode::NotReady
             | ErrorCode::Internal => {}
@@ -322,6 +340,9 @@ pub(crate) struct ErrorJson {
     stored: Option<StoredJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     write_id: Option<String>,
+    /// The ID with which to send the write again, as attempt 2, after a `write_id_out_of_range` error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_write_id: Option<String>,
     /// The time to wait before retrying, in milliseconds. More precise than the `Retry-After` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u32>,

@@ -279,6 +279,7 @@ impl OperationSpec {
             (Route::Batch, _) => Self {
                 summary: "Execute up to 100 independent reads and writes",
                 query: Some(&parameter_names::BATCH),
+                headers: parameter_names::BATCH_HEADERS,
                 body: Some(json!({JSON: {"schema": schemas.request.subschema_for::<Vec<BatchOperation<'_>>>()}})),
                 ..Self::json_operation(
                     "One result per operation, in request order.",
@@ -367,7 +368,7 @@ impl OperationSpec {
     fn item_write(schemas: &mut Schemas) -> Self {
         let mut write = Self { headers: parameter_names::WRITE_HEADERS, ..Self::write(schemas) };
         write.successes.iter_mut().for_each(|success| success.headers = &[CONTEXT, WRITE_ID, ETAG]);
-        write.errors.push(ErrorCode::ConditionFailed);
+        write.errors.extend([ErrorCode::ConditionFailed, ErrorCode::WriteIdOutOfRange]);
         write
     }
 

@@ -12,6 +12,7 @@
 //! | `timeout_ms` | all | Request timeout, 1 to 60,000 |
 //! | `Quorate-Context` | writes | The versions to replace; by default, those that a quorum read finds |
 //! | `Quorate-Write-Id` | writes | The client's ID for the write: 32 hexadecimal digits |
+//! | `Quorate-Attempt` | writes with an ID | The number of the attempt; only 1 is a first attempt |
 //!
 //! Both the query parsers and the `OpenAPI` document use these tables, so every accepted parameter is documented.
 //! Unknown parameters are rejected, because a user who writes `?timeout=50` expects it to have an effect.
@@ -23,7 +24,7 @@ use quorate_protocol::wire::{FailureCode, RANGE_ITEMS_MAX};
 use crate::error::ApiError;
 use crate::path::find_invalid_escape;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
-use crate::response::{CONTEXT, WRITE_ID};
+use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
 
 /// The maximum number of keys per page when listing a table over HTTP. Each key costs one short range read.
 pub(crate) const KEYS_MAX: u16 = 1_000;
@@ -295,14 +296,26 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
 
 const WRITE_ID_PARAM: ParamSpec = ParamSpec {
     name: WRITE_ID,
-    description: "Client-chosen ID of the write. A retry with the same ID counts as the same write. For a .cas table, \
-        it must start with the current time, like a UUIDv7 without its hyphens.",
+    description: "Client-chosen ID of the write. A retry with the same ID counts as the same write. It should start \
+        with the current time, like a UUIDv7 without its hyphens, and must do so for a .cas table.",
     value_type: ParamType::WriteId,
 };
+const ATTEMPT_PARAM: ParamSpec = ParamSpec {
+    name: ATTEMPT,
+    description: "Number of this attempt with the write ID. Send 1 only once: it promises that no other attempt \
+        exists, which makes the write cheaper. Without the header, every attempt counts as a retry.",
+    value_type: ParamType::Number(1, u32::MAX),
+};
+
+/// The headers of a batch.
+pub(crate) const BATCH_HEADERS: &[ParamSpec] = &[ParamSpec {
+    description: "Default for the `attempt` of the operations that have a `write_id`.",
+    ..ATTEMPT_PARAM
+}];
 
 /// The custom HTTP headers of a write to a sorted set, attribute map or wide-column cell. Such writes take no causal
 /// context from the client.
-pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM];
+pub(crate) const MODEL_HEADERS: &[ParamSpec] = &[WRITE_ID_PARAM, ATTEMPT_PARAM];
 
 const IF_MATCH_PARAM: ParamSpec = ParamSpec {
     name: IF_MATCH,
@@ -328,6 +341,7 @@ pub(crate) const WRITE_HEADERS: &[ParamSpec] = &[
         value_type: ParamType::Token,
     },
     WRITE_ID_PARAM,
+    ATTEMPT_PARAM,
     IF_MATCH_PARAM,
     IF_NONE_MATCH_PARAM,
 ];

@@ -1,11 +1,13 @@
 //! Parses the values of query parameters and custom headers. [`crate::parameter_names`] lists the accepted names.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use axum::http::header::ACCEPT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use quorate_protocol::types::{Consistency, Strictness, TableName, WriteId};
 use quorate_protocol::version::CausalContext;
@@ -16,7 +18,7 @@ use crate::parameter_names;
 use crate::parameter_names::{QuerySpec, decode, truncate};
 use crate::path::parse_address;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
-use crate::response::{CONTEXT, WRITE_ID};
+use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
 use crate::routes::Route;
 
 /// The kind of a single-item request, which determines the query parameters that it accepts.
@@ -163,7 +165,7 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
     for name in parts.headers.keys() {
         let name = name.as_str();
         let is_precondition = name == "if" || name.starts_with("if-");
-        if !(is_precondition || is_write && [CONTEXT, WRITE_ID].contains(&name)) {
+        if !(is_precondition || is_write && [CONTEXT, WRITE_ID, ATTEMPT].contains(&name)) {
             continue;
         }
         // An unsupported method gets a 405 instead.
@@ -176,6 +178,8 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
             (CONTEXT | WRITE_ID, Route::Batch) => {
                 bad_input(format!("the header {name} does not apply to a batch; set it as a field of each operation"))
             }
+            (ATTEMPT, _) if route == Route::Batch || parts.headers.contains_key(WRITE_ID) => continue,
+            (ATTEMPT, _) => bad_input("Quorate-Attempt needs a Quorate-Write-Id; send both or neither".to_owned()),
             (CONTEXT, _) => bad_input("only writes to /v1/kv accept a context; omit Quorate-Context".to_owned()),
             (WRITE_ID, _) if parts.method != Method::DELETE => continue,
             (WRITE_ID, _) => bad_input("deleting cells takes several writes; omit Quorate-Write-Id".to_owned()),
@@ -213,6 +217,24 @@ pub(crate) fn parse_token(source: &str, text: &str) -> Result<Bytes, ApiError> {
 pub(crate) fn write_id_header(headers: &HeaderMap) -> Result<Option<WriteId>, ApiError> {
     let Some(text) = single_header(headers, WRITE_ID)? else { return Ok(None) };
     text.parse().map(Some).map_err(|error| bad_input(format!("invalid Quorate-Write-Id header: {error}")))
+}
+
+/// Parses the `Quorate-Attempt` header. Without it, the client may have sent its write ID before.
+pub(crate) fn attempt_header(headers: &HeaderMap) -> Result<Attempt, ApiError> {
+    let Some(text) = single_header(headers, ATTEMPT)? else { return Ok(Attempt::Repeat) };
+    text.parse().map(numbered_attempt).map_err(|_| {
+        bad_input(format!("Quorate-Attempt = {:?} is out of range; use 1 to {}", truncate(text), u32::MAX))
+    })
+}
+
+/// Returns the kind of the attempt with this number.
+pub(crate) const fn numbered_attempt(number: NonZeroU32) -> Attempt {
+    if number.get() == 1 { Attempt::First } else { Attempt::Repeat }
+}
+
+/// Returns the write ID that the client has supplied, if any, and the kind of this attempt.
+pub(crate) fn supplied_id(headers: &HeaderMap) -> Result<Option<(WriteId, Attempt)>, ApiError> {
+    write_id_header(headers)?.map(|write_id| Ok((write_id, attempt_header(headers)?))).transpose()
 }
 
 /// Returns whether the `Accept` header lists `application/json`.

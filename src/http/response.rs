@@ -18,6 +18,9 @@ pub(crate) const CONTEXT: &str = "quorate-context";
 /// The header that carries a write ID in requests and responses.
 pub(crate) const WRITE_ID: &str = "quorate-write-id";
 
+/// The request header that numbers the attempts with one write ID, starting at 1.
+pub(crate) const ATTEMPT: &str = "quorate-attempt";
+
 /// The response header that carries the revision of a linearizable item.
 pub(crate) const ETAG: &str = "etag";
 

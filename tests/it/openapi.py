@@ -46,6 +46,9 @@ def before_call(context, case, kwargs):
         headers.pop("quorate-write-id", None)
         for name in ("r", "w", "quorum", "sibling", "resolve"):
             query.pop(name, None)
+    # An attempt number needs a write ID, except in a batch.
+    if "quorate-write-id" not in headers and case.path != "/v1/batch":
+        headers.pop("quorate-attempt", None)
     if is_addition:
         query.setdefault("add", 1)
         if "min" in query and "max" in query:

@@ -22,6 +22,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +52,9 @@ use super::register::{self, ResolutionJson};
 use crate::access::{check_table, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
 use crate::parameter_names::decode;
-use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_token};
+use crate::parameters::{
+    RequestKind, attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_timeout, parse_token,
+};
 use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes};
 use crate::state::AppState;
 use crate::{parameter_names, path};
@@ -106,6 +109,10 @@ pub(crate) struct OperationFields<'a> {
     context: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     write_id: Option<Cow<'a, str>>,
+    /// The number of this attempt with `write_id`. Defaults to the header `Quorate-Attempt`.
+    #[serde(default, deserialize_with = "deserialize_integer")]
+    #[schemars(range(max = u32::MAX))]
+    attempt: Option<NonZeroU32>,
     #[serde(borrow, default)]
     quorum: Option<Cow<'a, str>>,
     #[serde(default, deserialize_with = "deserialize_integer")]
@@ -228,6 +235,7 @@ pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Res
 async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
     let client = client_identity(parts)?;
     let timeout = parse_query_timeout(parts.uri.query(), state.request_timeout)?;
+    let attempt = attempt_header(&parts.headers)?;
     let buffered = read_body(state, parts, body, BODY_BYTES_MAX).await.map_err(|api_error| match api_error.code {
         ErrorCode::Failed(FailureCode::TooLarge) => {
             let text = format!("the batch has more than {BODY_BYTES_MAX} bytes; split it into several batches");
@@ -236,7 +244,7 @@ async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
         _ => api_error,
     })?;
     let Operations(operations) = parse_operations(&buffered.value)?;
-    let result = join_all(operations.iter().map(|operation| operation.execute(state, client, timeout))).await;
+    let result = join_all(operations.iter().map(|operation| operation.execute(state, client, attempt, timeout))).await;
     let view = state.backend.view();
     // Each reply was charged on arrival. The combined charge is held until the response has been written.
     let mut charge = state.reply_memory.charge(client, 0)?;
@@ -285,6 +293,7 @@ impl Operation<'_> {
         &self,
         state: &AppState,
         client: &ClientIdentity,
+        default_attempt: Attempt,
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
         let fields = self.fields();
@@ -295,6 +304,7 @@ impl Operation<'_> {
         };
         check_table(state, client, address.table(), level)?;
         self.check_options(&address)?;
+        let supplied = self.supplied_id(default_attempt)?;
         let is_ordinary = !address.table().is_linearizable() && condition == Condition::None;
         let is_delete = match self {
             Self::Get(_) if condition != Condition::None => return Err(bad_input("conditions apply only to writes")),
@@ -305,10 +315,9 @@ impl Operation<'_> {
             }
             Self::Put(_) if is_ordinary => false,
             Self::Delete(_) if is_ordinary => true,
-            _ => return Box::pin(self.write_linearizable(state, client, address, timeout)).await,
+            _ => return Box::pin(self.write_linearizable(state, client, address, supplied, timeout)).await,
         };
-        let write_id = fields.write_id()?.unwrap_or_else(|| new_write_id(state.backend.now()));
-        let attempt = if fields.write_id.is_some() { Attempt::Repeat } else { Attempt::First };
+        let (write_id, attempt) = supplied.unwrap_or_else(|| (new_write_id(state.backend.now()), Attempt::First));
         let request = fields.to_put(address, is_delete, write_id, state.backend.value_bytes_max());
         let result = match request {
             Ok(request) => state.shards.put(client, request, attempt, timeout).await.map_err(ApiError::from),
@@ -322,6 +331,7 @@ impl Operation<'_> {
         state: &AppState,
         client: &ClientIdentity,
         address: Address,
+        supplied: Option<(WriteId, Attempt)>,
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
         address.table().require_linearizable()?;
@@ -329,7 +339,7 @@ impl Operation<'_> {
         let condition = register::with_context(fields.condition()?, &fields.token()?)?;
         let change = self.to_change(state.backend.value_bytes_max())?;
         let store = state.store(client, timeout).with_shared_timeout();
-        let mut decision = register::send(&store, address, fields.write_id()?, condition, change).await?;
+        let mut decision = register::send(&store, address, supplied, condition, change).await?;
         Ok(match (self, decision.current.take()) {
             (Self::Resolve(_), _) => OperationResult::Resolved(ResolutionJson::new(&decision)),
             (_, None) => OperationResult::Applied { decision, versions: u16::from(!matches!(self, Self::Delete(_))) },
@@ -338,6 +348,18 @@ impl Operation<'_> {
                 OperationResult::ConditionFailed(decision.outcome, current, memory)
             }
         })
+    }
+
+    /// Returns the operation's write ID, if it has one, and the kind of this attempt.
+    fn supplied_id(&self, default_attempt: Attempt) -> Result<Option<(WriteId, Attempt)>, ApiError> {
+        let fields = self.fields();
+        let is_resolve = matches!(self, Self::Resolve(_));
+        if fields.attempt.is_some() && (fields.write_id.is_none() || is_resolve) {
+            return Err(bad_input("attempt applies only to a put, delete or add with a write_id"));
+        }
+        let attempt =
+            if is_resolve { Attempt::Repeat } else { fields.attempt.map_or(default_attempt, numbered_attempt) };
+        Ok(fields.write_id()?.map(|write_id| (write_id, attempt)))
     }
 
     fn to_change(&self, value_bytes_max: usize) -> Result<Change, ApiError> {

@@ -31,7 +31,7 @@ use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutRequest, Writ
 use super::{Route, register};
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
-use crate::parameters::{QueryParams, RequestKind, context_header, wants_json, write_id_header};
+use crate::parameters::{QueryParams, RequestKind, attempt_header, context_header, wants_json, write_id_header};
 use crate::response::WRITE_ID;
 use crate::state::AppState;
 use crate::{path, reply};
@@ -105,7 +105,7 @@ async fn write_with_id(
         expires_at,
         preserved_time: None,
     };
-    let reply = state.shards.put(client, request, attempt_of(&parts.headers), parameters.timeout).await?;
+    let reply = state.shards.put(client, request, attempt_of(&parts.headers)?, parameters.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 
@@ -160,9 +160,9 @@ pub(crate) fn new_write_id(now: WallTime) -> WriteId {
     WriteId::generate(now, u64::from_be_bytes(random()))
 }
 
-/// Classifies a write as a possible retry if the client supplied the write ID, because it may have sent that ID before.
-pub(crate) fn attempt_of(headers: &HeaderMap) -> Attempt {
-    if headers.contains_key(WRITE_ID) { Attempt::Repeat } else { Attempt::First }
+/// Returns the kind of a write's attempt. One whose ID this node generates is always the first.
+pub(crate) fn attempt_of(headers: &HeaderMap) -> Result<Attempt, ApiError> {
+    if headers.contains_key(WRITE_ID) { attempt_header(headers) } else { Ok(Attempt::First) }
 }
 
 fn bad_input(message: &str) -> ApiError {

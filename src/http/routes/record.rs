@@ -28,11 +28,11 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::Route;
-use super::kv::{attempt_of, write_id_or_new};
+use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::{ApiError, ErrorCode};
 use crate::parameter_names::truncate;
-use crate::parameters::{QueryParams, RequestKind};
+use crate::parameters::{QueryParams, RequestKind, supplied_id};
 use crate::state::AppState;
 use crate::{path, reply};
 
@@ -103,7 +103,8 @@ async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: Wr
     let options = QuorumOptions { r: 0, w, strictness };
     let (ttl, timeout) = (parameters.ttl, parameters.timeout);
     let store = state.store(client, timeout).with_shared_timeout();
-    let reply = changes.write(&store, (address, write_id), attempt_of(&parts.headers), options, ttl, timeout).await?;
+    let supplied = supplied_id(&parts.headers)?.map(|(_, attempt)| attempt);
+    let reply = changes.write(&store, (address, write_id), supplied, options, ttl, timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 

@@ -17,11 +17,11 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
-use quorate_model::item_store::ItemStore as _;
-use quorate_model::registers::{self, outcome_name};
+use quorate_model::item_store::{Attempt, ItemStore as _};
+use quorate_model::registers::{self, RegisterStore as _, outcome_name};
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, Consistency, WriteId};
-use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateRequest};
+use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -30,7 +30,7 @@ use crate::access::client_identity;
 use crate::error::{ApiError, ErrorBody, ErrorJson};
 use crate::parameter_names::{ITEM_POST, decode, truncate};
 use crate::parameters::{
-    QueryParams, RequestKind, check_table_options, context_header, parse_timeout, parse_ttl, write_id_header,
+    QueryParams, RequestKind, check_table_options, context_header, parse_timeout, parse_ttl, supplied_id,
 };
 use crate::path;
 use crate::preconditions::Preconditions;
@@ -123,7 +123,7 @@ pub(super) async fn post(state: &AppState, parts: &Parts, body: Body) -> Result<
     read_value(state, parts, body).await?;
     match (delta, resolved) {
         (Some(delta), None) => apply(state, parts, address, addition(delta, min, max, ttl)?, timeout).await,
-        (None, Some(_)) => {
+        (None, Some(resolved)) => {
             let has_headers = parts.headers.contains_key(WRITE_ID)
                 || !context_header(&parts.headers)?.is_empty()
                 || Preconditions::parse(&parts.headers)?.to_condition() != Some(Condition::None);
@@ -131,7 +131,8 @@ pub(super) async fn post(state: &AppState, parts: &Parts, body: Body) -> Result<
                 return Err(bad_input("a resolve accepts only timeout_ms; omit the options and headers of the write"));
             }
             let store = state.store(client_identity(parts)?, timeout).with_shared_timeout();
-            let decision = send(&store, address, resolved, Condition::None, Change::Resolve).await?;
+            let decision =
+                send(&store, address, Some((resolved, Attempt::Repeat)), Condition::None, Change::Resolve).await?;
             Ok(success(&decision, &ResolutionJson::new(&decision)))
         }
         _ => Err(bad_input("a POST needs either ?add=NUMBER or ?resolve=WRITE_ID; use PUT to write a value")),
@@ -147,15 +148,15 @@ async fn apply(
     timeout: Duration,
 ) -> Result<Response, ApiError> {
     let (preconditions, token) = (Preconditions::parse(&parts.headers)?, context_header(&parts.headers)?);
-    let write_id = write_id_header(&parts.headers)?;
+    let supplied = supplied_id(&parts.headers)?;
     let store = state.store(client_identity(parts)?, timeout).with_shared_timeout();
     if let Some(condition) = preconditions.to_condition() {
-        let decision = send(&store, address, write_id, with_context(condition, &token)?, change).await?;
+        let decision = send(&store, address, supplied, with_context(condition, &token)?, change).await?;
         return decision_response(state, parts, &decision);
     }
     // Other preconditions are evaluated here, and the write requires the revision for which they held. A repeat cannot
     // do that, because it would evaluate them against the result of its own first attempt.
-    if write_id.is_some() || !token.is_empty() {
+    if supplied.is_some() || !token.is_empty() {
         return Err(bad_input(
             "these preconditions cannot be combined with Quorate-Write-Id or Quorate-Context; use * or If-Match with \
              one ETag of the item, or settle an earlier write with POST ?resolve=WRITE_ID",
@@ -181,15 +182,25 @@ async fn apply(
 pub(super) async fn send(
     store: &NodeItemStore,
     address: Address,
-    write_id: Option<WriteId>,
+    supplied: Option<(WriteId, Attempt)>,
     condition: Condition,
     change: Change,
 ) -> Result<Decision, ApiError> {
-    let result = match write_id {
-        Some(id) => registers::write_with_id(store, &UpdateRequest::new(address, id, condition, change)).await,
-        None => registers::write(store, address, condition, change).await,
+    let Some((write_id, attempt)) = supplied else {
+        return registers::write(store, address, condition, change).await.map_err(ApiError::from_write_error);
     };
-    result.map_err(ApiError::from_write_error)
+    let request = UpdateRequest::new(address, write_id, condition, change);
+    if attempt == Attempt::Repeat {
+        return registers::write_with_id(store, &request).await.map_err(ApiError::from_write_error);
+    }
+    match store.send_update(&request, attempt).await.map_err(ApiError::from_write_error)? {
+        UpdateReply::Decided(decision) => Ok(decision),
+        // Only the client can change the ID, because it alone knows that it has sent no retry with the old one.
+        UpdateReply::Renumber(sequence) => Err(ApiError::write_id_out_of_range(
+            "the time in the write ID is too old or too far ahead for this item",
+            WriteId::of_caller(store.new_write_id().caller(), sequence),
+        )),
+    }
 }
 
 /// Returns the condition of a write that may have a context. The context of a linearizable item is its revision.

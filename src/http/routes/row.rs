@@ -19,7 +19,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
-use quorate_model::item_store::QuorumOptions;
+use quorate_model::item_store::{Attempt, QuorumOptions};
 use quorate_model::row::{Cell, CellSelection, Column, ColumnFamily, RowBuilder, RowStore, Timestamp};
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::wire::{Cursor, FailureCode, RANGE_ITEMS_MAX};
@@ -32,7 +32,7 @@ use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::parameter_names::{decode, truncate};
-use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl, write_id_header};
+use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl, supplied_id};
 use crate::state::AppState;
 use crate::{parameter_names, path, reply, response};
 
@@ -123,8 +123,9 @@ async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: Wr
     let family = if let Some(ttl) = params.ttl { family.with_ttl(ttl) } else { family };
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let times = (params.time, state.backend.precise_now().into());
+    let repeated = supplied_id(&parts.headers)?.filter(|(_, attempt)| *attempt == Attempt::Repeat);
     let reply = params
-        .cells(state.store(client, params.timeout).with_supplied_id(write_id_header(&parts.headers)?))
+        .cells(state.store(client, params.timeout).with_supplied_id(repeated.map(|(write_id, _)| write_id)))
         .put((&family, name.clone()), times, buffered.value.clone(), write_id)
         .await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))

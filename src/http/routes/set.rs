@@ -87,7 +87,7 @@ async fn write(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let write = if params.remove { SetWrite::remove } else { SetWrite::add };
     let request = write(&params.key, buffered.value.clone()).into_request(params.options, write_id);
-    let reply = state.shards.put(client, request, attempt_of(&parts.headers), params.timeout).await?;
+    let reply = state.shards.put(client, request, attempt_of(&parts.headers)?, params.timeout).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 

@@ -1,11 +1,14 @@
 //! Request headers that change the meaning of a write.
 
+use quorate_frontend::system::wall_clock;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::WriteId;
+use quorate_protocol::wire::FailureCode;
 use serde_json::json;
 
 use super::TestServer;
 use super::client::call;
+use crate::routes::kv::new_write_id;
 
 const ID: &str = "000102030405060708090a0b0c0d0e0f";
 
@@ -35,6 +38,60 @@ fn only_a_write_with_a_supplied_id_is_a_repeat() {
         server.send(&call("POST", "/v1/batch").body(batch.to_string())).assert_status(200);
         assert_eq!(server.backend.last_attempt(), attempt);
     }
+}
+
+#[test]
+fn only_attempt_1_of_a_supplied_id_is_a_first_attempt() {
+    let server = TestServer::open();
+    for (number, attempt) in [("1", Attempt::First), ("2", Attempt::Repeat)] {
+        let id = new_write_id(wall_clock()).to_string();
+        for (method, target, body) in WRITES.into_iter().chain([("PUT", "/v1/kv/t.cas/k", "x")]) {
+            let request = call(method, target).body(body).header("Quorate-Write-Id", &id);
+            server.send(&request.header("Quorate-Attempt", number)).assert_status(200);
+            assert_eq!(server.backend.last_attempt(), attempt, "{method} {target}");
+        }
+        for (field, expected) in [(None, attempt), (Some(1), Attempt::First), (Some(2), Attempt::Repeat)] {
+            let batch = json!([{"delete": {"table": "t", "key": "other", "write_id": id, "attempt": field}}]);
+            let request = call("POST", "/v1/batch").body(batch.to_string()).header("Quorate-Attempt", number);
+            server.send(&request).assert_status(200);
+            assert_eq!(server.backend.last_attempt(), expected, "{number} {field:?}");
+        }
+    }
+}
+
+#[test]
+fn attempt_without_a_number_or_a_write_id_is_rejected() {
+    let server = TestServer::open();
+    for (method, target, body) in WRITES {
+        let request = |number| call(method, target).body(body).header("Quorate-Attempt", number);
+        server.send(&request("1")).assert_error(400, "bad_input", &["Quorate-Write-Id"]);
+        for number in ["0", "first"] {
+            server.send(&request(number).header("Quorate-Write-Id", ID)).assert_error(400, "bad_input", &["1 to"]);
+        }
+    }
+    let batch = json!([{"delete": {"table": "t", "key": "k", "attempt": 1}}]);
+    assert_eq!(server.send(&call("POST", "/v1/batch").body(batch.to_string())).json()[0]["error"]["code"], "bad_input");
+    assert_eq!(server.backend.request_count(), 0);
+}
+
+/// The client's retries have the old ID, so they would not recognize a write under another one.
+#[test]
+fn record_update_keeps_the_supplied_id_of_a_first_attempt() {
+    let server = TestServer::open();
+    server.backend.fail(FailureCode::OutcomeUnknown, "too old", Vec::new());
+    let request = call("PUT", "/v1/record/t/record").body("{}").header("Quorate-Write-Id", ID);
+    server.send(&request.header("Quorate-Attempt", "1")).assert_error(504, "outcome_unknown", &[]);
+}
+
+#[test]
+fn first_attempt_from_a_wrong_clock_gets_a_write_id_that_works() {
+    let server = TestServer::open();
+    let add = |id: &str, number| {
+        call("POST", "/v1/kv/t.cas/k?add=1").header("Quorate-Write-Id", id).header("Quorate-Attempt", number)
+    };
+    let refused = server.send(&add(ID, "1")).assert_error(409, "write_id_out_of_range", &["attempt 2"]).json();
+    let next = refused["error"]["next_write_id"].as_str().unwrap();
+    assert_eq!(server.send(&add(next, "2")).assert_status(200).json()["sum"], 1);
 }
 
 #[test]

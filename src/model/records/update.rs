@@ -36,18 +36,18 @@ impl RecordUpdate {
     /// acknowledged may still take effect, and repeating it is harmless.
     ///
     /// If concurrent updates have filled the item with siblings, the update starts over and merges them. If the user
-    /// supplied `write_id`, `attempt` must mark the write as a possible retry.
+    /// supplied `write_id`, `supplied` is the kind of this attempt. Otherwise the update may change its ID.
     pub async fn write<I: TimedItemStore<Error: From<RecordError> + From<ExpiryError>>>(
         &self,
         items: &I,
         (record, mut write_id): (Address, WriteId),
-        mut attempt: Attempt,
+        supplied: Option<Attempt>,
         quorum: QuorumOptions,
         ttl: Option<Duration>,
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
         let deadline = items.instant().after(timeout);
-        let is_own_id = attempt == Attempt::First;
+        let mut attempt = supplied.unwrap_or(Attempt::First);
         // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
         let may_be_congested = |error: &I::Error, delay: Duration| {
             I::failure_code(error) == Some(FailureCode::QuorumNotMet)
@@ -83,7 +83,7 @@ impl RecordUpdate {
                 // Another attempt may still be in flight, and only a receipt for the same ID stops it.
                 Some(FailureCode::TooManySiblings) => false,
                 // The item now rejects delayed attempts with this ID. If one was applied, the new write supersedes it.
-                Some(FailureCode::OutcomeUnknown) if is_own_id => {
+                Some(FailureCode::OutcomeUnknown) if supplied.is_none() => {
                     indeterminate = Some(error);
                     true
                 }

@@ -29,11 +29,13 @@ class Pending(Generic[T]):
         return self._result
 
     def _start(self) -> None:
-        endpoint, is_read = self._endpoint, self._kind == "get"
-        self._operation = Operation() if is_read else endpoint.new_write(None)
-        fields = self._fields | (endpoint.read_options if is_read else endpoint.write_options)
+        self._operation = Operation() if self._kind == "get" else self._endpoint.new_write(None)
+
+    def _encode(self) -> Fields:
+        endpoint = self._endpoint
+        fields = self._fields | (endpoint.read_options if self._kind == "get" else endpoint.write_options)
         fields |= {"table": endpoint.table, "write_id": self._operation.write_id}
-        self._request = {self._kind: {name: it for name, it in fields.items() if it is not None and it is not False}}
+        return {self._kind: {name: it for name, it in fields.items() if it is not None and it is not False}}
 
     def _mark_in_flight(self) -> None:
         """Sets the result that remains if an exception such as `KeyboardInterrupt` ends the next attempt."""
@@ -144,10 +146,12 @@ class Batch:
             pending._start()
         attempts = Attempts(self._transport, self._timeout)
         while True:
-            body = json.dumps([pending._request for pending in queue]).encode()
+            body = json.dumps([pending._encode() for pending in queue]).encode()
             for pending in queue:
                 pending._mark_in_flight()
-            response = attempts.send("POST", "/v1/batch", "", body, {"Content-Type": "application/json"})
+            # Nodes of version 0.2 ignore the header, but would reject the field `attempt` of an operation.
+            headers = self._transport.attempt_header(max(pending._operation.attempt for pending in queue))
+            response = attempts.send("POST", "/v1/batch", "", body, headers | {"Content-Type": "application/json"})
             if isinstance(response, Failure):
                 replies = [response] * len(queue)
             else:

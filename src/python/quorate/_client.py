@@ -31,6 +31,8 @@ class Client:
         certificate: A file with a client certificate for `https` URLs, as an alternative to `token`.
         key: A file with the private key of `certificate`.
         timeout: The time limit of each call, or each page of an iterator, including retries.
+        mark_attempts: Whether to tell nodes which attempt of a write is the first. Pass `False` if a proxy may send
+            a request again. Every write then counts as a retry.
     """
 
     def __init__(
@@ -42,6 +44,7 @@ class Client:
         certificate: FilePath | None = None,
         key: FilePath | None = None,
         timeout: Duration = DEFAULT_TIMEOUT,
+        mark_attempts: bool = True,
     ) -> None:
         if key is not None and certificate is None:
             raise ValueError("cannot use a key without its certificate; pass both")
@@ -50,13 +53,13 @@ class Client:
             tls = ssl.create_default_context(cafile=ca)
             if certificate is not None:
                 tls.load_cert_chain(certificate, key)
-        self._transport = Transport([urls] if isinstance(urls, str) else list(urls), tls, token)
+        self._transport = Transport([urls] if isinstance(urls, str) else list(urls), tls, token, mark_attempts)
         self._timeout = _validate_timeout(timeout)
         self._r: int | None = None
         self._w: int | None = None
 
     @classmethod
-    def from_profile(cls, path: FilePath, *, token: str | None = None) -> Self:
+    def from_profile(cls, path: FilePath, *, token: str | None = None, mark_attempts: bool = True) -> Self:
         """Creates a client from the `http` URLs, credentials, quorums and timeout of a client profile."""
         path = Path(path)
         profile = tomllib.loads(path.read_text(encoding="utf-8"))
@@ -70,7 +73,7 @@ class Client:
             # The profile's certificates are then only for its QUIC addresses.
             files = {}
         timeout = _parse_duration(str(profile["timeout"])) if "timeout" in profile else DEFAULT_TIMEOUT
-        client = cls(urls, token=token, timeout=timeout, **files)
+        client = cls(urls, token=token, timeout=timeout, mark_attempts=mark_attempts, **files)
         client._r, client._w = profile.get("read_quorum"), profile.get("write_quorum")
         return client
 

@@ -43,7 +43,6 @@ class Endpoint:
         **query: object,
     ) -> Fields:
         write = self.new_write(write_id)
-        headers = {**(headers or {}), "Quorate-Write-Id": write.write_id}
         reply: Fields = self.request(write, method, path, self.write_options | query, body, headers).json()
         return reply
 
@@ -78,11 +77,13 @@ class Endpoint:
         """Sends a request until it succeeds, fails for good or runs out of time."""
         encoded = "".join([f"&{name}={_encode(value)}" for name, value in query.items() if value is not None])
         attempts = Attempts(self.transport, self.timeout)
-        while isinstance(result := attempts.send(method, path, encoded, body, headers or {}), Failure):
+        while True:
+            result = attempts.send(method, path, encoded, body, (headers or {}) | operation.headers(self.transport))
+            if not isinstance(result, Failure):
+                operation.record_success()
+                return result
             if not (operation.record_failure(result) and attempts.prepare_retry(result)):
                 raise operation.error()
-        operation.record_success()
-        return result
 
 
 def _encode(value: Data | int) -> str:

@@ -28,6 +28,11 @@ NODE_TIMEOUT_MS_MAX = 60_000
 # The bounds of the pause after all nodes have failed, in seconds.
 BACKOFF_MIN, BACKOFF_MAX = 0.02, 1.0
 
+# The bits after the time in a write ID, by which nodes know that it is time-ordered.
+TIME_ORDERED_MARKER = "7a3c"
+# The code with which a node asks for a first attempt to start again, under an ID that it provides.
+OUT_OF_RANGE = "write_id_out_of_range"
+
 DENIED = {"not_authenticated", "not_allowed"}
 # The codes that rule out a write to any table. `overloaded` and the like do not in an ordinary table, because the node
 # may have forwarded the write to another owner first.
@@ -75,7 +80,14 @@ class Operation:
 
     def __init__(self) -> None:
         self.write_id: str | None = None
+        self.attempt = 1
         self._failure = Failure("the request was not sent")
+
+    def headers(self, transport: Transport) -> dict[str, str]:
+        """Returns the headers that identify the next attempt."""
+        if self.write_id is None:
+            return {}
+        return {"Quorate-Write-Id": self.write_id} | transport.attempt_header(self.attempt)
 
     def record_success(self) -> None:
         """Records that an attempt has succeeded."""
@@ -108,14 +120,21 @@ class Write(Operation):
             raise ValueError(f"invalid write ID {write_id!r}; use 32 hexadecimal digits")
         self._may_apply = write_id is not None
         self.write_id = write_id or self._new_id()
+        self.attempt = 1 if write_id is None else 2
 
     def record_failure(self, failure: Failure) -> bool:
-        # This is never reset, because a failure says nothing about earlier attempts.
-        self._may_apply |= not (failure.no_effect or failure.code in self._RULED_OUT)
+        if failure.code == OUT_OF_RANGE and self.attempt == 1:
+            self.write_id, self.attempt = failure.details["next_write_id"], 2
+            failure.retryable = True
+        elif not (failure.no_effect or failure.code in self._RULED_OUT):
+            # An attempt without effect does not count. Nothing resets this, because a failure says nothing about
+            # earlier attempts.
+            self._may_apply = True
+            self.attempt += 1
         return super().record_failure(failure)
 
     def _new_id(self) -> str | None:
-        return os.urandom(16).hex()
+        return f"{time.time_ns() // 1_000_000:012x}{TIME_ORDERED_MARKER}{os.urandom(8).hex()}"
 
     def _classify(self, failure: Failure) -> Error:
         if not self._may_apply:
@@ -168,6 +187,13 @@ class CasWrite(Write):
         return ConditionFailed(failure.message)._with(outcome=failure.details["outcome"], current=current)
 
 
+class Resolve(CasWrite):
+    """A request for the outcome of an earlier write, whose ID is in the query."""
+
+    def headers(self, transport: Transport) -> dict[str, str]:
+        return {}
+
+
 class Attempts:
     """The attempts of one request, which go from node to node until the timeout."""
 
@@ -206,9 +232,12 @@ class Attempts:
     def prepare_retry(self, failure: Failure) -> bool:
         """Changes nodes and waits until the next attempt is due. Returns false at once if that would be too late."""
         LOG.debug("an attempt at %s failed: %s", self._node.url, failure.message)
+        spare = self._deadline - time.monotonic() - self._timeout * RETRY_SHARE_MIN
+        if failure.code == OUT_OF_RANGE:
+            # The node is healthy, and this happens only once per write.
+            return spare > 0
         self._node = self._transport.skip(self._node)
         self._failures += 1
-        spare = self._deadline - time.monotonic() - self._timeout * RETRY_SHARE_MIN
         if failure.retry_after >= spare:
             return False
         delay = failure.retry_after * RANDOM.uniform(1, 1.2)

@@ -9,7 +9,7 @@ from ._endpoint import Endpoint
 from ._errors import ConditionFailed, Indeterminate, Unavailable
 from ._lock import Lock
 from ._models import Record, Row, Set
-from ._retry import BACKOFF_MAX, RETRY_SHARE_MIN
+from ._retry import BACKOFF_MAX, RETRY_SHARE_MIN, Resolve
 from ._transport import RANDOM
 from ._values import (
     Data,
@@ -168,7 +168,7 @@ class Table:
     def resolve(self, key: Data, write_id: str, *, sort: Data = b"") -> Resolution:
         """Returns the outcome of a recent write to a `.cas` table. Cancels the write if it has no outcome yet."""
         self._require_cas("resolve a write")
-        write, path = self._endpoint.new_write(write_id), self._endpoint.path("kv", key, sort)
+        write, path = Resolve(write_id, self._endpoint.transport), self._endpoint.path("kv", key, sort)
         reply = self._endpoint.request(write, "POST", path, {"resolve": write_id}).json()
         return Resolution(reply["outcome"] == "applied", int(reply["revision"]), reply.get("sum"))
 

@@ -103,10 +103,13 @@ class Node:
 class Transport:
     """The state that all requests of a client share."""
 
-    def __init__(self, urls: Sequence[str], tls: ssl.SSLContext | None, token: str | None) -> None:
+    def __init__(
+        self, urls: Sequence[str], tls: ssl.SSLContext | None, token: str | None, marks_attempts: bool
+    ) -> None:
         self.nodes = [Node(url, tls) for url in urls]
         if not self.nodes:
             raise ValueError("no URL was given; pass that of at least one node")
+        self._marks_attempts = marks_attempts
         self.headers: dict[str, str] = {}
         if token is not None:
             # The error of `http.client` for an invalid header would quote the token.
@@ -136,6 +139,10 @@ class Transport:
         self._current: Node = successor
         self._rotate_at: float = time.monotonic() + ROTATION_INTERVAL
         return successor
+
+    def attempt_header(self, attempt: int) -> dict[str, str]:
+        """Returns the header that numbers an attempt of a write, unless the client omits it."""
+        return {"Quorate-Attempt": str(attempt)} if self._marks_attempts else {}
 
     def new_cas_id(self) -> str:
         """Returns a write ID for a `.cas` table: a sequence number that starts with the time, and a caller.

@@ -145,6 +145,7 @@ class FaultProxy(ThreadingHTTPServer):
     def __init__(self, cluster):
         super().__init__(("127.0.0.1", 0), ProxyHandler)
         self.urls, self.bodies, self.faults = itertools.cycle(cluster.urls), [], deque()
+        self.attempts = []
         self.default = lambda forward: forward()
         self.db = quorate.Client(f"http://127.0.0.1:{self.server_port}", token=cluster.token)
         threading.Thread(target=self.serve_forever, args=[0.01]).start()
@@ -158,6 +159,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
     def do_GET(self):
         proxy, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
         proxy.bodies.append(body)
+        proxy.attempts.append(self.headers.get("Quorate-Attempt"))
         fault, url = proxy.faults.popleft() if proxy.faults else proxy.default, next(proxy.urls) + self.path
         response = fault(lambda: urllib3.request(self.command, url, body=body, headers=dict(self.headers)))
         if response is not None:

@@ -50,6 +50,41 @@ def test_retry_does_not_undo_a_newer_write(proxy, table, write, read):
     assert states[0] != states[1] == read(table)
 
 
+def test_only_a_write_that_may_have_been_sent_is_marked_as_a_retry(proxy, table):
+    remote = proxy.db.table(table.name)
+    proxy.faults += [respond(429, "too many requests"), lose_reply(), lose_reply(), DENIED]
+    with pytest.raises(quorate.Indeterminate) as caught:
+        remote.put("k", "v")
+    assert int(caught.value.write_id[:12], 16) / 1000 == pytest.approx(time.time(), abs=3600)
+    remote.put("k", "v", write_id=caught.value.write_id)
+    proxy.faults.append(lose_reply())
+    with proxy.db.batch() as batch:
+        batch.put(remote, "k", "v")
+    assert proxy.attempts == ["1", "1", "2", "3", "2", "1", "2"]
+    assert b"attempt" not in proxy.bodies[-1], "a node of version 0.2 would reject the batch"
+
+
+def test_unmarked_write_that_a_proxy_sends_again_does_not_undo_a_delete(cluster, proxy, table):
+    def resend(forward):
+        forward()
+        table.delete("k")
+        return forward()
+
+    proxy.faults.append(resend)
+    with quorate.Client(f"http://127.0.0.1:{proxy.server_port}", token=cluster.token, mark_attempts=False) as db:
+        db.table(table.name, strict=True).put("k", "v", sibling=True)
+    assert (proxy.attempts, table.get("k").values) == ([None], [])
+
+
+@pytest.mark.parametrize("seconds", [-3600, 3600])
+def test_cas_writes_need_no_correct_clock(monkeypatch, db, cas, seconds):
+    now = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: now() + seconds * 10**9)
+    with db.batch() as batch:
+        total = batch.add(cas, "k")
+    assert (total.result(), cas.add("k"), cas.add("k")) == (1, 2, 3)
+
+
 def test_row_delete_is_not_repeated(proxy, table):
     proxy.faults.append(lose_reply(then=lambda: table.row("k").put("f", "c", "new")))
     with pytest.raises(quorate.Indeterminate):

@@ -153,8 +153,8 @@ impl Application {
             (Model::Record, Action::Patch(changes) | Action::Write(changes)) => {
                 let mut update = record_update(changes);
                 update.replace = matches!(action, Action::Write(_));
-                let attempt = if self.options.retry_calls { Attempt::Repeat } else { Attempt::First };
-                update.write(&self.store, (address, write_id), attempt, quorum, None, TIMEOUT).await?;
+                let supplied = self.options.retry_calls.then_some(Attempt::Repeat);
+                update.write(&self.store, (address, write_id), supplied, quorum, None, TIMEOUT).await?;
             }
             (Model::Record, Action::Delete) => {
                 let empty = (Bytes::new(), Expiry::NEVER);
