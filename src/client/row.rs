@@ -1,10 +1,10 @@
 //! Rows: the cells of one key, grouped into columns and families.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::QuorumOptions;
-use quorate_model::row::{Cell, CellSelection, ColumnFamily, RowBuilder, RowStore, Timestamp};
+use quorate_model::row::{Cell, CellSelection, CellWrite, ColumnFamily, RowBuilder, RowStore, Timestamp};
 use quorate_protocol::types::{Address, AddressError, Strictness};
 use quorate_protocol::wire::Cursor;
 
@@ -129,8 +129,8 @@ impl CellPut<'_> {
     /// versions.
     pub async fn send(self) -> Result<WriteResult, ClientError> {
         let Self { row, family, column, value, time, options, timeout } = self;
-        let (write_id, now) = (row.client.next_write_id(), SystemTime::now().into());
-        let written = row.store(options, timeout)?.put((&family, column), (time, now), value, write_id).await;
+        let cell = CellWrite { family: &family, column, time, value };
+        let written = row.store(options, timeout)?.put(cell, &mut row.client.next_write_id()).await;
         written.map(WriteResult::from_reply)
     }
 }

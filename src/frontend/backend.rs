@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::task::Waker;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -48,9 +48,6 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns the wall-clock time. If the local clock is known to be wrong, it is corrected by the members' clocks.
     fn now(&self) -> WallTime;
-
-    /// Like [`Self::now`], but with the full resolution of the clock.
-    fn precise_now(&self) -> SystemTime;
 
     /// Returns whether the other members' clocks are known to agree with the local one.
     fn is_clock_confirmed(&self) -> bool;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -358,10 +358,6 @@ impl Backend for FakeBackend {
 
     fn now(&self) -> WallTime {
         self.state.lock().unwrap().time.unwrap_or_else(wall_clock)
-    }
-
-    fn precise_now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_millis(self.now().as_millis())
     }
 
     fn is_clock_confirmed(&self) -> bool {

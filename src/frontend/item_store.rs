@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
 use quorate_pki::Role;
-use quorate_protocol::types::{Address, Instant, WallTime, WriteId};
+use quorate_protocol::types::{Address, Instant, WallTime};
 use quorate_protocol::wire::{
     Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
     UpdateRequest,
@@ -43,7 +43,6 @@ pub struct NodeItemStore {
     /// The deadline of all requests together.
     deadline: Option<Instant>,
     accounting: Option<Arc<dyn StoreAccounting>>,
-    supplied_id: Option<WriteId>,
 }
 
 impl NodeItemStore {
@@ -53,7 +52,7 @@ impl NodeItemStore {
 
     /// Creates a store whose requests count against the quota of `client`, and may each take `timeout`.
     pub const fn new(shards: Arc<ShardClient>, client: ClientIdentity, timeout: Duration) -> Self {
-        Self { shards, client, timeout, deadline: None, accounting: None, supplied_id: None }
+        Self { shards, client, timeout, deadline: None, accounting: None }
     }
 
     /// Creates a store for the node's own background tasks.
@@ -72,12 +71,6 @@ impl NodeItemStore {
     #[must_use]
     pub fn with_accounting(self, accounting: Arc<dyn StoreAccounting>) -> Self {
         Self { accounting: Some(accounting), ..self }
-    }
-
-    /// Sets the write ID that the client supplied. A put with this ID may be a retry, so it is sent as a repeat.
-    #[must_use]
-    pub fn with_supplied_id(self, supplied_id: Option<WriteId>) -> Self {
-        Self { supplied_id, ..self }
     }
 
     fn next_timeout(&self) -> Duration {
@@ -101,8 +94,7 @@ impl ItemStore for NodeItemStore {
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutReply, Failure> {
-        let attempt = if self.supplied_id == Some(request.write_id) { Attempt::Repeat } else { Attempt::First };
-        self.shards.put(&self.client, request, attempt, self.next_timeout()).await
+        self.put_attempt(request, Attempt::First).await
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {

@@ -256,13 +256,7 @@ impl OperationSpec {
                     data_errors(&[], &[]),
                 )
             },
-            (Route::Cell, "PUT") => Self {
-                summary: "Write a cell",
-                query: Some(&parameter_names::CELL_WRITE),
-                headers: parameter_names::MODEL_HEADERS,
-                body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
-                ..Self::write(schemas)
-            },
+            (Route::Cell, "PUT") => Self::cell_write(schemas),
             (Route::Row | Route::Cell, _) => Self {
                 summary: "Read cells, ordered by family and column, newest version first",
                 query: Some(match route {
@@ -370,6 +364,17 @@ impl OperationSpec {
         write.successes.iter_mut().for_each(|success| success.headers = &[CONTEXT, WRITE_ID, ETAG]);
         write.errors.extend([ErrorCode::ConditionFailed, ErrorCode::WriteIdOutOfRange]);
         write
+    }
+
+    fn cell_write(schemas: &mut Schemas) -> Self {
+        Self {
+            summary: "Write a cell",
+            query: Some(&parameter_names::CELL_WRITE),
+            headers: parameter_names::MODEL_HEADERS,
+            body: Some(json!({OCTET_STREAM: {"schema": {"type": "string", "format": "binary"}}})),
+            errors: data_errors(&[], &[ErrorCode::BodyTimedOut, ErrorCode::WriteIdOutOfRange]),
+            ..Self::write(schemas)
+        }
     }
 
     fn add_or_resolve(schemas: &mut Schemas) -> Self {

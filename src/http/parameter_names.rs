@@ -283,8 +283,8 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
         },
         ParamSpec {
             name: "time",
-            description: "Timestamp of the cell, if the column keeps more than one version. Defaults to the current \
-                time. Set it to make retries idempotent; otherwise each retry creates another cell.",
+            description: "Timestamp of the cell, if the column keeps more than one version. Defaults to the time in \
+                the write ID, or else to the current time.",
             value_type: ParamType::Time,
         },
         TTL,

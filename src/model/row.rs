@@ -14,16 +14,20 @@
 //! The writer specifies how many versions a family keeps, and the reader how many to return. A family can therefore
 //! change from one version to several without losing its old cells.
 //!
-//! In a family with several versions, a new cell is newer than every cell that its writer could read in the column,
-//! regardless of clocks, unless the writer supplies a timestamp. The write then deletes the excess versions.
+//! In a family with several versions, a cell without a supplied timestamp has the time in its write ID. All attempts
+//! of a write therefore go to the same item, which recognizes them. If a first attempt finds a cell that is not older,
+//! it writes nothing, and its sender starts again with a later ID. A write that adds a cell then deletes the excess
+//! versions.
 //!
 //! # Limitations
 //!
 //! - Writes are atomic per cell, not per row. Use a record to change several values atomically.
 //! - Concurrent writes to a column can leave an extra version until the next write. Readers do not see it unless they
 //!   request more versions than the family keeps.
-//! - Concurrent writes that choose the same microsecond are one cell. If their clocks are behind the newest cell, that
-//!   happens to one pair in a thousand.
+//! - Concurrent writes that choose the same microsecond are one cell. That happens to one pair in a thousand of those
+//!   that choose the same millisecond.
+//! - A repeat keeps the time of its ID, so it can be older than an earlier cell from a faster clock.
+//! - If the ID has no time, each attempt chooses one. A retry is then recognized only if it can read its cell.
 //! - Items under the same key that are not cells are skipped.
 
 use core::cmp::Reverse;
@@ -32,7 +36,7 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
-use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::types::limits::{HLC_AHEAD_MAX, SORT_KEY_BYTES_MAX};
 use quorate_protocol::types::{WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode, RANGE_ITEMS_MAX};
 use serde_json::{Value, json};
@@ -49,9 +53,9 @@ pub const VERSIONS_MAX: u16 = RANGE_ITEMS_MAX;
 /// always fits.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// The most by which a new cell is placed after a newest cell that is ahead of the clock. A write takes about this
-/// long, so a busy column does not run away from the clock.
-const TIME_STEP_MICROS_MAX: u128 = 1_000;
+/// The age up to which the time in a write ID counts. Retries are recognized this long by default, and a longer span
+/// would mistake more random IDs for time-ordered ones.
+const WRITE_ID_AGE_MAX: Duration = Duration::from_hours(1);
 
 /// An invalid argument to a row or cell operation. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -167,6 +171,19 @@ impl Timestamp {
     pub const fn as_micros(self) -> u64 {
         self.0
     }
+
+    /// Returns the time in `write_id` if it is close to `now`. The last bits of the ID supply the microseconds.
+    fn of_write(write_id: WriteId, now: WallTime) -> Option<Self> {
+        let time = write_id.time();
+        let limit = if time > now { HLC_AHEAD_MAX } else { WRITE_ID_AGE_MAX };
+        (Duration::from_millis(time.as_millis().abs_diff(now.as_millis())) <= limit)
+            .then(|| Self::spread(time.as_millis() * 1_000, write_id))
+    }
+
+    /// Returns a time in the millisecond that starts at `micros`. Concurrent writers rarely get the same one.
+    const fn spread(micros: u64, write_id: WriteId) -> Self {
+        Self(micros.saturating_add(write_id.caller() % 1_000))
+    }
 }
 
 /// Converts a system time. Times before 1970 become the oldest possible timestamp.
@@ -239,23 +256,25 @@ impl ColumnFamily {
     /// Returns the sort key for a new cell in `column`.
     ///
     /// A column family that keeps one version has a fixed sort key per column and rejects `time`. In other families,
-    /// the sort key contains `time`. The default for `time` is `now`, raised if necessary to be later than all
-    /// `existing` cells of the column. Concurrent writers find the same cells, so the step depends on `write_id`.
+    /// the sort key contains `time`, which defaults to the time in `write_id`. If that has none, the default is `now`,
+    /// raised if necessary to be later than all `existing` cells of the column.
     pub fn sort_key(
         &self,
         column: Bytes,
         time: Option<Timestamp>,
         existing: &[Cell],
-        now: Timestamp,
+        now: WallTime,
         write_id: WriteId,
     ) -> Result<Bytes, CellError> {
         let prefix = CellSelection::Column(self.column(column)).prefix()?;
         if self.versions == 1 {
             return if time.is_some() { Err(CellError::TimestampNotAllowed) } else { Ok(prefix) };
         }
-        let step = u64::try_from(1 + write_id.as_u128() % TIME_STEP_MICROS_MAX).expect("the step is small");
-        let newest = existing.iter().map(|cell| cell.time).max().filter(|newest| *newest >= now);
-        let Timestamp(micros) = time.unwrap_or(newest.map_or(now, |newest| Timestamp(newest.0.saturating_add(step))));
+        let Timestamp(micros) = time.or(Timestamp::of_write(write_id, now)).unwrap_or_else(|| {
+            let after_newest = existing.iter().map(|cell| cell.time.0.saturating_add(1)).max();
+            let start = after_newest.unwrap_or(0).max(now.as_millis().saturating_mul(1_000));
+            Timestamp::spread(start, write_id)
+        });
         let sort_key = [prefix.as_ref(), &(!micros).to_be_bytes()].concat();
         if sort_key.len() > SORT_KEY_BYTES_MAX {
             Err(CellError::KeyTooLong(sort_key.len()))
@@ -442,7 +461,7 @@ fn is_valid_family(name: &str) -> bool {
 }
 
 mod table;
-pub use table::RowStore;
+pub use table::{CellWrite, NewerCell, RowStore};
 
 #[cfg(test)]
 mod tests;

@@ -19,8 +19,10 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
-use quorate_model::item_store::{Attempt, QuorumOptions};
-use quorate_model::row::{Cell, CellSelection, Column, ColumnFamily, RowBuilder, RowStore, Timestamp};
+use quorate_model::item_store::QuorumOptions;
+use quorate_model::row::{
+    Cell, CellSelection, CellWrite, Column, ColumnFamily, NewerCell, RowBuilder, RowStore, Timestamp,
+};
 use quorate_protocol::types::{Address, Strictness, WriteId};
 use quorate_protocol::wire::{Cursor, FailureCode, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
@@ -105,11 +107,16 @@ async fn read(state: &AppState, parts: &Parts, query: &parameter_names::QuerySpe
 }
 
 async fn write(state: &AppState, parts: &Parts, body: Body) -> Result<Response, ApiError> {
-    let write_id = write_id_or_new(state, &parts.headers)?;
-    write_with_id(state, parts, body, write_id).await.map_err(|error| error.with_write_id(write_id))
+    let mut write_id = write_id_or_new(state, &parts.headers)?;
+    write_with_id(state, parts, body, &mut write_id).await.map_err(|error| error.with_write_id(write_id))
 }
 
-async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: WriteId) -> Result<Response, ApiError> {
+async fn write_with_id(
+    state: &AppState,
+    parts: &Parts,
+    body: Body,
+    write_id: &mut WriteId,
+) -> Result<Response, ApiError> {
     let (client, params) =
         (client_identity(parts)?, RowParams::parse(parts, &parameter_names::CELL_WRITE, state.request_timeout)?);
     let CellSelection::Column(Column { family, name }) = &params.selection else {
@@ -122,12 +129,17 @@ async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: Wr
     let family = ColumnFamily::new(family, versions)?;
     let family = if let Some(ttl) = params.ttl { family.with_ttl(ttl) } else { family };
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
-    let times = (params.time, state.backend.precise_now().into());
-    let repeated = supplied_id(&parts.headers)?.filter(|(_, attempt)| *attempt == Attempt::Repeat);
-    let reply = params
-        .cells(state.store(client, params.timeout).with_supplied_id(repeated.map(|(write_id, _)| write_id)))
-        .put((&family, name.clone()), times, buffered.value.clone(), write_id)
-        .await?;
+    let cell = CellWrite { family: &family, column: name.clone(), time: params.time, value: buffered.value.clone() };
+    let row = params.cells(state.store(client, params.timeout));
+    let reply = match supplied_id(&parts.headers)? {
+        None => row.put(cell, write_id).await?,
+        Some((write_id, attempt)) => {
+            row.put_attempt(cell, write_id, attempt).await?.map_err(|NewerCell { time, next_write_id }| {
+                let reason = format!("the time in the write ID must exceed that of the newest cell, {time}");
+                ApiError::write_id_out_of_range(&reason, next_write_id)
+            })?
+        }
+    };
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
 }
 

@@ -36,5 +36,6 @@ fn cell_without_a_timestamp_gets_the_corrected_time() {
     let (server, corrected) = open();
     let cell = "/v1/cell/t/k/family/column?versions=2";
     server.send(&put(cell, "x")).assert_status(200);
-    assert_eq!(server.send(&get(cell)).json()["cells"][0]["time_micros"], corrected.as_millis() * 1_000);
+    let micros = server.send(&get(cell)).json()["cells"][0]["time_micros"].as_u64().unwrap();
+    assert_eq!(micros / 1_000, corrected.as_millis());
 }

@@ -2,6 +2,7 @@
 
 mod auth;
 mod batches;
+mod cells;
 mod client;
 mod clock;
 mod console;

@@ -1,18 +1,20 @@
 //! Reads, writes and deletes the cells of a row through an item store.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_protocol::types::{Address, Expiry, ExpiryError, WriteId};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, WallTime, WriteId};
 use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
 
 use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp};
-use crate::item_store::{ItemStore, ItemsPage, QuorumOptions, read_page};
+use crate::item_store::{Attempt, ItemsPage, QuorumOptions, TimedItemStore, read_page};
 
 /// The number of cells that are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 32;
 
 /// A handle for reading and writing one Bigtable-style row, whose cells are stored as separate items in an
-/// [`ItemStore`].
+/// [`ItemStore`](crate::item_store::ItemStore).
 #[derive(Debug, Clone)]
 pub struct RowStore<I> {
     /// The item store that holds the cells.
@@ -23,6 +25,28 @@ pub struct RowStore<I> {
     pub quorum: QuorumOptions,
 }
 
+/// A cell to write.
+#[derive(Debug, Clone)]
+pub struct CellWrite<'a> {
+    /// The family, which determines the number of versions to keep and the TTL.
+    pub family: &'a ColumnFamily,
+    /// The name of the column.
+    pub column: Bytes,
+    /// The timestamp. By default, it is the time in the write ID.
+    pub time: Option<Timestamp>,
+    /// The value.
+    pub value: Bytes,
+}
+
+/// The refusal of a first attempt whose cell would not be the newest of its column. Nothing was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NewerCell {
+    /// The time that the new cell must exceed.
+    pub time: Timestamp,
+    /// An ID with a later time.
+    pub next_write_id: WriteId,
+}
+
 /// An item's sort key and its versions.
 type KeyedReply = (Bytes, GetReply);
 
@@ -30,9 +54,14 @@ fn parse_cell((sort, reply): &KeyedReply) -> Option<Cell> {
     Cell::read(sort, &reply.versions)
 }
 
+/// Returns the sort key of the cell that an earlier attempt has written. Its ID may have had no time then.
+fn earlier_attempt(existing: &[KeyedReply], write_id: WriteId) -> Option<&Bytes> {
+    existing.iter().find(|(_, item)| item.versions.iter().any(|it| it.write_id == write_id)).map(|(sort, _)| sort)
+}
+
 impl<I> RowStore<I>
 where
-    I: ItemStore<Error: From<CellError> + From<CursorError> + From<ExpiryError>>,
+    I: TimedItemStore<Error: From<CellError> + From<CursorError> + From<ExpiryError>>,
 {
     /// Reads the selected cells until `page` is full. Returns them with the cursor of the next page, if any.
     pub async fn read(
@@ -56,30 +85,76 @@ where
         }
     }
 
-    /// Writes a cell with the timestamp `time`, which defaults to `now`. If the family keeps several versions, reads
-    /// the column first and deletes its excess versions afterward.
-    pub async fn put(
+    /// Writes a cell under an ID that the caller has just generated, and replaces that ID if the cell would not be the
+    /// newest. If the family keeps several versions, reads the column first and deletes its excess versions afterward.
+    pub async fn put(&self, cell: CellWrite<'_>, write_id: &mut WriteId) -> Result<PutReply, I::Error> {
+        let existing = self.read_column(&cell).await?;
+        if let Some(newer) = self.find_newer(&cell, &existing, *write_id) {
+            *write_id = newer.next_write_id;
+            // Each such write moves the column on by a millisecond, so faster ones would run away from the clock.
+            if write_id.time() > self.items.now() {
+                self.items.sleep(Duration::from_millis(1)).await;
+            }
+        }
+        self.write(cell, existing, *write_id, Attempt::First).await
+    }
+
+    /// Like [`Self::put`], for an ID that a client has supplied. Only that client can replace it, because it may have
+    /// sent other attempts.
+    pub async fn put_attempt(
         &self,
-        (family, column): (&ColumnFamily, Bytes),
-        (time, now): (Option<Timestamp>, Timestamp),
-        value: Bytes,
+        cell: CellWrite<'_>,
         write_id: WriteId,
-    ) -> Result<PutReply, I::Error> {
+        attempt: Attempt,
+    ) -> Result<Result<PutReply, NewerCell>, I::Error> {
+        let existing = self.read_column(&cell).await?;
+        if attempt == Attempt::First
+            && let Some(newer) = self.find_newer(&cell, &existing, write_id)
+        {
+            return Ok(Err(newer));
+        }
+        self.write(cell, existing, write_id, attempt).await.map(Ok)
+    }
+
+    /// Lists the cells of the column without their values, unless the family keeps only one version.
+    async fn read_column(&self, cell: &CellWrite<'_>) -> Result<Vec<KeyedReply>, I::Error> {
         let mut existing = Vec::new();
-        if family.versions() > 1 {
-            let mut next = Some(self.key_range(&CellSelection::Column(family.column(column.clone())))?);
+        if cell.family.versions() > 1 {
+            let mut next = Some(self.key_range(&CellSelection::Column(cell.family.column(cell.column.clone())))?);
             while let Some(range) = next.take() {
                 let (found, rest) = self.read_key_page(range).await?;
                 existing.extend(found);
                 next = rest;
             }
         }
+        Ok(existing)
+    }
+
+    /// Returns the newest cell, if the time in `write_id` would place `cell` at or before it.
+    fn find_newer(&self, cell: &CellWrite<'_>, existing: &[KeyedReply], write_id: WriteId) -> Option<NewerCell> {
+        let now = self.items.now();
+        let own = Timestamp::of_write(write_id, now).filter(|_| cell.time.is_none())?;
+        let time = existing.iter().filter_map(parse_cell).map(|cell| cell.time).max()?;
+        (time >= own && earlier_attempt(existing, write_id).is_none()).then(|| NewerCell {
+            time,
+            next_write_id: WriteId::generate(
+                now.max(WallTime::from_millis(time.as_micros() / 1_000 + 1)),
+                self.items.new_write_id().caller(),
+            ),
+        })
+    }
+
+    async fn write(
+        &self,
+        CellWrite { family, column, time, value }: CellWrite<'_>,
+        mut existing: Vec<KeyedReply>,
+        write_id: WriteId,
+        attempt: Attempt,
+    ) -> Result<PutReply, I::Error> {
         let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
-        // A retry must write the item of its first attempt, because another timestamp would add another cell.
-        let retried = existing.iter().find(|(_, item)| item.versions.iter().any(|it| it.write_id == write_id));
-        let sort_key = match retried {
-            Some((sort_key, _)) => sort_key.clone(),
-            None => family.sort_key(column, time, &cells, now, write_id)?,
+        let sort_key = match earlier_attempt(&existing, write_id) {
+            Some(sort_key) => sort_key.clone(),
+            None => family.sort_key(column, time, &cells, self.items.now(), write_id)?,
         };
         let expires_at = match family.ttl() {
             Some(ttl) => Expiry::relative(ttl)?,
@@ -89,10 +164,13 @@ where
             family.excess_cells(&cells, &sort_key).into_iter().map(|cell| cell.sort.clone()).collect();
         let request =
             self.quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
-        let written = self.items.put(request).await?;
-        existing.retain(|(sort, _)| excess.contains(sort));
-        // The cell is already written, so ignore a failure. The next write deletes any leftover versions.
-        drop(self.delete_all(existing).await);
+        let written = self.items.put_attempt(request, attempt).await?;
+        // A late attempt whose cell was deleted adds nothing, so it must not make room.
+        if written.versions > 0 {
+            existing.retain(|(sort, _)| excess.contains(sort));
+            // The cell is already written, so ignore a failure. The next write deletes any leftover versions.
+            drop(self.delete_all(existing).await);
+        }
         Ok(written)
     }
 

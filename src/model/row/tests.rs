@@ -9,7 +9,8 @@ use quorate_protocol::version::Dot;
 use super::*;
 use crate::WriteStamp;
 
-const WRITE_ID: WriteId = WriteId::new(0);
+/// An ID without a time, which selects the first microsecond of a millisecond.
+const WRITE_ID: WriteId = WriteId::new(u128::MAX << 64);
 
 fn any_column() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop_oneof![Just(0), Just(1), Just(254), Just(255), any::<u8>()], 0..4)
@@ -33,7 +34,7 @@ impl FakeRow {
     fn put(&mut self, family: &ColumnFamily, name: &[u8], time: Option<Timestamp>, now: u64, value: Bytes) {
         let existing = self.column(family, name);
         let sort_key =
-            family.sort_key(name.to_vec().into(), time, &existing, Timestamp(now * 1_000), WRITE_ID).unwrap();
+            family.sort_key(name.to_vec().into(), time, &existing, WallTime::from_millis(now), WRITE_ID).unwrap();
         for cell in family.excess_cells(&existing, &sort_key) {
             self.0.remove(&cell.sort);
         }
@@ -108,7 +109,8 @@ fn concurrent_writers_behind_the_newest_cell_rarely_share_a_timestamp() {
     let mut row = FakeRow::default();
     row.put(&family, b"c", None, 10, "newest".into());
     let existing = row.column(&family, b"c");
-    let sort_key = |id| family.sort_key("c".into(), None, &existing, Timestamp(0), WriteId::new(id)).unwrap();
+    let write_id = |caller| WriteId::of_caller(caller, WRITE_ID.sequence());
+    let sort_key = |id| family.sort_key("c".into(), None, &existing, WallTime::default(), write_id(id)).unwrap();
     assert!((0..1_000).all(|id| sort_key(id) < existing[0].sort));
     assert_eq!((1..=1_000).filter(|id| sort_key(*id) == sort_key(0)).count(), 1);
 }
@@ -117,7 +119,7 @@ fn concurrent_writers_behind_the_newest_cell_rarely_share_a_timestamp() {
 fn cell_sort_keys_round_trip_and_invalid_input_is_rejected() {
     let family = ColumnFamily::new("f", 2).unwrap();
     let sort_key =
-        family.sort_key(Bytes::from_static(b"a\0b"), Some(Timestamp(7)), &[], Timestamp(0), WRITE_ID).unwrap();
+        family.sort_key(Bytes::from_static(b"a\0b"), Some(Timestamp(7)), &[], WallTime::default(), WRITE_ID).unwrap();
     let column = Column { family: "f".into(), name: Bytes::from_static(b"a\0b") };
     assert_eq!(parse_sort_key(&sort_key), Some((column, Some(Timestamp(7)))));
     for invalid in [&b""[..], b"f", b"f\0", b"f\0a", b"f\0a\0\x01", b"F\0a\0\0", b"f\0a\0\0short", b"\0a\0\0", b"vbob"]
@@ -126,13 +128,16 @@ fn cell_sort_keys_round_trip_and_invalid_input_is_rejected() {
     }
     let single = ColumnFamily::new("f", 1).unwrap();
     let long = Bytes::from(vec![b'x'; SORT_KEY_BYTES_MAX - 4]);
-    assert_eq!(single.sort_key(long.clone(), None, &[], Timestamp(0), WRITE_ID).unwrap().len(), SORT_KEY_BYTES_MAX);
     assert_eq!(
-        family.sort_key(long, None, &[], Timestamp(0), WRITE_ID),
+        single.sort_key(long.clone(), None, &[], WallTime::default(), WRITE_ID).unwrap().len(),
+        SORT_KEY_BYTES_MAX
+    );
+    assert_eq!(
+        family.sort_key(long, None, &[], WallTime::default(), WRITE_ID),
         Err(CellError::KeyTooLong(SORT_KEY_BYTES_MAX + 8))
     );
     assert_eq!(
-        single.sort_key("a".into(), Some(Timestamp(7)), &[], Timestamp(0), WRITE_ID),
+        single.sort_key("a".into(), Some(Timestamp(7)), &[], WallTime::default(), WRITE_ID),
         Err(CellError::TimestampNotAllowed)
     );
     assert_eq!(ColumnFamily::new("f", 0), Err(CellError::InvalidVersions(0)));
@@ -163,7 +168,8 @@ fn last_write_is_newest_even_if_clocks_go_backward() {
 
 #[test]
 fn cell_with_equal_timestamps_is_the_same_after_a_restore() {
-    let sort = ColumnFamily::new("f", 1).unwrap().sort_key("c".into(), None, &[], Timestamp(0), WRITE_ID).unwrap();
+    let sort =
+        ColumnFamily::new("f", 1).unwrap().sort_key("c".into(), None, &[], WallTime::default(), WRITE_ID).unwrap();
     let (one, other) = (Bytes::from("one"), Bytes::from("other"));
     for siblings in [[(&one, None), (&other, None)], [(&one, None), (&one, Some(WallTime::from_millis(9)))]] {
         let read = |actors: [u64; 2]| {

@@ -85,6 +85,24 @@ def test_cas_writes_need_no_correct_clock(monkeypatch, db, cas, seconds):
     assert (total.result(), cas.add("k"), cas.add("k")) == (1, 2, 3)
 
 
+def test_retry_of_a_deleted_cell_neither_adds_it_again_nor_trims_the_column(monkeypatch, proxy, table):
+    row, now = table.row("k"), time.time_ns
+
+    def replace_column():
+        row.delete()
+        for value in "1", "2":
+            row.put("f", "c", value, versions=2, time_micros=int(value))
+
+    proxy.faults.append(lose_reply(then=replace_column))
+    proxy.db.table(table.name, strict=True).row("k").put("f", "c", "retried", versions=2)
+    assert [cell.value for cell in row.get("f", "c", versions=9)] == [b"2", b"1"]
+
+    row.put("f", "c", "right clock", versions=2)
+    monkeypatch.setattr(time, "time_ns", lambda: now() - 60 * 10**9)
+    row.put("f", "c", "slow clock", versions=2)
+    assert [cell.value for cell in row.get("f", "c", versions=9)] == [b"slow clock", b"right clock"]
+
+
 def test_row_delete_is_not_repeated(proxy, table):
     proxy.faults.append(lose_reply(then=lambda: table.row("k").put("f", "c", "new")))
     with pytest.raises(quorate.Indeterminate):

@@ -1,7 +1,7 @@
 //! The node's implementation of [`Backend`], and the item store of its own background tasks.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -52,17 +52,6 @@ impl Backend for NodeShared {
 
     fn now(&self) -> WallTime {
         self.peer_clocks.corrected_wall_time(self.clock.now())
-    }
-
-    fn precise_now(&self) -> SystemTime {
-        let now = self.clock.now();
-        let corrected = self.peer_clocks.corrected_wall_time(now);
-        if corrected == now.wall_time {
-            return SystemTime::now();
-        }
-        // The corrected time advances with the monotonic clock, so the fraction of a millisecond must come from there.
-        let fraction = Duration::from_nanos(now.instant.as_nanos() % 1_000_000);
-        SystemTime::UNIX_EPOCH + Duration::from_millis(corrected.as_millis()) + fraction
     }
 
     fn is_clock_confirmed(&self) -> bool {

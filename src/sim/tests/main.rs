@@ -416,7 +416,6 @@ fn known_defects_of_records_and_rows_are_detected() {
     let retries = Overrides { retry_calls: true, nodes: Some(3), faults, ..models };
     let defects = [
         (retries, 218, Checker::Records, "after Delete"),
-        (retries, 173, Checker::Rows, "twice"),
         (Overrides { no_excuses: true, ..models }, 214, Checker::Rows, "lacks"),
     ];
     for (overrides, pinned, checker, symptom) in defects {

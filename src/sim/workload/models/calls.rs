@@ -12,7 +12,7 @@ use quorate_history::models::{Action, Call, Changes};
 use quorate_model::item_store::{Attempt, ItemStore as _, QuorumOptions};
 use quorate_model::records::{AttributeValue, Attributes, RecordUpdate};
 use quorate_model::registers::{Edit, Lock, LockError, WriteError, update};
-use quorate_model::row::{Cell, CellSelection, ColumnFamily, RowBuilder, RowStore, Timestamp};
+use quorate_model::row::{Cell, CellSelection, CellWrite, ColumnFamily, RowBuilder, RowStore};
 use quorate_model::set::{self, SetWrite};
 use quorate_protocol::types::{Expiry, Strictness, WriteId};
 use quorate_protocol::wire::{FailureCode, WriteMode};
@@ -108,7 +108,7 @@ impl Application {
         }
         let action = self.choose_write();
         let call = self.begin(action.clone(), self.now());
-        let write_id = self.store.new_write_id();
+        let mut write_id = self.store.new_write_id();
         self.key.write_ids.borrow_mut().insert(write_id, call);
         // A delete of cells has no write ID of its own, so a second try would be another call.
         let has_id = match &action {
@@ -118,11 +118,21 @@ impl Application {
         };
         let tries = if self.options.retry_calls && has_id { TRIES_MAX } else { 1 };
         self.store.state().supplied_id = (tries > 1).then_some(write_id);
-        for _ in 0..tries {
-            if self.try_write(&action, write_id).await.is_ok() {
-                self.end(call);
-                return Ok(());
+        let mut attempt = Attempt::First;
+        let mut failures = 0;
+        while failures < tries {
+            match self.try_write(&action, write_id, attempt).await {
+                Ok(None) => {
+                    self.end(call);
+                    return Ok(());
+                }
+                Ok(Some(next_write_id)) => {
+                    write_id = next_write_id;
+                    self.key.write_ids.borrow_mut().insert(write_id, call);
+                }
+                Err(_) => failures += 1,
             }
+            attempt = Attempt::Repeat;
         }
         Err(RequestFailed(FailureCode::OutcomeUnknown))
     }
@@ -146,7 +156,13 @@ impl Application {
         }
     }
 
-    async fn try_write(&self, action: &Action, write_id: WriteId) -> Result<(), RequestFailed> {
+    /// Makes one attempt. Returns another write ID if the write has to start again.
+    async fn try_write(
+        &self,
+        action: &Action,
+        write_id: WriteId,
+        attempt: Attempt,
+    ) -> Result<Option<WriteId>, RequestFailed> {
         let address = self.key.address.clone();
         let quorum = self.quorum();
         match (self.key.model, action) {
@@ -170,18 +186,18 @@ impl Application {
             }
             (Model::Row, Action::Write(changes)) => {
                 for (field, value) in changes {
-                    self.write_cell(1, *field, *value, write_id).await?;
+                    self.write_cell(1, *field, *value, write_id, attempt).await?;
                 }
             }
             (Model::Column, Action::Append(value)) => {
-                self.write_cell(COLUMN_VERSIONS, 0, Some(*value), write_id).await?;
+                return self.write_cell(COLUMN_VERSIONS, 0, Some(*value), write_id, attempt).await;
             }
             (Model::Row | Model::Column, Action::Delete) => {
                 self.row().delete(&CellSelection::Row).await?;
             }
             other => unreachable!("no application chooses {other:?}"),
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Writes a cell, or deletes the column if there is no value.
@@ -191,14 +207,15 @@ impl Application {
         column: usize,
         value: Option<usize>,
         write_id: WriteId,
-    ) -> Result<(), RequestFailed> {
+        attempt: Attempt,
+    ) -> Result<Option<WriteId>, RequestFailed> {
         let family = ColumnFamily::new("family", versions)?;
         let column = Bytes::from(column.to_string());
         let Some(value) = value else {
-            return self.row().delete(&CellSelection::Column(family.column(column))).await.map(drop);
+            return self.row().delete(&CellSelection::Column(family.column(column))).await.map(|_| None);
         };
-        let now = Timestamp::from_micros(self.store.now().as_millis() * 1_000 + self.now() % 1_000);
-        self.row().put((&family, column), (None, now), value.to_string().into(), write_id).await.map(drop)
+        let cell = CellWrite { family: &family, column, time: None, value: value.to_string().into() };
+        Ok(self.row().put_attempt(cell, write_id, attempt).await?.err().map(|newer| newer.next_write_id))
     }
 
     async fn append(&self) -> Result<(), RequestFailed> {
