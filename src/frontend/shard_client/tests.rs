@@ -70,6 +70,20 @@ async fn persistent_limits_each_attempt_and_gives_up_at_the_timeout() {
     assert!(node.submitted() <= 1 + 3);
 }
 
+/// Congested links fail quorums too, but are worth waiting for.
+#[tokio::test]
+async fn persistent_gives_up_early_only_without_a_reachable_majority() {
+    let gives_up = async |is_outage| {
+        let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);
+        node.script(ScriptedReply::Unavailable(FailureCode::QuorumNotMet));
+        if is_outage {
+            node.lose_majority();
+        }
+        tokio::time::timeout(2 * PERSISTENT_OUTAGE_TIMEOUT, put(&store, "t", "x".into())).await.is_ok()
+    };
+    assert_eq!(tokio::join!(gives_up(true), gives_up(false)), (true, false));
+}
+
 #[tokio::test]
 async fn put_that_was_not_admitted_stays_a_first_attempt() {
     let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);

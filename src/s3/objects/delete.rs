@@ -4,8 +4,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::{StreamExt as _, stream};
 use quorate_model::objects::ObjectCondition;
-use s3s::S3Result;
 use s3s::dto::{DeleteObjectsOutput, DeletedObject, Error};
+use s3s::{S3ErrorCode, S3Result};
 
 use super::check_version_id;
 use super::conditions::{etag_condition, write_condition};
@@ -71,6 +71,8 @@ pub(crate) async fn delete_many(request: &S3Request) -> S3Result<Response> {
         match result {
             Ok(()) if is_quiet => {}
             Ok(()) => deleted.push(DeletedObject { key: Some(key), version_id, ..Default::default() }),
+            // The other keys have the same owners, and each would wait for them in turn.
+            Err(error) if *error.code() == S3ErrorCode::ServiceUnavailable => return Err(error),
             Err(error) => errors.push(Error {
                 code: Some(error.code().as_str().to_owned()),
                 message: error.message().map(str::to_owned),

@@ -8,8 +8,9 @@ use futures_util::future::BoxFuture;
 use quorate_frontend::{Backend, HttpCounters, NodeItemStore, PendingReply, RetryPolicy, ShardClient, ShardRequest};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
-use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
+use quorate_protocol::membership::MemberState;
+use quorate_protocol::ring::{KeyHash, Layout, partition_of};
+use quorate_protocol::types::{Address, Instant, NodeId, PartitionId, TableOwner, WallTime};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     Failure, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
@@ -36,6 +37,18 @@ impl Backend for NodeShared {
             let permit = self.admission.for_http_client(request.client).admit_queued(request.body.len()).await?;
             self.enqueue(request, permit)
         })
+    }
+
+    fn lacks_majority(&self, request: &ShardRequest<'_>) -> bool {
+        let Some(view) = Self::view(self) else { return false };
+        let Some(partition) = partition_of_request(request, &view.layout) else { return false };
+        let is_reachable = |node: &NodeId| {
+            *node == self.node
+                || self.reachability.is_fully_connected(*node, self.inboxes.len())
+                    && self.gossip().and_then(|gossip| gossip.member_state(*node)) != Some(MemberState::Unreachable)
+        };
+        let owners = view.layout.owners(partition);
+        owners.len() >= 2 * owners.filter(is_reachable).count()
     }
 
     fn node(&self) -> NodeId {
@@ -114,13 +127,7 @@ impl NodeShared {
         let ShardRequest { kind, ref body, attempt, receipt_key, timeout, .. } = *request;
         let layout = &self.require_view()?.layout;
         // Shards forward misrouted requests and reject malformed ones.
-        let partition = match address_of(kind, body) {
-            Some(address) => {
-                Some(partition_of(KeyHash::of(&address, layout.parameters().hash_seed), layout.partition_bits()))
-            }
-            None if kind == Kind::Scan => ScanRequest::decode(body.clone()).ok().map(|scan| scan.partition),
-            None => None,
-        };
+        let partition = partition_of_request(request, layout);
         let inbox = &self.inboxes[partition.map_or(0, |partition| partition.as_index() % self.inboxes.len())];
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
         let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
@@ -145,4 +152,13 @@ fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
         Kind::Range => RangeRequest::decode(body.clone()).ok().map(|request| request.first),
         _ => None,
     }
+}
+
+/// Returns the partition that a request is for, or `None` if it has none or is malformed.
+fn partition_of_request(request: &ShardRequest<'_>, layout: &Layout) -> Option<PartitionId> {
+    if request.kind == Kind::Scan {
+        return ScanRequest::decode(request.body.clone()).ok().map(|scan| scan.partition);
+    }
+    let address = address_of(request.kind, &request.body)?;
+    Some(partition_of(KeyHash::of(&address, layout.parameters().hash_seed), layout.partition_bits()))
 }

@@ -7,9 +7,14 @@ mod transfers;
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
+use std::time::Instant;
+
+use quorate_frontend::NodeItemStore;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
 use crate::support::command::{CliCommand, CommandOutput, shell_with_timeout};
+use crate::support::process::Signal;
+use crate::support::s3::S3Client;
 use crate::{wait_for, wait_for_slowly};
 
 /// The timeout of a shell command, long enough for a backup on a busy machine.
@@ -101,6 +106,35 @@ fn requests_mean_what_they_mean_at_aws_or_are_refused() {
 #[test]
 fn one_of_several_racing_conditional_writes_wins() {
     S3Cluster::start(ClusterOptions::SMALL).run_script("conditions.py");
+}
+
+#[test]
+fn requests_survive_restarts_and_a_dead_node_but_fail_fast_without_a_majority() {
+    let mut s3 = S3Cluster::start(ClusterOptions::SMALL);
+    let key = serde_json::json!({ "access_key": s3.id, "secret_key": s3.secret });
+    let client = S3Client::new(s3.cluster.s3_address(0), &key);
+    let content = vec![7; 100_000];
+    let write_and_read = || {
+        client.request("PUT", "/media/film", None, &content).expect(200);
+        client.request("GET", "/media/film", None, b"").expect(200);
+    };
+    client.request("PUT", "/media", None, b"").expect(200);
+    for node in [1, 2] {
+        s3.cluster.nodes[node].signal(Signal::TERM);
+        write_and_read();
+        s3.cluster.nodes[node].wait();
+        s3.cluster.start_node(node);
+        s3.cluster.wait_ready(&[node]);
+    }
+    s3.cluster.nodes[1].kill();
+    write_and_read();
+
+    s3.cluster.nodes[2].kill();
+    let started = Instant::now();
+    for method in ["GET", "PUT", "DELETE"] {
+        client.request(method, "/media/film", None, b"").expect(503);
+    }
+    assert!(started.elapsed() < NodeItemStore::DEFAULT_TIMEOUT, "three requests took {:?}", started.elapsed());
 }
 
 #[test]
