@@ -90,6 +90,10 @@ pub enum SimBug {
     SkipRevisionBump,
     /// Violates I21 (lifecycle rules spare later writes): a rule deletes a manifest regardless of its revision.
     ExpireAnyRevision,
+    /// Each attempt of an S3 request has its own caller. Violates I18 (conditional writes are exactly-once).
+    NewCallerOnRetry,
+    /// The repeat of a cell's write has another timestamp than the first attempt. Violates I3 (retries are idempotent).
+    NewCellOnRetry,
     /// An update of a record replaces the current versions instead of those that it has read.
     PatchAsOverwrite,
     /// A removal from a set replaces no version.
@@ -115,7 +119,7 @@ pub enum SimBug {
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 43] = [
+    const HARNESS_BUGS: [Self; 45] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -149,6 +153,8 @@ impl SimBug {
         Self::HideRecoveredPeers,
         Self::SkipRevisionBump,
         Self::ExpireAnyRevision,
+        Self::NewCallerOnRetry,
+        Self::NewCellOnRetry,
         Self::PatchAsOverwrite,
         Self::KeepRemovedValue,
         Self::KeepDeletedCell,

@@ -35,7 +35,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
         // Faults are rare, so that object GC can overtake a stalled writer.
-        SimBug::SkipRevisionBump | SimBug::ExpireAnyRevision => {
+        SimBug::SkipRevisionBump | SimBug::ExpireAnyRevision | SimBug::NewCallerOnRetry => {
             with_faults(options, &[Fault::Partition], options.durability);
             (options.n, options.r, options.w) = (3, 2, 2);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 1_000);
@@ -46,6 +46,12 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::KeepRemovedValue => with_model(options, overrides, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, overrides, Model::Row),
         SimBug::IgnoreExistingCells => with_model(options, overrides, Model::Column),
+        SimBug::NewCellOnRetry => {
+            with_model(options, overrides, Model::Column);
+            options.load.models.retry_calls = true;
+            options.load.attempts_max = 1;
+            options.nemesis.clock_skew_ms_max = 0;
+        }
         SimBug::UpdateAnyRevision => with_model(options, overrides, Model::Update),
         SimBug::LockAnyRevision => with_model(options, overrides, Model::Lock),
         SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),

@@ -7,7 +7,7 @@
 //! The workload checks that every visible object has all of its chunks, and that they come from a single put. Only a
 //! chunk or part list whose every copy was destroyed, with the loss accepted by an administrator, may be missing. It
 //! also checks that at most one conditional write replaces each version of an object, and I21 (lifecycle rules spare
-//! later writes).
+//! later writes). The late attempt of a retried put must not replace a later object.
 //!
 //! # Limitations
 //!
@@ -21,13 +21,15 @@ use std::{fmt, io};
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{TryStreamExt as _, stream};
+use quorate_model::item_store::Attempt;
 use quorate_model::objects::gc_record::GcGracePeriods;
 use quorate_model::objects::{
-    BucketName, Expiration, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels, ObjectName,
-    ObjectStore, PartSelection, first_manifest_address,
+    BucketName, Expiration, Invocation, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels,
+    ObjectName, ObjectStore, PartSelection, first_manifest_address,
 };
-use quorate_protocol::register::{Change, Condition, Revision};
-use quorate_protocol::types::{Address, Instant, WallTime};
+use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{Address, Instant, WallTime, WriteId};
 use quorate_protocol::wire::RangeRequest;
 
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore, item_index};
@@ -73,6 +75,8 @@ const AUDIT_ATTEMPTS_MAX: usize = 5;
 pub(super) struct ObjectFindings {
     /// An object that the task wrote, and that a lifecycle rule then deleted although it did not match.
     wrongly_expired: Option<ObjectName>,
+    /// An object that the task wrote, and that the late attempt of an earlier put then replaced.
+    undone: Option<ObjectName>,
     /// The ETag that the task's conditional write has matched, once that write is acknowledged.
     matched_etag: Option<String>,
     /// Whether the current object read has requested an item of which every copy was destroyed.
@@ -114,6 +118,8 @@ enum ObjectAction {
     PutMultipart,
     /// A put that races with the expiration of the object that it replaces.
     PutDuringExpiration,
+    /// A put between two attempts of another one.
+    PutBeforeLateAttempt,
     Delete,
     Read,
 }
@@ -166,6 +172,11 @@ impl ObjectWorkload {
                 session_state.store.state().findings.wrongly_expired.take().filter(|_| is_within_tolerance(sim))
             {
                 sim.report_violation(Checker::AckedWrites, format!("a lifecycle rule deleted the new object {name}"));
+            }
+            // With a shorter window, the receipt can expire while the task is stalled.
+            let keeps_receipts = is_within_tolerance(sim) && sim.options.receipt_window() >= HLC_AHEAD_MAX;
+            if let Some(name) = session_state.store.state().findings.undone.take().filter(|_| keeps_receipts) {
+                sim.report_violation(Checker::AckedWrites, format!("a late attempt replaced the new object {name}"));
             }
             session_state.task = None;
             session_state.store = self.new_session(sim).store;
@@ -229,6 +240,7 @@ impl ObjectWorkload {
             ObjectAction::PutIfUnchanged,
             ObjectAction::PutMultipart,
             ObjectAction::PutDuringExpiration,
+            ObjectAction::PutBeforeLateAttempt,
             ObjectAction::Delete,
             ObjectAction::Read,
         ]);
@@ -279,6 +291,11 @@ fn adjust_request(sim: &SimCluster, session_kind: SessionKind, request: &mut Ite
             {
                 update.condition = Condition::Present;
             }
+            Some(SimBug::NewCallerOnRetry) if update.receipt_key == ReceiptKey::Caller => {
+                let sequence = update.write_id.sequence();
+                update.write_id = WriteId::of_caller(update.write_id.caller() ^ sequence.to_bits(), sequence);
+                update.checksum = update.expected_checksum();
+            }
             _ => {}
         },
         _ => {}
@@ -319,6 +336,7 @@ async fn run_action(store: SimItemStore, name: u64, action: ObjectAction, conten
         },
         ObjectAction::PutMultipart => put_multipart(&objects, (&bucket, &object), content_id).await,
         ObjectAction::PutDuringExpiration => put_during_expiration(&store, content_id).await,
+        ObjectAction::PutBeforeLateAttempt => put_before_late_attempt(&store, content_id).await,
         ObjectAction::Delete => objects.delete(&bucket, &object, &ObjectCondition::None).await.map(drop),
         ObjectAction::Read => match read(&store, name).await {
             Ok(verdict) => return verdict.map(|()| 0),
@@ -369,6 +387,24 @@ async fn put_during_expiration(store: &SimItemStore, content_id: u64) -> Result<
         store.state().findings.wrongly_expired = Some(name);
     }
     expired.map(drop)
+}
+
+/// Runs the retry of a put, then another put, and only then the first attempt.
+async fn put_before_late_attempt(store: &SimItemStore, content_id: u64) -> Result<(), ObjectError<RequestFailed>> {
+    let bucket = bucket();
+    let name = ObjectName::new(&format!("retried/{content_id}"))?;
+    for (attempt, etag) in [(Some(Attempt::Repeat), "old"), (None, "new"), (Some(Attempt::First), "old")] {
+        let invocation = attempt.map(|attempt| Invocation::new("key", name.as_str().as_bytes(), attempt));
+        let objects = store.objects().with_invocation(invocation);
+        let digest = || Ok(etag.to_owned());
+        objects.put((&bucket, &name), &ObjectCondition::None, ObjectLabels::default(), stream::empty(), digest).await?;
+    }
+    let current = ObjectCondition::ETag("new".to_owned());
+    match store.objects().delete(&bucket, &name, &current).await {
+        Err(ObjectError::ConditionFailed(_)) => store.state().findings.undone = Some(name),
+        result => return result.map(drop),
+    }
+    Ok(())
 }
 
 async fn put_multipart(

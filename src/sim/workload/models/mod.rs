@@ -17,8 +17,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
+use quorate_model::item_store::Attempt;
 use quorate_protocol::register::Condition;
 use quorate_protocol::types::{Address, Instant, Strictness, WallTime};
+use quorate_protocol::version::checksum;
 use quorate_protocol::wire::WriteMode;
 
 use self::calls::Application;
@@ -274,6 +276,13 @@ fn inject_bug(bug: Option<SimBug>, request: &mut ItemRequest) {
         }
         (Some(SimBug::IgnoreExistingCells), ItemRequest::Range(range)) if range.without_values => {
             range.until = [range.first.sort().as_ref(), &[0]].concat().into();
+        }
+        (Some(SimBug::NewCellOnRetry), ItemRequest::Put(put, Attempt::Repeat)) => {
+            let mut sort = put.address.sort().to_vec();
+            *sort.last_mut().expect("a cell has a sort key") ^= 1;
+            let address = Address::new(put.address.table().as_bytes().clone(), put.address.key().clone(), sort.into());
+            put.address = address.expect("the sort key has kept its length");
+            put.checksum = checksum(&put.address, put.write_id, put.mode.is_delete(), &put.value);
         }
         (Some(SimBug::UpdateAnyRevision | SimBug::LockAnyRevision), ItemRequest::Update(update, _)) => {
             update.condition = Condition::None;
