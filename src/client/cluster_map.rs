@@ -84,6 +84,10 @@ impl TriedNodes {
         self.owners.0 == 0 && self.others.is_empty()
     }
 
+    pub(crate) const fn has_non_owner(&self) -> bool {
+        !self.others.is_empty()
+    }
+
     const fn len(&self) -> usize {
         self.owners.0.count_ones() as usize + self.others.len()
     }

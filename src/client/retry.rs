@@ -5,7 +5,7 @@
 //!     success .............................. return the reply
 //!     non-retryable rejection .............. return the error
 //!     stale view ........................... refresh the view and start over
-//!     quorum not met, corrupt reply ........ try the next owner; return the error if all owners fail
+//!     quorum not met, corrupt reply ........ try the next owner, and one other node if most owners are unreachable
 //!     connection lost, overloaded, stopping  try the next node; after the last, back off and start over
 //!     no packets at all .................... also try the next node; the first reply wins (`attempts`)
 //!     a read waits for a slow node ......... also try an owner with a better rank, within the hedge budget
@@ -97,9 +97,9 @@ pub(crate) struct RetryingRequest<'a> {
     last_failure: Option<String>,
     /// An error from a node, returned in preference to the less informative `NoResponse`.
     best_error: Option<ClientError>,
-    /// Whether an owner of the partition has replied with an error. If so, the request is retried only on the other
-    /// owners, and fails once all of them have been tried.
-    owner_replied: bool,
+    /// The number of owners of the partition that have replied with an error. If there is one, the request fails once
+    /// all nodes in its [scope](Self::scope) have been tried.
+    failed_owners: usize,
     /// The shortest retry-after delay that an overloaded node returned in the current round of retries.
     retry_after: Option<Duration>,
 }
@@ -140,7 +140,7 @@ impl<'a> RetryingRequest<'a> {
             rounds: 0,
             last_failure: None,
             best_error: None,
-            owner_replied: false,
+            failed_owners: 0,
             retry_after: None,
         }
     }
@@ -165,7 +165,7 @@ impl<'a> RetryingRequest<'a> {
             }
             if !self.in_flight.any_responsive() {
                 let (map, partition) = (self.shared.map(), self.partition);
-                match map.pick(partition, &self.tried, self.scope()) {
+                match map.pick(partition, &self.tried, self.scope(&map)) {
                     NodeChoice::Ready(candidate) => {
                         self.start_attempt(&map, candidate, &spec).await?;
                         continue;
@@ -287,7 +287,7 @@ impl<'a> RetryingRequest<'a> {
             self.prepare_hedge(map, now);
         }
         let remaining = self.deadline.saturating_duration_since(now);
-        let until = if map.untried(&self.tried, self.scope()) <= 1 { self.deadline } else { now + remaining / 2 };
+        let until = if map.untried(&self.tried, self.scope(map)) <= 1 { self.deadline } else { now + remaining / 2 };
         self.tried.add(&candidate);
         match candidate.connection.start_call(self.request_kind, map.layout_id(), spec.body, until) {
             Ok(pending) => {
@@ -315,10 +315,16 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Returns which nodes the request may be retried on. Once an owner of the partition has replied, only owners
-    /// qualify, because any other node would forward the request to that owner again.
-    const fn scope(&self) -> NodeScope {
-        if self.owner_replied { NodeScope::Owners } else { NodeScope::AnyNode }
+    /// Returns which nodes the request may be retried on.
+    ///
+    /// After an owner's error, another node would only forward the request to the same owners. It is still worth one
+    /// attempt while a majority of the owners has not replied, because it may reach those that this client cannot.
+    fn scope(&self, map: &ClusterMap) -> NodeScope {
+        let is_majority_left = 2 * self.failed_owners < map.replicas();
+        match self.failed_owners == 0 || is_majority_left && !self.tried.has_non_owner() {
+            true => NodeScope::AnyNode,
+            false => NodeScope::Owners,
+        }
     }
 
     /// Records the failure of an attempt. Only for an `Update` does the code tell whether it may have been applied.
@@ -330,7 +336,7 @@ impl<'a> RetryingRequest<'a> {
 
     fn record_bad_reply(&mut self, candidate: &Candidate, failure: RetryableFailure) {
         let node = candidate.node.name.clone();
-        self.owner_replied |= candidate.slot.is_some();
+        self.failed_owners += usize::from(candidate.slot.is_some());
         self.best_error = Some(match failure {
             RetryableFailure::Malformed(source) => ClientError::Malformed { node, source },
             RetryableFailure::Corrupt(dot) => ClientError::Corrupt { node, dot },
@@ -361,7 +367,7 @@ impl<'a> RetryingRequest<'a> {
                 // hours. So do writes to linearizable items, because a later attempt can still learn their outcome.
                 let persists = self.request_kind.kind == Kind::Scan
                     || self.request_kind.kind == Kind::Update && code != FailureCode::DiskFull;
-                self.owner_replied |= is_definitive && candidate.slot.is_some() && !persists;
+                self.failed_owners += usize::from(is_definitive && candidate.slot.is_some() && !persists);
                 if code == FailureCode::Stale && self.refresh_layout().await {
                     // The new layout may have different owners, or the same owners in different slots.
                     self.tried = TriedNodes::default();
@@ -396,7 +402,7 @@ impl<'a> RetryingRequest<'a> {
         changed.as_mut().enable();
         let now = Instant::now();
         // Check again, since a connection may have come up before the notification was registered.
-        let until = match map.pick(partition, &self.tried, self.scope()) {
+        let until = match map.pick(partition, &self.tried, self.scope(map)) {
             NodeChoice::Ready(_) => return Ok(()),
             NodeChoice::Connecting => now + CONNECT_GRACE,
             NodeChoice::Exhausted if self.tried.is_empty() => {
@@ -405,7 +411,7 @@ impl<'a> RetryingRequest<'a> {
                 now + BACKOFF_MAX
             }
             NodeChoice::Exhausted => {
-                if self.owner_replied {
+                if self.failed_owners > 0 {
                     return Err(self.take_error());
                 }
                 self.tried = TriedNodes::default();

@@ -107,6 +107,9 @@ impl Dispatcher {
                     cx.env_mut().reply_failure(source, correlation, &failure);
                 }
             }
+            ShardEvent::CoordinationFailed { source, frame, partition, failure } => {
+                self.requests.queue_failed(cx, source, frame, partition, failure);
+            }
             ShardEvent::OwnershipChanged(partition) => {
                 self.anti_entropy.handle_ownership_change(cx, partition);
                 self.recheck.handle_ownership_change(partition);
@@ -115,8 +118,8 @@ impl Dispatcher {
                 self.restart_requests(cx, partition);
             }
             ShardEvent::PeerConfigUpdated(partition) => self.restart_requests(cx, partition),
-            ShardEvent::RegisterExpired(partition, key) => {
-                self.registers.handle_expired(cx, &mut self.requests.replicator.monitor, partition, key);
+            ShardEvent::RegisterExpired { partition, key, overdue } => {
+                self.registers.handle_expired(cx, &mut self.requests.replicator.monitor, partition, key, overdue);
             }
             ShardEvent::Purged => self.anti_entropy.wake_by(cx.now().instant),
         }
@@ -243,7 +246,7 @@ impl Dispatcher {
         match Correlation::decode(frame.header.correlation) {
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
-            Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, Some(&frame)),
+            Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, Some(&frame)),
             Correlation::Round(id) => {
                 self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), Some(frame));
             }
@@ -257,7 +260,7 @@ impl Dispatcher {
         match Correlation::decode(correlation) {
             Correlation::Operation(id) | Correlation::Forward(id) => self.requests.handle_peer_failure(cx, peer, id),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, None),
-            Correlation::Scan(id) => self.scans.handle_response(cx.env_mut(), peer, id, None),
+            Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, None),
             Correlation::Round(id) => {
                 self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), None);
             }
@@ -326,7 +329,7 @@ impl Dispatcher {
         self.requests.handle_tick(cx);
         self.ranges.handle_tick(cx);
         self.registers.handle_tick(cx, &mut self.requests.replicator.monitor);
-        self.scans.handle_tick(cx.env_mut(), now.instant);
+        self.scans.handle_tick(cx);
         if !cx.env().admitted {
             return;
         }

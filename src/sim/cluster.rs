@@ -56,6 +56,7 @@ pub(crate) enum RunPhase {
     Quiet,
     PowerLoss,
     Check,
+    Probe,
     Done,
 }
 

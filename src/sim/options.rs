@@ -552,7 +552,7 @@ impl SimOptions {
     }
 
     /// Returns whether N > 1 and both R and W are a majority, which is the quorum that object requests use.
-    const fn has_majorities(&self) -> bool {
+    pub(crate) const fn has_majorities(&self) -> bool {
         let majority = self.n / 2 + 1;
         self.n > 1 && self.r == majority && self.w == majority
     }

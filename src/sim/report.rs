@@ -62,6 +62,8 @@ pub struct SimStats {
     pub model_client_crashes: u64,
     /// The number of acknowledged writes in the mode of record updates.
     pub patches: u64,
+    /// The number of requests that were served next to an impaired minority.
+    pub liveness_probes: u64,
     /// The number of successful scans.
     pub scans: u64,
     /// The number of successful range reads.
@@ -156,6 +158,7 @@ impl SimStats {
         self.model_histories_excused += run.model_histories_excused;
         self.model_client_crashes += run.model_client_crashes;
         self.patches += run.patches;
+        self.liveness_probes += run.liveness_probes;
         self.scans += run.scans;
         self.ranges += run.ranges;
         self.failures += run.failures;

@@ -7,6 +7,7 @@
 //!   Quiet      the cluster must stay idle
 //!   PowerLoss  all nodes lose power and restart (only some seeds, with `sync` durability)
 //!   Check      every item is read through several nodes, then the disks are inspected
+//!   Probe      a minority is impaired, and the majority must serve every kind of request (only some seeds)
 //! ```
 
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
@@ -17,6 +18,7 @@ use crate::options::SimOptions;
 use crate::report::SimStats;
 use crate::workload::item_store::ItemResponse;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
+use crate::workload::liveness::{self, LivenessProbes};
 use crate::workload::models::ModelWorkload;
 use crate::workload::objects::ObjectWorkload;
 use crate::workload::registers::RegisterWorkload;
@@ -46,6 +48,7 @@ pub(crate) struct Simulation {
     object_workload: ObjectWorkload,
     register_workload: RegisterWorkload,
     model_workload: ModelWorkload,
+    probes: LivenessProbes,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
     /// The stats at the start of the quiet phase, after the replicas have converged.
@@ -60,6 +63,7 @@ impl Simulation {
             object_workload: ObjectWorkload::new(options.seed),
             register_workload: RegisterWorkload::new(&options),
             model_workload: ModelWorkload::new(options.seed),
+            probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
             heal_deadline: 0,
@@ -156,6 +160,12 @@ impl Simulation {
                 requests::deliver_request(sim, node, operation, attempt, &bytes);
             }
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
+            SimEvent::Response { operation: id @ liveness::FIRST_ID.., attempt, bytes } => {
+                self.probes.handle_response(sim, id, attempt, &bytes);
+            }
+            SimEvent::Timeout { operation: id @ liveness::FIRST_ID.., attempt } => {
+                self.probes.handle_timeout(sim, id, attempt);
+            }
             SimEvent::Response { operation: id @ attempts::FIRST_ID.., attempt, bytes } => {
                 let result = attempts::handle_response(sim, id, attempt, &bytes);
                 self.deliver(result);
@@ -262,11 +272,16 @@ impl Simulation {
                 50 * MS
             }
             RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() && !is_busy => {
-                sim.phase = RunPhase::Done;
+                sim.phase = RunPhase::Probe;
                 disk_state::check_acked_writes(sim);
+                self.probes.start(sim);
+                0
+            }
+            RunPhase::Probe if self.probes.is_done() => {
+                sim.phase = RunPhase::Done;
                 return;
             }
-            RunPhase::Check => 50 * MS,
+            RunPhase::Check | RunPhase::Probe => 50 * MS,
             RunPhase::Done => return,
         };
         sim.events.push(sim.now + after, SimEvent::NextPhase);

@@ -246,6 +246,9 @@ fn rebalance_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             with_rebalancing(options, &[Fault::ChangeLayout, Fault::Crash, Fault::Partition]);
             (options.nemesis.interval_ms, options.load.keys) = (500, 10);
         }
+        InjectedBug::RelayMissedQuorum | InjectedBug::FailWithoutForwarding | InjectedBug::ExpiryNeedsFirstOwner => {
+            with_faults(options, &[Fault::Reset], options.durability);
+        }
         _ => register_scenario(options, shard_bug),
     }
 }

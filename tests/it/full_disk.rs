@@ -96,27 +96,27 @@ fn cluster_on(disks: &[&SmallDisk]) -> TestCluster {
 }
 
 #[test]
-fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
+fn full_disk_forwards_puts_and_serves_reads_and_deletes() {
     let Some(disk) = SmallDisk::mount() else { return };
     let mut cluster = cluster_on(&[&disk]);
     let (full, other) = (cluster.http(0), cluster.http(1));
     full.put(&format!("{}?w=3", item_path("full", "early")), None, b"early").expect(200);
     disk.write_ballast("ballast", BALLAST_MIB * 1024 * 1024);
 
-    // Write until puts are rejected, which happens well before the disk is completely full.
-    full.put(&item_path("full", "0"), None, &value(0)).expect(200);
-    let stored = fill(&cluster, 0);
+    // Write until the node reaches its reserve, which happens well before the disk is completely full.
+    let mut stored = 0;
+    wait_for("the disk of n1 is nearly full", || {
+        full.put(&item_path("full", &stored.to_string()), None, &value(stored)).expect(200);
+        stored += 1;
+        let level = cluster.status(0)["node"]["disk"].clone();
+        if level == "normal" { Err(level.to_string()) } else { Ok(()) }
+    });
     // Stay below the reserve even if a flush or a restart frees the write-ahead log.
     let space = rustix::fs::statvfs(disk.dir.path()).expect("measure the free space");
     let free = usize::try_from(space.f_bavail * space.f_frsize).expect("the disk is small");
     disk.write_ballast("margin", free.saturating_sub(36 << 20));
-    let rejected = full.put(&item_path("full", "rejected"), None, &value(0));
-    let rejected = rejected.expect_error(
-        507,
-        "disk_full",
-        &["the disk of n1", "free bytes: ", "disk_reserve", "free up disk space"],
-    );
-    assert_eq!(rejected.json()["error"]["retryable"], true, "another node can accept the write");
+    full.put(&item_path("full", "forwarded"), None, b"forwarded").expect(200);
+    assert_eq!(other.get(&item_path("full", "forwarded")).expect(200).body, b"forwarded");
     assert!(stored > 10, "only {stored} values were stored");
     let status = &cluster.status(0)["node"];
     assert!(status["disk"] == "reserve" || status["disk"] == "emergency", "{status}");
@@ -135,15 +135,15 @@ fn full_disk_rejects_puts_but_serves_reads_and_deletes() {
     cluster.nodes[0].kill();
     cluster.start_node(0);
     cluster.wait_connected(&[0, 1, 2]);
-    full.put(&item_path("full", "more"), None, b"more").expect_error(507, "disk_full", &["the disk of n1"]);
+    full.put(&item_path("full", "more"), None, b"more").expect(200);
     assert_eq!(full.get(&item_path("full", "early")).expect(200).body, b"early");
 
     // The node accepts puts again after space is freed.
     fs::remove_file(disk.path("margin")).expect("remove the file");
     fs::remove_file(disk.path("ballast")).expect("remove the file");
     wait_for("n1 accepts puts again", || {
-        let response = full.try_request("PUT", &item_path("full", "again"), &[], b"again")?;
-        if response.status == 200 { Ok(()) } else { Err(response.to_string()) }
+        let level = cluster.status(0)["node"]["disk"].clone();
+        if level == "normal" { Ok(()) } else { Err(level.to_string()) }
     });
     assert!(full.metric("quorate_disk_full") < 1.0);
     cluster.wait_all_ready();
@@ -232,6 +232,13 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
             if response.status == 507 { Ok(()) } else { Err(response.to_string()) }
         });
     }
+    let rejected = cluster.http(0).put(&item_path("t", "k"), None, b"v");
+    let rejected = rejected.expect_error(
+        507,
+        "disk_full",
+        &["the disk of n1", "free bytes: ", "disk_reserve", "free up disk space"],
+    );
+    assert_eq!(rejected.json()["error"]["retryable"], true);
     cluster.quorate().args(["object", "rm", &name]).run().expect_code(0);
     cluster.quorate().args(["object", "rm", &name]).run().expect_code(4);
 }

@@ -81,6 +81,18 @@ async fn non_owners_are_not_tried_after_an_owner_has_replied() {
     assert!(contacted.iter().all(|node| owners.iter().any(|owner| owner.id == *node)), "{contacted:?}");
 }
 
+/// The only owner that the client reaches may be the one that is cut off from the majority.
+#[tokio::test]
+async fn non_owner_is_tried_while_most_owners_have_not_replied() {
+    let (cluster, client) = five_nodes().await;
+    let item = address("item");
+    let owners = cluster.owners(&item);
+    owners[0].set_behavior(Behavior::Rejects(FailureCode::QuorumNotMet));
+    owners[1..].iter().for_each(|owner| owner.stop());
+    client.put(item.clone(), "x").send().await.unwrap();
+    client.get(item).send().await.unwrap();
+}
+
 /// Another non-owner may be able to reach more replicas, so only an owner's error is final.
 #[tokio::test]
 async fn next_node_is_tried_after_a_non_owner_fails() {

@@ -97,6 +97,11 @@ impl RegisterState {
         Revision::new(self.revision.to_bits())
     }
 
+    /// Returns the expiry of the value, or [`Expiry::NEVER`] if there is no value.
+    pub fn expires_at(&self) -> Expiry {
+        self.value.as_ref().map_or(Expiry::NEVER, |value| value.expires_at)
+    }
+
     /// Returns the reply to a read of the current state.
     pub fn read(&self) -> GetReply {
         let versions = self.value.iter().cloned().collect();

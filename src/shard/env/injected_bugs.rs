@@ -183,11 +183,18 @@ pub enum InjectedBug {
     ForgetPurgedRevision,
     /// Violates I19 (revisions never repeat): a replica recovers from owners whose purge horizon is ahead of its own.
     RecoverFromLaterEpoch,
+    /// Violates I23 (a healthy majority serves): a forwarding node relays the first owner's missed quorum.
+    RelayMissedQuorum,
+    /// Violates I23 (a healthy majority serves): an owner that fails a request of its own APIs tries no other owner.
+    FailWithoutForwarding,
+    /// Violates I23 (a healthy majority serves): an owner with a wrong clock serves expired linearizable items, and the
+    /// other owners leave their deletion to it.
+    ExpiryNeedsFirstOwner,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 74] = [
+    pub const ALL: [Self; 77] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -262,5 +269,8 @@ impl InjectedBug {
         Self::ReportUnknownAsNotApplied,
         Self::ForgetPurgedRevision,
         Self::RecoverFromLaterEpoch,
+        Self::RelayMissedQuorum,
+        Self::FailWithoutForwarding,
+        Self::ExpiryNeedsFirstOwner,
     ];
 }

@@ -1,9 +1,11 @@
 //! The events through which a shard's state machines notify each other without depending on each other.
 
+use std::time::Duration;
+
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{NodeId, PartitionId};
-use quorate_protocol::wire::Frame;
+use quorate_protocol::wire::{Failure, Frame};
 
 use crate::anti_entropy::ExchangePair;
 use crate::env::Source;
@@ -25,12 +27,14 @@ pub(crate) enum ShardEvent {
     ExchangeVoided(ExchangePair),
     /// This node cannot execute a request and must forward it to an owner.
     ForwardToOwner { source: Source, frame: Frame, partition: PartitionId },
+    /// This node has failed to coordinate a request, and must forward it to the other owners.
+    CoordinationFailed { source: Source, frame: Frame, partition: PartitionId, failure: Failure },
     /// The partition's replica configuration or this node's role changed, or its local storage was created or dropped.
     OwnershipChanged(PartitionId),
     /// A peer that had an outdated replica configuration for the partition has adopted the current one.
     PeerConfigUpdated(PartitionId),
-    /// The value of a linearizable item has expired, and needs a round to delete it.
-    RegisterExpired(PartitionId, ItemKey),
+    /// The value of a linearizable item has expired, and has needed a round to delete it for the time `overdue`.
+    RegisterExpired { partition: PartitionId, key: ItemKey, overdue: Duration },
     /// A partition's old tombstones have been removed, so anti-entropy can resume for it.
     Purged,
 }

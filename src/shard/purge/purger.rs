@@ -171,7 +171,8 @@ fn process_row(cx: &mut ShardContext<'_>, partition: PartitionId, row: &Row, cop
     match stored.filter(|stored| row.index.position(stored.item.due_times()) == Some(row.position)) {
         // The row stays until a round has deleted the value, so the next pass must look at it again.
         Some(stored) if row.index == DueIndex::Expiry && stored.item.register().is_some() => {
-            cx.notify(ShardEvent::RegisterExpired(partition, row.key.clone()));
+            let overdue = Duration::from_millis(cx.due_limit(row.index).saturating_sub(row.position));
+            cx.notify(ShardEvent::RegisterExpired { partition, key: row.key.clone(), overdue });
             cx.local_mut().due_rows_mut().lower_bound(partition, row.index, row.position);
         }
         Some(stored) if row.position < cx.due_limit(row.index) => cx.store_if_due(partition, &row.key, &stored),

@@ -38,9 +38,9 @@ use self::proposer::{Proposer, ProposerShared, RoundContext};
 use self::request::{RegisterRequest, validate_linearizable, validate_update};
 use self::stats::RegisterResult;
 pub use self::stats::RegisterStats;
-use crate::env::{Destination, RETRY_AFTER, Source, decode_failure};
+use crate::env::{Destination, InjectedBug, RETRY_AFTER, Source, decode_failure};
 use crate::local::{LocalCopy, ShardContext, ShardEvent};
-use crate::requests::RequestMonitor;
+use crate::requests::{RequestMonitor, forward_after};
 
 /// Maximum number of requests for linearizable items per shard: eight full batches.
 const REQUESTS_MAX: usize = 8_192;
@@ -50,6 +50,8 @@ const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
 const EXPIRY_ROUNDS_MAX: usize = 256;
 /// Time limit of a round that deletes an expired value. The next pass of the purger tries again.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which an owner leaves an expired value to each earlier owner. It covers two passes of their purgers.
+const EXPIRY_TURN: Duration = Duration::from_secs(60);
 
 /// The state machine that coordinates the requests for the linearizable items of one shard.
 #[derive(Debug, Default)]
@@ -121,7 +123,9 @@ impl RegisterCoordinator {
             }
             Destination::Handled => return Ok(()),
         };
-        update.iter().try_for_each(|update| validate_update(cx, update))?;
+        if let Err(failure) = update.iter().try_for_each(|update| validate_update(cx, update)) {
+            return forward_after(cx, source, &frame, partition, failure);
+        }
         if self.len() >= REQUESTS_MAX || self.bytes() >= REQUEST_BYTES_MAX {
             let message = format!(
                 "too many requests for .cas tables in this shard (limit: {REQUESTS_MAX} requests or \
@@ -131,22 +135,26 @@ impl RegisterCoordinator {
         }
         let counters = &mut cx.env_mut().counters;
         *(if update.is_some() { &mut counters.puts } else { &mut counters.gets }) += 1;
-        let request = RegisterRequest::new(cx.now().instant, source, frame, update);
+        let request = RegisterRequest::new(cx.now().instant, source, frame, partition, update);
         monitor.stats.record_start(request.verb(), address.table());
         let proposer = self.take_or_create(partition, key, address);
         self.run(cx, monitor, proposer, |proposer, cx| proposer.enqueue(cx, request));
         Ok(())
     }
 
-    /// Starts a round that deletes an expired value. Only the first owner that is up does so, to avoid contention.
+    /// Starts a round that deletes an expired value. The owners that are up take turns, which avoids contention but
+    /// does not depend on the first one.
     pub(crate) fn handle_expired(
         &mut self,
         cx: &mut ShardContext<'_>,
         monitor: &mut RequestMonitor,
         partition: PartitionId,
         key: ItemKey,
+        overdue: Duration,
     ) {
-        let Some((_, address)) = key.parts().filter(|_| earlier_owners(cx, partition).next().is_none()) else { return };
+        let wait: Duration = earlier_owners(cx, partition).map(|_| EXPIRY_TURN).sum();
+        let is_turn = wait.is_zero() || overdue >= wait && !cx.env().has_bug(InjectedBug::ExpiryNeedsFirstOwner);
+        let Some((_, address)) = key.parts().filter(|_| is_turn) else { return };
         let (proposer, deadline) =
             (self.take_or_create(partition, key, address), cx.now().instant.after(EXPIRY_TIMEOUT));
         self.run(cx, monitor, proposer, |proposer, _| proposer.schedule_expiry(deadline));
@@ -269,7 +277,7 @@ impl RegisterCoordinator {
 
 /// Returns whether this owner should forward a request that it could coordinate.
 ///
-/// It does so if its clock is wrong, because it then cannot expire values. It also routes the requests of its own HTTP
+/// It does so if its clock is wrong, because revisions follow the clock. It also routes the requests of its own HTTP
 /// and S3 APIs, which would otherwise make every owner a coordinator.
 fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
     let (env, now) = (cx.env(), cx.now());

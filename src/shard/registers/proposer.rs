@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::replica::{ItemKey, decode_verified};
-use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, TableOwner, backoff};
+use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableOwner, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -31,7 +31,7 @@ use crate::anti_entropy::ExchangePair;
 use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
 use crate::quorum::QuorumStatus;
-use crate::requests::{RequestMonitor, Verb};
+use crate::requests::{RequestMonitor, Verb, clock_skew_error};
 
 /// Maximum number of requests in one round. The receipts of a whole batch must fit into the record.
 const BATCH_MAX: usize = CALLERS_MAX;
@@ -212,9 +212,7 @@ impl Proposer {
 
     pub(super) fn handle_local_read(&mut self, cx: &mut RoundContext<'_, '_>, copy: LocalCopy) {
         let Step::Reading(promises) = std::mem::replace(&mut self.step, Step::Idle) else { return };
-        let copy = copy.map_err(|error| {
-            Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the request: {error}"))
-        });
+        let copy = copy.map_err(cannot_coordinate);
         let stored = match check_may_coordinate(cx.shard, self.partition).and(copy) {
             Ok(stored) => stored,
             Err(failure) => return self.hand_over(cx, &failure),
@@ -235,7 +233,11 @@ impl Proposer {
     fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, votes: VoteCollector) {
         let empty = Siblings::default();
         let item = stored.map_or(&empty, |stored| &stored.item);
-        let (state, known) = (self.evaluate(cx.shard, item), item.proposal_id());
+        let state = match self.evaluate(cx.shard, item) {
+            Ok(state) => state,
+            Err(failure) => return self.hand_over(cx, &failure),
+        };
+        let known = item.proposal_id();
         let is_own_ballot = item.promised().proposer == cx.shard.proposer(self.partition);
         let env = cx.shard.env();
         let skips_vote =
@@ -302,8 +304,10 @@ impl Proposer {
         if base.promised() > *ballot || ballot.proposer != cx.shard.proposer(self.partition) {
             return self.back_off(cx);
         }
-        let state = self.evaluate(cx.shard, &base);
-        self.propose(cx.shard, stored, votes, *ballot, state);
+        match self.evaluate(cx.shard, &base) {
+            Ok(state) => self.propose(cx.shard, stored, votes, *ballot, state),
+            Err(failure) => self.hand_over(cx, &failure),
+        }
     }
 
     /// Accepts `state` locally, and asks all other owners to accept it too.
@@ -326,23 +330,20 @@ impl Proposer {
     }
 
     /// Applies expiry and the batch to `base`, and returns the resulting state.
-    fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> RegisterState {
+    fn evaluate(&mut self, cx: &ShardContext<'_>, base: &Siblings) -> Result<RegisterState, Failure> {
         let (env, clock) = (cx.env(), self.clock(cx));
         let mut state = RegisterState::of(base, env.purge.horizon);
         inject_state_bug(cx, base, &clock, &mut state);
-        // Expiry is permanent, so it needs a clock that other members have confirmed.
-        let may_expire = env.is_clock_trusted(cx.now());
-        let expire = |state: &mut RegisterState| may_expire && state.expire(&clock);
-        expire(&mut state);
+        expire(cx, &mut state, &clock)?;
         let (mut count, mut reply_bytes) = (0, 0);
         while let Some(request) = self.batch.get_mut(count).filter(|_| reply_bytes < REPLY_BYTES_MAX) {
             request.evaluate(env, &mut state, &clock);
             (count, reply_bytes) = (count + 1, reply_bytes + request.reply_value_bytes());
             // A value can have expired on its way here, and the next request must not see it.
-            expire(&mut state);
+            expire(cx, &mut state, &clock)?;
         }
         self.batch.drain(count..).rev().for_each(|request| self.queue.push_front(request));
-        state
+        Ok(state)
     }
 
     fn clock(&self, cx: &ShardContext<'_>) -> RegisterClock {
@@ -445,19 +446,18 @@ impl Proposer {
         }
     }
 
-    /// Passes all requests to another owner, because this node cannot coordinate them.
+    /// Leaves all requests to the other owners, because this node cannot coordinate them.
     fn hand_over(&mut self, cx: &mut RoundContext<'_, '_>, failure: &Failure) {
         self.expiry_deadline = None;
         for request in self.batch.drain(..).chain(self.queue.drain(..)) {
             let request = cx.shared.release(request);
             if request.is_proposed {
-                // Only the sender can retry it. An error from the next owner would claim that nothing was applied.
                 request.fail_undecided(cx.shard, cx.monitor, &failure.message);
-            } else if request.frame.header.forwarded() && failure.code != FailureCode::Stale {
-                request.fail(cx.shard, cx.monitor, failure);
-            } else {
+            } else if failure.code == FailureCode::Stale {
                 let RegisterRequest { source, frame, .. } = request;
                 cx.shard.notify(ShardEvent::ForwardToOwner { source, frame, partition: self.partition });
+            } else {
+                request.fail(cx.shard, cx.monitor, failure.clone());
             }
         }
     }
@@ -523,6 +523,29 @@ fn check_may_coordinate(cx: &ShardContext<'_>, partition: PartitionId) -> Result
         return Err(env.not_an_owner(partition));
     }
     env.check_owner_limit(partition).and_then(|()| check_may_vote(cx, partition))
+}
+
+fn cannot_coordinate(reason: impl std::fmt::Display) -> Failure {
+    Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the request: {reason}"))
+}
+
+/// Deletes the value if it has expired. That is permanent, so it needs a clock that other members have confirmed.
+///
+/// Without one, fails unless the value is known to be live, so that another owner serves the request.
+fn expire(cx: &ShardContext<'_>, state: &mut RegisterState, clock: &RegisterClock) -> Result<(), Failure> {
+    if state.expires_at() == Expiry::NEVER {
+        return Ok(());
+    }
+    if cx.env().is_clock_trusted(cx.now()) {
+        state.expire(clock);
+        return Ok(());
+    }
+    let unconfirmed = "the value has expired by its clock, which no other member has confirmed; retry on another node";
+    let reason = clock_skew_error(cx).or_else(|| state.expires_at().is_expired(clock.now).then(|| unconfirmed.into()));
+    match reason {
+        Some(reason) if !cx.env().has_bug(InjectedBug::ExpiryNeedsFirstOwner) => Err(cannot_coordinate(reason)),
+        _ => Ok(()),
+    }
 }
 
 /// Applies the injected bug, if any, that changes the state from which a round starts.

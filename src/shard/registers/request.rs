@@ -1,14 +1,14 @@
 //! A client's request for a linearizable item: its validation, evaluation and reply.
 
 use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState, Revision};
-use quorate_protocol::types::{Address, Expiry, Instant, NodeId};
+use quorate_protocol::types::{Address, Expiry, Instant, NodeId, PartitionId};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
 
 use super::RegisterResult;
 use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
 use crate::local::ShardContext;
-use crate::requests::{RequestMonitor, Verb, checksum_mismatch, validate_times, validate_value_size};
+use crate::requests::{RequestMonitor, Verb, checksum_mismatch, forward_after, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
 #[derive(Debug)]
@@ -16,6 +16,7 @@ pub(super) struct RegisterRequest {
     pub(super) source: Source,
     /// The original frame, kept so that the request can be forwarded.
     pub(super) frame: Frame,
+    partition: PartitionId,
     started_at: Instant,
     pub(super) deadline: Instant,
     /// The decoded write, or `None` for a read.
@@ -35,9 +36,25 @@ pub(super) struct RoundSummary {
 }
 
 impl RegisterRequest {
-    pub(super) fn new(started_at: Instant, source: Source, frame: Frame, update: Option<UpdateRequest>) -> Self {
+    pub(super) fn new(
+        started_at: Instant,
+        source: Source,
+        frame: Frame,
+        partition: PartitionId,
+        update: Option<UpdateRequest>,
+    ) -> Self {
         let deadline = deadline_of(source, &frame.header);
-        Self { source, frame, started_at, deadline, update, is_proposed: false, evaluation: None, read: None }
+        Self {
+            source,
+            frame,
+            partition,
+            started_at,
+            deadline,
+            update,
+            is_proposed: false,
+            evaluation: None,
+            read: None,
+        }
     }
 
     pub(super) const fn verb(&self) -> Verb {
@@ -118,7 +135,7 @@ impl RegisterRequest {
                      table must start with the current time, as a UUIDv7 does; read the item to see its state",
                     cx.env().config.receipt_window.as_secs()
                 );
-                return self.fail(cx, monitor, &Failure::new(FailureCode::OutcomeUnknown, message));
+                return self.fail(cx, monitor, Failure::new(FailureCode::OutcomeUnknown, message));
             }
             Evaluation::Deferred => {
                 let reason = "the write ID is ahead of this node's clock, and the item has too many recent writes with \
@@ -127,7 +144,7 @@ impl RegisterRequest {
             }
             Evaluation::Conflict => {
                 let message = "the write ID was already used for a different request; use a new ID for each write";
-                return self.fail(cx, monitor, &Failure::new(FailureCode::Conflict, message));
+                return self.fail(cx, monitor, Failure::new(FailureCode::Conflict, message));
             }
         };
         let header = if self.frame.header.is_repeat() { header.as_repeat() } else { header };
@@ -158,10 +175,12 @@ impl RegisterRequest {
         } else {
             Failure::new(FailureCode::NotApplied, reason)
         };
-        self.fail(cx, monitor, &failure);
+        self.fail(cx, monitor, failure);
     }
 
-    pub(super) fn fail(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, failure: &Failure) {
+    /// Sends `failure`, unless this node has to try the other owners first.
+    pub(super) fn fail(self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, failure: Failure) {
+        let Err(failure) = forward_after(cx, self.source, &self.frame, self.partition, failure) else { return };
         monitor.stats.record_failure(self.verb(), failure.code);
         monitor.stats.registers.record_result(match self.update {
             None => RegisterResult::ReadFailed,
@@ -169,7 +188,7 @@ impl RegisterRequest {
             Some(_) => RegisterResult::NotApplied,
         });
         monitor.slow_log.record_frame(cx, self.source, &self.frame, self.started_at, Some(failure.code));
-        cx.env_mut().reply_failure(self.source, self.frame.header.correlation, failure);
+        cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
     }
 }
 

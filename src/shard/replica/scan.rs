@@ -28,6 +28,7 @@ use crate::env::{
 };
 use crate::local::{ShardContext, ShardEvent};
 use crate::quorum::{JointQuorum, QuorumStatus, SlotSet};
+use crate::requests::forward_after;
 
 /// Maximum number of keys in a scan page. That is about 64 KiB of typical keys, and bounds the work of the read pool.
 const SCAN_KEYS_MAX: usize = 1_024;
@@ -160,7 +161,7 @@ impl Scans {
         let quorums = cx.env().quorums(&owners, scan_quorum(cx.env(), &request), None);
         let counted = SlotSet::default();
         let scan = CoordinatedScan { source, frame, request, owners, quorums, counted, failed, pages: Vec::new() };
-        self.advance(cx.env_mut(), scan_id, scan);
+        self.advance(cx, scan_id, scan);
     }
 
     /// Handles a page of keys that the storage has read for a scan.
@@ -177,28 +178,37 @@ impl Scans {
             Ok(_) => Err(unverified_failure(partition)),
             Err(error) => Err(Failure::new(FailureCode::Unreadable, error.to_string())),
         };
-        let env = cx.env_mut();
+        let me = cx.env().view.my_index();
         match requester {
-            ScanRequester::Local(scan_id) => self.record_page(env, env.view.my_index(), scan_id, list.ok()),
+            ScanRequester::Local(scan_id) => self.record_page(cx, me, scan_id, list.ok()),
             ScanRequester::Remote { source, correlation } => match list {
-                Ok(list) => env.reply(source, Frame::encode(env.response_header(Kind::ScanReply, correlation), &list)),
-                Err(failure) => env.reply_failure(source, correlation, &failure),
+                Ok(list) => {
+                    let header = cx.env().response_header(Kind::ScanReply, correlation);
+                    cx.env_mut().reply(source, Frame::encode(header, &list));
+                }
+                Err(failure) => cx.env_mut().reply_failure(source, correlation, &failure),
             },
         }
     }
 
     /// Handles another owner's response to a scan. `frame` is `None` if the request failed.
-    pub(crate) fn handle_response(&mut self, env: &mut ShardEnv, peer: PeerIndex, scan_id: u64, frame: Option<&Frame>) {
+    pub(crate) fn handle_response(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        peer: PeerIndex,
+        scan_id: u64,
+        frame: Option<&Frame>,
+    ) {
         let Some(scan) = self.coordinated.get(&scan_id) else { return };
         // After a configuration mismatch, the scan is restarted once both nodes have the same configuration.
         if frame.and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
             let reply = frame.filter(|frame| frame.kind() == Some(Kind::ScanReply));
             let list = reply.and_then(|frame| ScanReply::decode_for(&scan.request, frame.body.clone()).ok());
-            self.record_page(env, peer, scan_id, list);
+            self.record_page(cx, peer, scan_id, list);
         }
     }
 
-    fn record_page(&mut self, env: &mut ShardEnv, peer: PeerIndex, scan_id: u64, list: Option<ScanReply>) {
+    fn record_page(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, scan_id: u64, list: Option<ScanReply>) {
         let Some(mut scan) = self.coordinated.remove(&scan_id) else { return };
         let slot = scan.owners.slot_of(peer).filter(|slot| !scan.counted.union(scan.failed).contains(*slot));
         match (slot, list) {
@@ -209,14 +219,15 @@ impl Scans {
                 scan.pages.push(list);
             }
         }
-        self.advance(env, scan_id, scan);
+        self.advance(cx, scan_id, scan);
     }
 
-    fn advance(&mut self, env: &mut ShardEnv, scan_id: u64, scan: CoordinatedScan) {
+    fn advance(&mut self, cx: &mut ShardContext<'_>, scan_id: u64, scan: CoordinatedScan) {
         match scan.quorums.status(scan.counted, scan.failed) {
             QuorumStatus::Pending => drop(self.coordinated.insert(scan_id, scan)),
-            QuorumStatus::Failed => scan.fail(env),
+            QuorumStatus::Failed => scan.fail(cx),
             QuorumStatus::Met => {
+                let env = cx.env_mut();
                 let header = env.response_header(Kind::ScanReply, scan.frame.header.correlation);
                 let page = merge(env, scan.pages, limit_of(&scan.request));
                 env.reply(scan.source, Frame::encode(header, &page));
@@ -241,8 +252,9 @@ impl Scans {
     }
 
     /// Fails the scans whose deadline has passed.
-    pub(crate) fn handle_tick(&mut self, env: &mut ShardEnv, now: Instant) {
-        self.coordinated.extract_if(.., |_, scan| scan.deadline() <= now).for_each(|(_, scan)| scan.fail(env));
+    pub(crate) fn handle_tick(&mut self, cx: &mut ShardContext<'_>) {
+        let now = cx.now().instant;
+        self.coordinated.extract_if(.., |_, scan| scan.deadline() <= now).for_each(|(_, scan)| scan.fail(cx));
     }
 }
 
@@ -251,7 +263,8 @@ impl CoordinatedScan {
         deadline_of(self.source, &self.frame.header)
     }
 
-    fn fail(&self, env: &mut ShardEnv) {
+    fn fail(&self, cx: &mut ShardContext<'_>) {
+        let env = cx.env();
         let has_failed = self.quorums.status(self.counted, self.failed) == QuorumStatus::Failed;
         let missing = if has_failed { self.failed } else { self.quorums.slots().difference(self.counted) };
         let names: Vec<String> = missing.iter().map(|slot| env.view.name_of(self.owners.peer(slot))).collect();
@@ -263,7 +276,9 @@ impl CoordinatedScan {
             names.join(", ")
         );
         let failure = Failure::new(FailureCode::QuorumNotMet, message);
-        env.reply_failure(self.source, self.frame.header.correlation, &failure);
+        if let Err(failure) = forward_after(cx, self.source, &self.frame, self.request.partition, failure) {
+            cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
+        }
     }
 }
 

@@ -4,9 +4,10 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind, UsageRequest};
 
 use crate::env::{Source, decode_failure};
 use crate::local::{ShardContext, ShardEvent};
+use crate::requests::forward_after;
 
-/// Replies with the usage of this node's copy of a partition, or fails if that copy or its tree is incomplete.
-/// A node that does not own the partition forwards the request.
+/// Replies with the usage of this node's copy of a partition, or forwards the request if that copy or its
+/// tree is missing or incomplete.
 pub(crate) fn accept_usage(cx: &mut ShardContext<'_>, source: Source, frame: Frame) -> Result<(), Failure> {
     let UsageRequest { partition } =
         UsageRequest::decode(frame.body.clone()).map_err(|error| decode_failure(&error))?;
@@ -19,7 +20,7 @@ pub(crate) fn accept_usage(cx: &mut ShardContext<'_>, source: Source, frame: Fra
     let Some(tree) = cx.local().trees().get(partition).filter(|tree| is_complete && tree.is_ready()) else {
         let message =
             format!("this node has not yet counted all items of partition {partition}; retry on another owner");
-        return Err(Failure::new(FailureCode::Unreadable, message));
+        return forward_after(cx, source, &frame, partition, Failure::new(FailureCode::Unreadable, message));
     };
     let header = cx.env().response_header(Kind::UsageReply, frame.header.correlation);
     let reply = Frame::new(header, tree.usage().to_record().into());

@@ -1,14 +1,14 @@
 //! Forwarding of client requests to an owner of their partition.
 //!
 //! A client may send any request to any node. A node forwards the request if it does not own the partition, or if
-//! another owner is better placed to coordinate it. For example, the node may still be joining, its clock may be
-//! wrong, or its copy of the item may be unreadable.
+//! another owner is better placed to coordinate it, for example because this one is still joining. It also forwards a
+//! request that it has failed to coordinate (see [`may_forward_after`]): I23 (a healthy majority serves).
 //!
 //! 1. The node lists the other owners in the current replica set, and sends the request to the most responsive one with
 //!    the `forwarded` flag set. The flag prevents loops: the receiver does not forward the request again.
 //! 2. That owner coordinates the request. The forwarding node relays the reply to the client.
-//! 3. If the owner is down, is slow, or fails for a reason that is specific to it, the node tries the next owner. It
-//!    still accepts a late reply from an earlier one.
+//! 3. If the owner is down, is slow, or returns a retryable error, the node tries the next owner. Even a missed quorum
+//!    may be true only for that owner. The node still accepts a late reply from an earlier one.
 //! 4. If no owner answers a sloppy request, the node coordinates the request itself: I2 (fallbacks coordinate last).
 //!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
 //!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
@@ -35,7 +35,7 @@ use super::operation::{ClientRequest, ForwardedRequest, Operation};
 use super::replicate::Replicator;
 use super::timers::TimerKind;
 use crate::env::{InjectedBug, Output, Source, deadline_of};
-use crate::local::ShardContext;
+use crate::local::{ShardContext, ShardEvent};
 
 /// Timeout for a forwarded request, as a multiple of the timeout for a single replica request. It is longer because the
 /// owner has to collect a quorum of its own.
@@ -44,8 +44,45 @@ const FORWARD_TIMEOUT_FACTOR: u32 = 4;
 /// Minimum timeout for a forwarded request. An owner could not be expected to finish in less time.
 pub(super) const FORWARD_TIMEOUT_MIN: core::time::Duration = core::time::Duration::from_millis(50);
 
-/// Minimum time that must remain before the deadline for this node to start coordinating as a fallback.
-const FALLBACK_TIME_MIN: core::time::Duration = core::time::Duration::from_millis(1);
+/// Minimum time that must remain before the deadline to try another coordinator after a failure.
+const ATTEMPT_TIME_MIN: core::time::Duration = core::time::Duration::from_millis(1);
+
+/// Returns whether this node forwards a request that it has failed to coordinate with `code`.
+///
+/// Any retryable failure may be true only for this node, so some sender must try the other owners. A forwarding node or
+/// a client does that itself, but this node's HTTP and S3 APIs cannot. An `Unreadable` request is also forwarded for a
+/// client, which may reach no other node. An overloaded node sheds the request, because forwarding it is work too.
+pub(super) fn may_forward_after(
+    cx: &ShardContext<'_>,
+    source: Source,
+    header: &Header,
+    partition: PartitionId,
+    code: FailureCode,
+) -> bool {
+    let env = cx.env();
+    let is_sender = header.is_unrouted() && !env.has_bug(InjectedBug::FailWithoutForwarding);
+    let is_wanted =
+        code == FailureCode::Unreadable || is_sender && code.is_retryable() && code != FailureCode::Overloaded;
+    is_wanted
+        && !header.forwarded()
+        && deadline_of(source, header).since(cx.now().instant) >= ATTEMPT_TIME_MIN
+        && env.coordinators(partition).any(|peer| env.peers.is_up(peer))
+}
+
+/// Forwards a request that this node has failed to coordinate, or returns `failure` for the caller to send.
+pub(crate) fn forward_after(
+    cx: &mut ShardContext<'_>,
+    source: Source,
+    frame: &Frame,
+    partition: PartitionId,
+    failure: Failure,
+) -> Result<(), Failure> {
+    if !may_forward_after(cx, source, &frame.header, partition, failure.code) {
+        return Err(failure);
+    }
+    cx.notify(ShardEvent::CoordinationFailed { source, frame: frame.clone(), partition, failure });
+    Ok(())
+}
 
 /// Forwards requests to owners and relays their replies.
 ///
@@ -76,22 +113,11 @@ impl Forwarder {
             cx.env_mut().reply_with_config(source, frame.header.correlation, partition);
             return Ok(());
         }
-        let kind = frame.kind().expect("the request kind is validated before routing");
-        let deadline = deadline_of(source, &frame.header);
-        let mut forward = ForwardedRequest::new(
-            source,
-            frame.header.correlation,
-            kind,
-            frame.body,
-            partition,
-            forward_candidates(cx, partition),
-            deadline,
-        );
+        let mut forward = forward_of_frame(cx, source, frame, partition);
         forward.strictness = consistency.strictness;
-        forward.attempted = frame.header.is_repeat();
-        forward.receipt_key = frame.header.receipt_key();
-        forward.purge_epoch = cx.env().purge.epoch;
-        self.start(replicator, cx, forward)
+        replicator.in_flight.check_capacity()?;
+        self.start(replicator, cx, forward);
+        Ok(())
     }
 
     /// Hands a get or put that this node has started but cannot coordinate over to another owner of the partition.
@@ -106,38 +132,29 @@ impl Forwarder {
         id: u64,
         reason: &str,
     ) {
-        let Some(operation) = replicator.in_flight.remove(id) else { return };
-        let Operation { source, correlation, partition, consistency, .. } = operation;
-        let verb = operation.request.verb();
-        let failure =
-            Failure::new(FailureCode::Unreadable, format!("this node cannot coordinate the request: {reason}"));
-        if operation.forwarded {
-            return replicator.send_failure(cx, verb, source, correlation, &failure);
-        }
-        let (kind, body, attempted) = match operation.request {
-            ClientRequest::Get { .. } => {
-                (Kind::Get, GetRequest { address: operation.address, consistency }.to_body(), false)
+        let message = format!("this node cannot coordinate the request: {reason}");
+        replicator.reject(cx, id, &Failure::new(FailureCode::Unreadable, message));
+        self.forward_failed(replicator, cx);
+    }
+
+    /// Forwards the requests in `Replicator::failed`.
+    pub(super) fn forward_failed(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>) {
+        while let Some((mut forward, failure)) = replicator.failed.pop() {
+            if replicator.in_flight.check_capacity().is_err() {
+                replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
+                continue;
             }
-            ClientRequest::Put(put) => (Kind::Put, put.request.to_body(), put.is_repeat || put.stage.is_minted()),
-        };
-        let candidates = forward_candidates(cx, partition);
-        let mut forward =
-            ForwardedRequest::new(source, correlation, kind, body, partition, candidates, operation.deadline);
-        (forward.purge_epoch, forward.attempted, forward.last_failure) =
-            (operation.purge_epoch, attempted, Some(failure));
-        if let Err(failure) = self.start(replicator, cx, forward) {
-            replicator.send_failure(cx, verb, source, correlation, &failure);
+            if failure.code.may_have_applied() {
+                forward.peer = cx.env().view.my_index();
+                forward.record_attempt();
+            }
+            forward.record_failure(failure);
+            self.start(replicator, cx, forward);
         }
     }
 
-    /// Registers a forwarded request and sends it to the first owner. Fails if the shard is overloaded.
-    fn start(
-        &mut self,
-        replicator: &mut Replicator,
-        cx: &mut ShardContext<'_>,
-        mut forward: ForwardedRequest,
-    ) -> Result<(), Failure> {
-        replicator.in_flight.check_capacity()?;
+    /// Registers a forwarded request and sends it to the first owner. The caller must have checked the capacity.
+    fn start(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, mut forward: ForwardedRequest) {
         cx.env_mut().counters.forwarded_to_owner += 1;
         let (now, kind, partition) = (cx.now().instant, forward.kind, forward.partition);
         forward.started_at = now;
@@ -148,7 +165,6 @@ impl Forwarder {
             let delay = cx.env().peers.latency.hedge_check_delay(core::time::Duration::ZERO);
             replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
         }
-        Ok(())
     }
 
     /// Sends the request to the next owner that is up, and sets a timeout for its reply.
@@ -158,7 +174,8 @@ impl Forwarder {
         let now = cx.now();
         loop {
             let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
-            let Some(peer) = forward.candidates.pop() else { break };
+            let is_too_late = forward.last_failure.is_some() && forward.deadline.since(now.instant) < ATTEMPT_TIME_MIN;
+            let Some(peer) = forward.candidates.pop().filter(|_| !is_too_late) else { break };
             if !cx.env().peers.is_up(peer) {
                 continue;
             }
@@ -190,7 +207,7 @@ impl Forwarder {
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
         // An owner that returned an error is reachable, and the client should see that error. Fallback coordination is
         // only for owners that cannot be reached.
-        let has_time = forward.deadline.since(now.instant) >= FALLBACK_TIME_MIN;
+        let has_time = forward.deadline.since(now.instant) >= ATTEMPT_TIME_MIN;
         if forward.strictness == Strictness::Sloppy && forward.last_failure.is_none() && has_time {
             self.undelivered.push(forward);
             return;
@@ -225,29 +242,19 @@ impl Forwarder {
             return self.try_next_owner(replicator, cx, id);
         }
         let failure = (frame.kind() == Some(Kind::Error)).then(|| decode_control::<Failure>(&frame.body, "error"));
-        let failure = failure.and_then(Result::ok);
+        let mut failure = failure.and_then(Result::ok);
         let code = failure.as_ref().map(|failure| failure.code);
         if code.is_some_and(|code| !code.may_have_applied()) {
             forward.record_refusal(peer);
         }
-        // If this error were relayed, the client would conclude that this node is shutting down.
-        if code == Some(FailureCode::Stopping) {
-            forward.last_failure = Some(owners_unavailable(forward));
+        let is_relayed = |code: FailureCode| {
+            !code.is_retryable() || code.may_have_applied() && cx.env().has_bug(InjectedBug::RelayMissedQuorum)
+        };
+        if let Some(failure) = failure.take_if(|failure| !is_relayed(failure.code)) {
+            // The client would take `Stopping` to mean that this node is shutting down.
+            let failure = if failure.code == FailureCode::Stopping { owners_unavailable(forward) } else { failure };
+            forward.record_failure(failure);
             return self.on_owner_lost(replicator, cx, peer, id);
-        }
-        // These errors describe the state of one node, so another owner may succeed.
-        if let Some(code) = code
-            && matches!(
-                code,
-                FailureCode::NotApplied
-                    | FailureCode::Stale
-                    | FailureCode::Unreadable
-                    | FailureCode::Uninitialized
-                    | FailureCode::DiskFull
-            )
-        {
-            forward.last_failure = failure;
-            return self.try_next_owner(replicator, cx, id);
         }
         let lacks_receipt =
             forward.repeated && frame.kind().is_some_and(Kind::is_write_reply) && !frame.header.is_repeat();
@@ -264,7 +271,7 @@ impl Forwarder {
         cx.env_mut().reply(forward.source, Frame::new(header, body).to_bytes());
     }
 
-    /// Handles an owner that is shutting down or has lost its connection.
+    /// Handles an owner that has failed to serve the request or has lost its connection.
     ///
     /// The request does not fail while another owner may still answer it.
     pub(super) fn on_owner_lost(
@@ -331,8 +338,7 @@ pub(super) fn hedge_forward(replicator: &mut Replicator, cx: &mut ShardContext<'
 
 /// Fails a forwarded request whose deadline has passed. A put may still take effect, and the error says so.
 pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
-    let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
-    replicator.monitor.slow_log.record_forward(cx, &forward, Some(FailureCode::TimedOut));
+    let Some(mut forward) = replicator.in_flight.remove_forward(id) else { return };
     let name = cx.env().view.name_of(forward.peer);
     let message = match forward.kind {
         Kind::Put | Kind::Update => {
@@ -340,8 +346,40 @@ pub(super) fn on_forward_deadline(replicator: &mut Replicator, cx: &mut ShardCon
         }
         _ => format!("{name} did not reply in time"),
     };
-    let failure = Failure::new(FailureCode::TimedOut, message);
+    let failure = forward.record_failure(Failure::new(FailureCode::TimedOut, message)).clone();
+    replicator.monitor.slow_log.record_forward(cx, &forward, Some(failure.code));
     replicator.send_failure(cx, forward.verb(), forward.source, forward.correlation, &failure);
+}
+
+/// Prepares the forwarding of a request frame.
+pub(super) fn forward_of_frame(
+    cx: &ShardContext<'_>,
+    source: Source,
+    frame: Frame,
+    partition: PartitionId,
+) -> ForwardedRequest {
+    let kind = frame.kind().expect("the request kind is validated before routing");
+    let Frame { header, body } = frame;
+    let candidates = forward_candidates(cx, partition);
+    let deadline = deadline_of(source, &header);
+    let mut forward = ForwardedRequest::new(source, header.correlation, kind, body, partition, candidates, deadline);
+    forward.attempted = header.is_repeat();
+    forward.receipt_key = header.receipt_key();
+    forward.purge_epoch = cx.env().purge.epoch;
+    forward
+}
+
+/// Prepares the forwarding of a get or put that this node has begun to coordinate.
+pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) -> ForwardedRequest {
+    let Operation { source, header, partition, consistency, .. } = operation;
+    let (body, is_minted) = match operation.request {
+        ClientRequest::Get { .. } => (GetRequest { address: operation.address, consistency }.to_body(), false),
+        ClientRequest::Put(put) => (put.request.to_body(), put.stage.is_minted()),
+    };
+    let mut forward = forward_of_frame(cx, source, Frame::new(header, body), partition);
+    forward.attempted |= is_minted;
+    forward.purge_epoch = operation.purge_epoch;
+    forward
 }
 
 /// Returns the other owners in the partition's current replica set, with the most responsive one last, so that `pop`

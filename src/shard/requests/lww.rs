@@ -39,7 +39,7 @@ pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
 }
 
 /// Returns an error message if this node's clock is known to be wrong.
-pub(super) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
+pub(crate) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
     let skew_ms = cx.env().clock_skew_ms(cx.now())?;
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
     let (name, seconds) = (cx.env().view.roster.name_of(cx.env().view.me), skew_ms.unsigned_abs() / 1_000);

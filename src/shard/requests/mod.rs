@@ -144,8 +144,10 @@ mod validate;
 mod write;
 mod write_order;
 
+pub(super) use forward::forward_after;
 #[cfg(test)]
 pub(crate) use in_flight::{InFlightRequests, OPERATIONS_MAX};
+pub(super) use lww::clock_skew_error;
 pub(super) use range::RangeCoordinator;
 pub(super) use restart::RequestRestarter;
 pub use slow_log::{PeerTiming, SlowRequest};
@@ -160,10 +162,10 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest};
 
-use self::forward::{Forwarder, hedge_forward, on_forward_deadline};
+use self::forward::{Forwarder, forward_of_frame, hedge_forward, on_forward_deadline};
 use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
-use self::lww::{clock_skew_error, needs_clock};
+use self::lww::needs_clock;
 use self::operation::{
     ClientRequest, CoordinatorRole, ForwardedRequest, LocalReadPurpose, Operation, PreRead, PutStage, PutState,
     ReadPurpose,
@@ -235,7 +237,8 @@ impl RequestCoordinator {
                 self.forward(cx, source, Frame::new(header, body), partition, request.consistency)
             }
             Destination::Local(partition, hash, header) => {
-                self.start_put(cx, source, header, request, (partition, CoordinatorRole::Owner), hash)
+                let started = self.start_put(cx, source, header, request, (partition, CoordinatorRole::Owner), hash);
+                started.or_else(|failure| forward_after(cx, source, &Frame::new(header, body), partition, failure))
             }
             Destination::Remote(partition, frame) => self.forward(cx, source, frame, partition, request.consistency),
             Destination::Handled => Ok(()),
@@ -437,13 +440,26 @@ impl RequestCoordinator {
         self.forwarder.forward(&mut self.replicator, cx, source, frame, partition, consistency)
     }
 
-    /// Coordinates the forwarded requests that no owner answered.
+    /// Queues a request that this node has failed to coordinate, to be forwarded to the other owners.
+    pub(crate) fn queue_failed(
+        &mut self,
+        cx: &ShardContext<'_>,
+        source: Source,
+        frame: Frame,
+        partition: PartitionId,
+        failure: Failure,
+    ) {
+        self.replicator.failed.push((forward_of_frame(cx, source, frame, partition), failure));
+    }
+
+    /// Coordinates the forwarded requests that no owner answered, and forwards those that this node has failed.
     ///
-    /// The `Forwarder` only queues such requests, so this must be called after any input that may have advanced one.
+    /// Both kinds are only queued, so this must be called after any input that may have advanced a request.
     pub(crate) fn coordinate_undelivered(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(forward) = self.forwarder.undelivered.pop() {
             self.coordinate_as_fallback(cx, &forward);
         }
+        self.forwarder.forward_failed(&mut self.replicator, cx);
     }
 
     /// Coordinates a sloppy request that no owner answered, as permitted by I2 (fallbacks coordinate last).

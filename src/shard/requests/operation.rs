@@ -49,8 +49,8 @@ pub(crate) struct Operation {
     pub(crate) role: CoordinatorRole,
     /// The read quorum of a get or the write quorum of a put, with the node's default filled in.
     pub(crate) consistency: Consistency,
-    /// Whether another node forwarded this request. A request is never forwarded a second time.
-    pub(super) forwarded: bool,
+    /// The header of the request's frame, which decides whether the request may be forwarded.
+    pub(super) header: Header,
     /// The purge epoch in which the request started, lowered whenever the request reads data from an older epoch. The
     /// hints that the request creates are labeled with this epoch. The node reports no later epoch while the request is
     /// in flight.
@@ -105,7 +105,7 @@ impl Operation {
             local_slot,
             role,
             consistency,
-            forwarded: header.forwarded(),
+            header,
             purge_epoch,
             arrived_at: source.arrived,
             sent_at: source.arrived,
@@ -534,6 +534,14 @@ impl ForwardedRequest {
         if let Some(at) = self.open_attempts.iter().position(|open| *open == peer) {
             self.open_attempts.swap_remove(at);
         }
+    }
+
+    /// Records a coordinator's failure, and returns the one to report: the first that lists the most copies of a write
+    /// that may still apply, or else the first of all.
+    pub(super) fn record_failure(&mut self, failure: Failure) -> &Failure {
+        let weight = |failure: &Failure| (failure.code.may_have_applied(), failure.stored.len());
+        self.last_failure.take_if(|earlier| weight(earlier) < weight(&failure));
+        self.last_failure.get_or_insert(failure)
     }
 
     /// Returns the error for the client, which must not rule out a write while one of its attempts is open: I18

@@ -54,6 +54,7 @@ use quorate_protocol::wire::{
     RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeDigestReply, RangeDigestRequest, RangeRequest,
 };
 
+use super::forward_after;
 use crate::env::{
     Correlation, Destination, InjectedBug, Output, Owners, RETRY_AFTER, Source, deadline_of, decode_failure,
     remaining_ms,
@@ -264,7 +265,10 @@ impl RangeCoordinator {
                     false => cx.env_mut().reply(source, bytes),
                 }
             }
-            (Some(RangeReader::Local { query_id, .. }), Err(error)) => self.forward_range(cx, query_id, &error),
+            (Some(RangeReader::Local { query_id, .. }), Err(error)) => {
+                let Some(query) = self.queries.remove(&query_id) else { return };
+                query.fail(cx, Failure::new(FailureCode::Unreadable, error.to_string()));
+            }
             (Some(RangeReader::Local { query_id, was_unverified }), Ok(page)) => {
                 cx.env_mut().counters.range_rows += page.len() as u64;
                 let Some(query) = self.queries.get_mut(&query_id) else { return };
@@ -277,18 +281,6 @@ impl RangeCoordinator {
                 self.request_digests(cx, query_id);
             }
         }
-    }
-
-    /// Forwards a range read to another owner because the local rows are unreadable. Fails the read instead if it was
-    /// already forwarded once.
-    fn forward_range(&mut self, cx: &mut ShardContext<'_>, query_id: u64, error: &ReadError) {
-        let Some(query) = self.queries.remove(&query_id) else { return };
-        let RangeQuery { source, frame, range, .. } = query;
-        if frame.header.forwarded() {
-            let failure = Failure::new(FailureCode::Unreadable, error.to_string());
-            return cx.env_mut().reply_failure(source, frame.header.correlation, &failure);
-        }
-        cx.notify(ShardEvent::ForwardToOwner { source, frame, partition: range.partition });
     }
 
     /// Asks more replicas to compare their rows with the local result of a range read. Contacts only as many as the
@@ -456,8 +448,7 @@ impl RangeCoordinator {
             names.join(", ")
         );
         cx.env_mut().counters.ranges_failed += 1;
-        let failure = Failure::new(FailureCode::QuorumNotMet, message);
-        cx.env_mut().reply_failure(query.source, query.frame.header.correlation, &failure);
+        query.fail(cx, Failure::new(FailureCode::QuorumNotMet, message));
     }
 
     /// Ends a range read whose quorum is met, and sends the page of results to the client.
@@ -564,6 +555,12 @@ struct ClientPage {
 }
 
 impl RangeQuery {
+    fn fail(&self, cx: &mut ShardContext<'_>, failure: Failure) {
+        if let Err(failure) = forward_after(cx, self.source, &self.frame, self.range.partition, failure) {
+            cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
+        }
+    }
+
     fn wake_at(&self) -> Instant {
         self.hedge_at.min(self.timeout_at).min(self.deadline)
     }

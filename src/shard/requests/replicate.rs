@@ -31,8 +31,9 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, Kind, MergeReplies, MergeReply, MergeRequest};
 
 use super::fallback::{hint_failed_owners, send_hint};
+use super::forward::{forward_of_operation, may_forward_after};
 use super::in_flight::{InFlightRequests, shard_bytes_max};
-use super::operation::{ClientRequest, CoordinatorRole, Operation, OperationStage};
+use super::operation::{ClientRequest, CoordinatorRole, ForwardedRequest, Operation, OperationStage};
 use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_put_reply};
 use super::stats::{RequestMonitor, Verb};
 use super::timers::TimerKind;
@@ -48,13 +49,15 @@ use crate::quorum::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
 pub(crate) struct Replicator {
     pub(crate) in_flight: InFlightRequests,
     pub(crate) monitor: RequestMonitor,
+    /// Requests that this node has failed to coordinate, which the `Forwarder` has yet to send to the other owners.
+    pub(super) failed: Vec<(ForwardedRequest, Failure)>,
 }
 
 impl Replicator {
     /// Creates the replicator for one of the node's `shards` shards, which share the node's memory budget.
     pub(super) fn new(shards: u16) -> Self {
         let in_flight = InFlightRequests::new(shard_bytes_max(shards));
-        Self { in_flight, monitor: RequestMonitor::default() }
+        Self { in_flight, monitor: RequestMonitor::default(), failed: Vec::new() }
     }
 
     /// Admits an operation and returns its ID.
@@ -378,7 +381,7 @@ impl Replicator {
         repair_missed_owners(cx, &operation);
         let failure = quorum_failure(cx, &operation);
         self.monitor.slow_log.record(now, &operation, Some(failure.code));
-        self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, &failure);
+        self.fail_or_forward(cx, operation, &failure);
     }
 
     /// Ends an operation with `failure`.
@@ -386,6 +389,14 @@ impl Replicator {
     /// This is meant for operations that have written nothing. Unlike `fail`, it arranges no repair.
     pub(super) fn reject(&mut self, cx: &mut ShardContext<'_>, id: u64, failure: &Failure) {
         if let Some(operation) = self.in_flight.remove(id) {
+            self.fail_or_forward(cx, operation, failure);
+        }
+    }
+
+    fn fail_or_forward(&mut self, cx: &mut ShardContext<'_>, operation: Operation, failure: &Failure) {
+        if may_forward_after(cx, operation.source, &operation.header, operation.partition, failure.code) {
+            self.failed.push((forward_of_operation(cx, operation), failure.clone()));
+        } else {
             self.send_failure(cx, operation.request.verb(), operation.source, operation.correlation, failure);
         }
     }

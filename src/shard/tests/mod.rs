@@ -16,6 +16,7 @@ mod key_hints;
 mod known_bugs;
 mod late_attempts;
 mod late_messages;
+mod liveness;
 mod merkle;
 mod node_join;
 mod node_removal;

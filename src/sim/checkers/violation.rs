@@ -74,6 +74,10 @@ pub enum Checker {
     Updates,
     /// Checker 20: conflicting holders of a lock never overlap, and their fencing tokens rise.
     Locks,
+    /// Checker 21: a connected, healthy majority serves every kind of request through every node that can reach it.
+    ///
+    /// Scope: the end of a run with majority quorums, while a minority of the nodes is impaired.
+    Liveness,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -122,6 +126,7 @@ impl Checker {
             Self::Rows => "a column shows its newest cells once each and in order, and no deleted one",
             Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
+            Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",
         }
     }
 }

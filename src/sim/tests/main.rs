@@ -308,6 +308,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("successful reads", count(&|report| report.stats.gets > 50));
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
+    reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
     reached("scans", count(&|report| report.stats.scans > 5));
     reached("ranges", count(&|report| report.stats.ranges > 5));
     reached("batches", count(&|report| report.stats.batches > 3));
@@ -539,6 +540,10 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         400,
     ),
     (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 1_852, 4_000),
+    // Liveness.
+    (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
+    (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),
+    (SimBug::Shard(InjectedBug::ExpiryNeedsFirstOwner), &[Checker::Liveness], 7, 60),
     // The data models.
     (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
