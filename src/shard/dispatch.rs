@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_protocol::latency::PING_CORRELATION;
-use quorate_protocol::purge::PurgeState;
+use quorate_protocol::purge::{PurgeState, QUIET_EPOCHS};
 use quorate_protocol::replica::{HintPage, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
@@ -32,6 +32,10 @@ use crate::repair;
 use crate::replica::{AntiEntropyServer, ReplicaReader, ReplicaWriter, Scans, accept_usage};
 use crate::requests::{RangeCoordinator, RequestCoordinator, RequestRestarter, Verb};
 use crate::transfer::PartitionTransfer;
+
+/// The length of `ShardEnv::recent_cuts`. The horizon is the cut of [`QUIET_EPOCHS`] epochs ago. Another member can be
+/// one epoch ahead, and needs one more to receive what this node has stored.
+const RECENT_CUTS: usize = QUIET_EPOCHS as usize - 2;
 
 /// The router that owns a shard's state machines, such as request coordination and anti-entropy, and passes each input
 /// or event to the right one.
@@ -150,6 +154,9 @@ impl Dispatcher {
         }
         if state.epoch > previous.epoch {
             cx.env_mut().purge_epoch_entered_at = now;
+            let cuts = &mut cx.env_mut().recent_cuts;
+            cuts.push_back(state.cut);
+            cuts.drain(..cuts.len().saturating_sub(RECENT_CUTS));
             // A repair in progress holds copies from the previous epoch. It starts again when the item is next read.
             cx.local_mut().corrupt_mut().abandon_all();
             self.anti_entropy.handle_new_epoch(cx);

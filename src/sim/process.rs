@@ -243,6 +243,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 *last_source_id += 1;
                 let id = *last_source_id;
                 let at = request_deadline(arrived, &frame);
+                sim.proposals.record_request(shard_id.node, &frame, at);
                 waiting.insert(id, (requester, at));
                 if at < u64::MAX {
                     deadlines.insert((at, id));

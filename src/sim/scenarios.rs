@@ -268,6 +268,18 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
         | InjectedBug::OmitFailureReceipts
         | InjectedBug::IgnoreReceiptHorizon
         | InjectedBug::ReportUnknownAsNotApplied => with_registers(options, &[Fault::Partition]),
+        // Writes time out while their coordinator is cut off, and few later writes hide that.
+        InjectedBug::ReadWithoutProposer => {
+            with_registers(options, &[Fault::Partition]);
+            with_abandoned_writes(options, 3);
+            options.nemesis.duration_ms_max = 1_000;
+        }
+        // An item's first proposal is lost on its way to both other owners.
+        InjectedBug::ReadIgnoresFirstPromise => {
+            with_registers(options, &[]);
+            with_abandoned_writes(options, 30);
+            options.network.loss = 200_000;
+        }
         // Reads meet rounds whose messages are delayed.
         InjectedBug::JoinRunningRound => {
             with_registers(options, &[Fault::Delay, Fault::Reset, Fault::OneWayCut]);
@@ -312,6 +324,13 @@ fn with_registers(options: &mut SimOptions, kinds: &[Fault]) {
     options.remove_ordinary_clients();
     let registers = &mut options.load.registers;
     (registers.clients, registers.active_items, registers.routed, registers.stalled) = (8, 1, 0, 200_000);
+}
+
+/// Makes the register clients mostly read `items` items, and give each request one short attempt.
+const fn with_abandoned_writes(options: &mut SimOptions, items: u64) {
+    let load = &mut options.load;
+    (load.attempts_max, load.budget_ms_min, load.budget_ms_max) = (1, 30, 100);
+    (load.registers.reads, load.registers.stalled, load.registers.active_items) = (800_000, 0, items);
 }
 
 /// Configures six nodes between which partitions can move, with only the given faults.

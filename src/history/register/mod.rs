@@ -9,6 +9,8 @@
 //!
 //! It follows that equal revisions prove that nothing was written in between, also for an absent item.
 //!
+//! A write of unknown outcome may apply at any later time, unless it has a [settling time](RegisterHistory::settle).
+//!
 //! # Usage
 //!
 //! Values are integers. Record a write before it is first sent; all attempts with one write ID are one write. Its
@@ -121,6 +123,8 @@ enum Event {
 struct Operation {
     began: u64,
     ended: u64,
+    /// For a write, the time after which any operation that begins and succeeds must settle it.
+    settled: u64,
     event: Event,
 }
 
@@ -135,18 +139,18 @@ impl RegisterHistory {
     /// Records a successful read that was in progress during `period`.
     pub fn read(&mut self, period: RangeInclusive<u64>, value: Option<i64>, revision: u64) {
         let (began, ended) = period.into_inner();
-        self.operations.push(Operation { began, ended, event: Event::Read { value, revision } });
+        self.operations.push(Operation { began, ended, settled: NEVER, event: Event::Read { value, revision } });
     }
 
     /// Records that a listing omitted the item, which is a read of an absent item without its revision.
     pub fn omit(&mut self, period: RangeInclusive<u64>) {
         let (began, ended) = period.into_inner();
-        self.operations.push(Operation { began, ended, event: Event::Omitted });
+        self.operations.push(Operation { began, ended, settled: NEVER, event: Event::Omitted });
     }
 
     /// Records a write that is about to be sent. Unless it is finished, it may apply at any later time, or never.
     pub fn begin_write(&mut self, now: u64, write: Write) -> WriteHandle {
-        self.operations.push(Operation { began: now, ended: NEVER, event: Event::Unknown(write) });
+        self.operations.push(Operation { began: now, ended: NEVER, settled: NEVER, event: Event::Unknown(write) });
         WriteHandle(self.operations.len() - 1)
     }
 
@@ -164,6 +168,12 @@ impl RegisterHistory {
     pub fn abandon(&mut self, handle: WriteHandle) {
         self.finish(handle, NEVER, Event::Unknown);
         self.abandoned += 1;
+    }
+
+    /// Requires every successful operation that begins after `time` to settle a write: the write takes effect before
+    /// that operation, or never. This also holds if a retry or a resolve finishes the write later.
+    pub fn settle(&mut self, WriteHandle(index): WriteHandle, time: u64) {
+        self.operations[index].settled = time;
     }
 
     /// Returns whether the workload should move to another item. Operations in progress can still be recorded.

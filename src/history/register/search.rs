@@ -34,6 +34,8 @@ struct State {
     /// The number of replies with a revision that have been explained, and the number of those without one.
     replies: usize,
     omissions: usize,
+    /// The latest time at which one of their operations began.
+    latest_began: u64,
 }
 
 impl State {
@@ -82,7 +84,9 @@ impl State {
     }
 
     fn execute(self, index: usize, operation: &Operation) -> Option<Self> {
+        let latest_began = self.latest_began.max(operation.began);
         let is_impossible = match possible_write(operation) {
+            Some(_) if self.latest_began > operation.settled => true,
             // This write would erase every trace of the optional step, so an order without that step is just as good.
             Some(Write { condition: Condition::None, change: Change::Put(_) | Change::Delete, .. }) => self.is_unseen,
             _ => self.expiry.is_some_and(|(_, deadline)| deadline < operation.began),
@@ -94,6 +98,7 @@ impl State {
                 return self.value.is_none().then_some(Self {
                     omissions: self.omissions + 1,
                     is_unseen: false,
+                    latest_began,
                     ..self
                 });
             }
@@ -106,7 +111,7 @@ impl State {
                 self.observe(revision).filter(|_| self.evaluate(index, write, revision).0 == outcome)
             }
         };
-        Some(Self { replies: self.replies + 1, ..next? })
+        Some(Self { replies: self.replies + 1, latest_began, ..next? })
     }
 
     fn expire(self, index: usize) -> Option<Self> {

@@ -110,6 +110,20 @@ fn unknown_write_applies_at_most_once_and_canceled_write_never() {
 }
 
 #[test]
+fn settled_write_applies_before_the_next_operation_or_never() {
+    let mut history = after(put(1));
+    let handle = history.begin_write(1, add(2));
+    history.settle(handle, 3);
+    assert!(history.with_read(3, Some(1), 10).with_read(9, Some(3), 20).passes());
+    assert!(history.with_read(4, Some(1), 10).with_read(9, Some(1), 10).passes());
+    assert!(!history.with_write(4..=5, put(5), Outcome::Applied, 20).with_read(9, Some(7), 30).passes());
+    let mut history = history.with_read(4, Some(1), 10);
+    assert!(!history.with_read(9, Some(3), 20).passes());
+    history.decide(handle, 9, Outcome::Added(3), 20);
+    assert!(!history.passes());
+}
+
+#[test]
 fn addition_returns_its_sum_within_its_bounds() {
     let passes = |delta, outcome, revision| after(put(1)).with_write(1..=2, add(delta), outcome, revision).passes();
     assert!(passes(2, Outcome::Added(3), 20) && passes(-2, Outcome::OutOfBounds, 10));

@@ -262,11 +262,13 @@ fn linearizable_writes_and_votes() {
     let known = ProposalId { ballot, counter: 1 };
     let prepare = PrepareRequest { address: address(), ballot, known };
     let record = state.clone().into_proposal(&address(), known, &clock).to_record();
-    let vote = Vote { granted: true, promised: ballot, record };
+    let vote = Vote { granted: true, promised: ballot, record, proposer: None };
+    let peek_vote = Vote { record: Bytes::new(), proposer: Some(ActorId::new(9)), ..vote };
+    assert_eq!(Vote::decode(peek_vote.to_body()).as_ref(), Ok(&peek_vote));
     assert_eq!(UpdateReply::decode_for(&put, reply.to_body()).as_ref(), Ok(&reply));
     fuzz(
         "linearizable_writes_and_votes",
-        &[body!(put), body!(add), body!(reply), body!(prepare), body!(vote)],
+        &[body!(put), body!(add), body!(reply), body!(prepare), body!(vote), body!(peek_vote)],
         |bytes| {
             if let Ok(update) = UpdateRequest::decode(bytes.clone()) {
                 assert_eq!(update.to_body(), bytes);
@@ -346,9 +348,10 @@ fn ranges() {
     let grouping = quorate_protocol::types::Grouping::new(2, "/".into());
     let digest_range =
         RangeDigestRequest { partition: PartitionId::new(3), from, until, reverse: false, hash: 9, grouping };
-    let reply =
-        RangeDigestReply { unverified: true, keys: KeysReply { status: PageStatus::More, items: vec![(key, 5); 3] } };
-    fuzz("ranges", &[body!(range), page, body!(digest_range), body!(reply)], |bytes| {
+    let keys = KeysReply { status: PageStatus::More, items: vec![(key, 5); 3] };
+    let reply = RangeDigestReply { unverified: true, keys, proposer: None };
+    let with_proposer = RangeDigestReply { proposer: Some(ActorId::new(9)), ..reply.clone() };
+    fuzz("ranges", &[body!(range), page, body!(digest_range), body!(reply), body!(with_proposer)], |bytes| {
         if let Ok(range) = RangeRequest::decode(bytes.clone()) {
             drop(range.clone().within_prefix().after(&Cursor::after(range.until)));
         }

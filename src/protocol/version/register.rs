@@ -12,10 +12,10 @@
 
 use bytes::{Buf, BufMut};
 
-use super::record::{count_u16, decode_count};
-use super::{RecordError, Siblings, Version};
+use super::record::{count_u16, decode_count, header_of};
+use super::{Dot, RecordError, Siblings, Version};
 use crate::register::{Ballot, CALLERS_MAX, CallerReceipt, CallerReceipts, Outcome, ProposalId, Revision};
-use crate::types::{Hlc, WriteId};
+use crate::types::{ActorId, Hlc, WriteId};
 
 const FIXED_BYTES: usize = 42;
 const RECEIPT_BYTES: usize = 37;
@@ -118,6 +118,14 @@ impl Siblings {
                 counter: dot.counter(),
             }
         })
+    }
+
+    /// Returns the proposer of the proposal in a linearizable item's record, without decoding or verifying the rest.
+    #[must_use]
+    pub fn proposer_of_record(record: &[u8]) -> Option<ActorId> {
+        // The header starts with the counts of no vector entries and one version.
+        let mut version = header_of(record).ok()?.strip_prefix(&[0, 0, 0, 1])?;
+        Some(Dot::from_bits(version.try_get_u128().ok()?).actor())
     }
 
     /// Returns whether this copy has promised no ballot above that of its proposal.

@@ -7,7 +7,7 @@
 //!                     | (sort len u16 | sort | state u8 (0 included, 1 needs get) | [len u32 | GetReply body])*
 //!   RangeDigest       partition u16 | from len u16 | from | until len u16 | until | reverse u8 | running hash u64
 //!                     | grouping
-//!   RangeDigestReply  unverified u8 | KeysReply body
+//!   RangeDigestReply  flags u8 (1 unverified, 2 has proposer) | [proposer u64] | KeysReply body
 //!   grouping          offset u16 | delimiter len u16 | delimiter      (both numbers are 0 for no grouping)
 //! ```
 //!
@@ -30,7 +30,7 @@ use super::codec::Reader;
 use super::exchange::KeysReply;
 use super::request::{GetReply, consistency, put_consistency};
 use crate::types::limits::SORT_KEY_BYTES_MAX;
-use crate::types::{Address, Consistency, Grouping, PartitionId, end_of_prefix};
+use crate::types::{ActorId, Address, Consistency, Grouping, PartitionId, end_of_prefix};
 use crate::version::{SingleValue, TokenSigner};
 
 /// The maximum number of items in a page of a range read.
@@ -128,6 +128,8 @@ pub struct RangeDigestReply {
     /// The replica's item keys and hashes in the requested order, or only a status if they match the coordinator's
     /// hash.
     pub keys: KeysReply,
+    /// The replica's current proposer ID for the partition, if the items are linearizable. Needs format level 2.
+    pub proposer: Option<ActorId>,
 }
 
 /// An invalid pagination cursor. Nothing was read.
@@ -381,7 +383,10 @@ impl RangeDigestRequest {
 
 impl Body for RangeDigestReply {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(u8::from(self.unverified));
+        out.put_u8(u8::from(self.unverified) | u8::from(self.proposer.is_some()) << 1);
+        if let Some(proposer) = self.proposer {
+            out.put_u64(proposer.as_u64());
+        }
         self.keys.encode(out);
     }
 }
@@ -390,8 +395,12 @@ impl RangeDigestReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let unverified = reader.u8("unverified")? != 0;
-        Ok(Self { unverified, keys: KeysReply::decode(reader.rest())? })
+        let flags = reader.u8("flags")?;
+        if flags > 3 {
+            return Err(WireError::Field { what: "flags", found: flags.into() });
+        }
+        let proposer = (flags & 2 != 0).then(|| reader.u64("proposer").map(ActorId::new)).transpose()?;
+        Ok(Self { unverified: flags & 1 != 0, keys: KeysReply::decode(reader.rest())?, proposer })
     }
 }
 

@@ -156,7 +156,8 @@ proptest! {
             RangeDigestRequest { partition: scan.partition, from, until, reverse: unverified, hash: 7, grouping };
         prop_assert_eq!(RangeDigestRequest::decode(digest_range.to_body()).unwrap(), digest_range);
         let listed = KeysReply { status: PageStatus::More, items: keys.iter().map(|key| (key.clone(), 5)).collect() };
-        let reply_body = RangeDigestReply { unverified, keys: listed };
+        let proposer = keys.first().map(|_| crate::types::ActorId::new(7));
+        let reply_body = RangeDigestReply { unverified, keys: listed, proposer };
         prop_assert_eq!(RangeDigestReply::decode(reply_body.to_body()).unwrap(), reply_body);
         let inspect = InspectRequest { address: get_address.clone() };
         prop_assert_eq!(InspectRequest::decode(inspect.to_body()).unwrap(), inspect);

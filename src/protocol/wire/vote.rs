@@ -5,7 +5,8 @@
 //!   Peek         address | proposal id
 //!   Prepare      address | ballot u128 | proposal id
 //!   Accept       address | record, as in a Merge
-//!   Vote         granted u8 | promised ballot u128 | optional record
+//!   Vote         state u8 (0 refused, 1 granted, 2 granted with proposer) | promised ballot u128
+//!                | proposer u64, in state 2 | optional record
 //! ```
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use super::codec::Reader;
 use super::{Body, Sink, WireError};
 use crate::register::{Ballot, ProposalId};
-use crate::types::Address;
+use crate::types::{ActorId, Address};
 
 /// A request to confirm, without writing, that an owner's copy is at rest on the coordinator's proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +45,8 @@ pub struct Vote {
     pub promised: Ballot,
     /// The owner's record, if it granted a `Prepare` and has a higher proposal than the coordinator. Otherwise empty.
     pub record: Bytes,
+    /// The owner's current proposer ID for the partition, if it granted a `Peek`. Needs format level 2.
+    pub proposer: Option<ActorId>,
 }
 
 impl Body for ProposalId {
@@ -97,8 +100,12 @@ impl PrepareRequest {
 
 impl Body for Vote {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(self.granted.into());
+        let proposer = self.proposer.filter(|_| self.granted);
+        out.put_u8(u8::from(self.granted) + u8::from(proposer.is_some()));
         out.put_u128(self.promised.to_bits());
+        if let Some(proposer) = proposer {
+            out.put_u64(proposer.as_u64());
+        }
         out.put_slice(&self.record);
     }
 }
@@ -107,11 +114,12 @@ impl Vote {
     /// Decodes the message from a frame body, leaving the item record encoded. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
-        let granted = match reader.u8("vote")? {
-            0 => false,
-            1 => true,
-            other => return Err(WireError::Field { what: "vote", found: other.into() }),
-        };
-        Ok(Self { granted, promised: ballot(&mut reader)?, record: reader.rest() })
+        let state = reader.u8("vote")?;
+        if state > 2 {
+            return Err(WireError::Field { what: "vote", found: state.into() });
+        }
+        let promised = ballot(&mut reader)?;
+        let proposer = (state == 2).then(|| reader.u64("proposer").map(ActorId::new)).transpose()?;
+        Ok(Self { granted: state > 0, promised, record: reader.rest(), proposer })
     }
 }

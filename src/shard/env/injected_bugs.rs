@@ -190,11 +190,19 @@ pub enum InjectedBug {
     /// Violates I23 (a healthy majority serves): an owner with a wrong clock serves expired linearizable items, and the
     /// other owners leave their deletion to it.
     ExpiryNeedsFirstOwner,
+    /// Violates I24 (reads settle writes): any quorum confirms a read, even without the item's proposer.
+    ReadWithoutProposer,
+    /// Violates I24 (reads settle writes): a copy that has a promise but no version confirms a read.
+    ReadIgnoresFirstPromise,
+    /// Violates I24 (reads settle writes): a proposer reuses the ballot of a tombstone that other owners have purged.
+    ReusePurgedBallot,
+    /// Violates I24 (reads settle writes): a proposer that resumes after a pause proposes a write that has timed out.
+    ProposeAfterDeadline,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 77] = [
+    pub const ALL: [Self; 81] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -272,5 +280,9 @@ impl InjectedBug {
         Self::RelayMissedQuorum,
         Self::FailWithoutForwarding,
         Self::ExpiryNeedsFirstOwner,
+        Self::ReadWithoutProposer,
+        Self::ReadIgnoresFirstPromise,
+        Self::ReusePurgedBallot,
+        Self::ProposeAfterDeadline,
     ];
 }

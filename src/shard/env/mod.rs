@@ -27,7 +27,7 @@ pub(super) use throttle::Throttle;
 pub(super) use tickets::{Ticket, TicketTable};
 
 use core::time::Duration;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
@@ -35,7 +35,7 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
 use quorate_protocol::types::{
-    Address, ConflictPolicy, Durability, Instant, NodeId, PartitionId, Quorum, TableName, WallTime,
+    Address, ConflictPolicy, Durability, Hlc, Instant, NodeId, PartitionId, Quorum, TableName, WallTime,
 };
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
@@ -116,6 +116,8 @@ pub(crate) struct ShardEnv {
     pub(crate) last_rpc_id: u64,
     pub(crate) purge: PurgeState,
     pub(crate) purge_epoch_entered_at: Instant,
+    /// The cuts of the shard's latest purge epochs, oldest first. No member's purge horizon has passed any of them.
+    pub(crate) recent_cuts: VecDeque<Hlc>,
     /// Whether the shard has learned the cluster's current purge epoch. Until then, `purge` is not valid and the shard
     /// takes no part in replication.
     pub(crate) admitted: bool,
@@ -148,6 +150,7 @@ impl ShardEnv {
             last_rpc_id: 0,
             purge: PurgeState::default(),
             purge_epoch_entered_at: Instant::default(),
+            recent_cuts: VecDeque::new(),
             admitted: false,
             clock_bounds: ClockBounds::NONE,
         }

@@ -39,6 +39,8 @@ pub(crate) struct LocalState {
     pub(super) issuers: BTreeMap<(PartitionId, Option<PurgeEpoch>), DotIssuer>,
     /// The proposer ID in this node's ballots for each partition. It is replaced along with the actors.
     pub(super) proposers: BTreeMap<PartitionId, ActorId>,
+    /// The proposer ID that each other owner last reported. It only decides which owners a read asks first.
+    pub(super) peer_proposers: BTreeMap<(PartitionId, PeerIndex), ActorId>,
     pub(super) items: PendingItems,
     pub(super) trees: MerkleTrees,
     pub(super) scrubs: Scrubs,
@@ -107,6 +109,7 @@ impl LocalState {
             partitions,
             issuers: BTreeMap::new(),
             proposers: BTreeMap::new(),
+            peer_proposers: BTreeMap::new(),
             items: PendingItems::default(),
             trees,
             scrubs,

@@ -1,13 +1,17 @@
 //! The local side of Paxos votes: proposer IDs, and the wait for the fsync of a linearizable item.
 
 use bytes::Bytes;
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::latency::PeerRank;
 use quorate_protocol::replica::{ItemKey, TRANSFER_UNVERIFIED};
 use quorate_protocol::types::{ActorId, PartitionId};
 use quorate_protocol::version::Siblings;
+use quorate_protocol::view::PeerIndex;
 use rand_core::Rng;
 
 use super::{ShardContext, Waiter, transfer_cursor_mutation};
 use crate::env::{InjectedBug, Output, Source, Ticket};
+use crate::quorum::SlotSet;
 
 impl ShardContext<'_> {
     /// Returns the proposer ID for this node's ballots in `partition`.
@@ -16,6 +20,42 @@ impl ShardContext<'_> {
     /// is at rest on a ballot with this ID therefore holds the last proposal of that ballot.
     pub(crate) fn proposer(&mut self, partition: PartitionId) -> ActorId {
         *self.local.proposers.entry(partition).or_insert_with(|| ActorId::new(self.env.rng.next_u64()))
+    }
+
+    /// Returns the proposer ID that this node reports when it confirms a read, if it has one.
+    pub(crate) fn reported_proposer(&self, partition: PartitionId) -> Option<ActorId> {
+        self.local.proposers.get(&partition).copied().filter(|_| self.are_proposers_reported())
+    }
+
+    /// Returns whether another owner must report `proposer` as its ID before a read may return a proposal of it.
+    ///
+    /// A proposer skips `Prepare` under its own ballot, so only it knows that there is no later proposal, which could
+    /// still be chosen: I24 (reads settle writes).
+    pub(crate) fn needs_proposer(&self, partition: PartitionId, proposer: ActorId) -> bool {
+        self.local.proposers.get(&partition) != Some(&proposer)
+            && self.are_proposers_reported()
+            && !self.env.has_bug(InjectedBug::ReadWithoutProposer)
+    }
+
+    fn are_proposers_reported(&self) -> bool {
+        self.env.view.formats.enabled() >= FormatLevel::V2
+    }
+
+    /// Returns the other owners that may have the ID `proposer`, and are responsive enough to wait for.
+    pub(crate) fn proposer_candidates(&self, partition: PartitionId, proposer: ActorId) -> SlotSet {
+        let owners = self.env.owners(partition);
+        let has_id = |peer| self.local.peer_proposers.get(&(partition, peer)) == Some(&proposer);
+        let is_known = owners.peers().any(has_id);
+        let is_candidate = |peer| {
+            peer != self.env.view.my_index()
+                && (has_id(peer) || !is_known)
+                && self.env.peers.rank(peer, self.now.instant) < PeerRank::Slow
+        };
+        owners.slots().filter(|slot| is_candidate(owners.peer(*slot))).collect()
+    }
+
+    pub(crate) fn record_peer_proposer(&mut self, partition: PartitionId, peer: PeerIndex, proposer: ActorId) {
+        self.local.peer_proposers.insert((partition, peer), proposer);
     }
 
     /// Replaces the proposer ID if `merged`, of which there is no local copy, has one of its ballots. The local copy

@@ -110,9 +110,12 @@ pub(super) fn check_may_vote(cx: &ShardContext<'_>, partition: PartitionId) -> R
     Err(Failure::new(FailureCode::Unreadable, message))
 }
 
-/// Returns whether a quorum of copies like `item` proves that no other state has been chosen.
-pub(super) fn confirms_read(env: &ShardEnv, item: &Siblings) -> bool {
-    item.is_at_rest() || item.versions().is_empty() || env.has_bug(InjectedBug::ReadIgnoresPromise)
+/// Returns whether a quorum of copies like `item` proves that no other state has been chosen, and that no higher
+/// ballot has a proposal. Even a copy without a version must not have a promise: I24 (reads settle writes).
+pub(crate) fn confirms_read(env: &ShardEnv, item: &Siblings) -> bool {
+    item.is_at_rest()
+        || env.has_bug(InjectedBug::ReadIgnoresPromise)
+        || env.has_bug(InjectedBug::ReadIgnoresFirstPromise) && item.versions().is_empty()
 }
 
 fn vote(
@@ -128,10 +131,11 @@ fn vote(
     })?;
     let empty = Siblings::default();
     let ours = stored.as_ref().map_or(&empty, |stored| &stored.item);
-    let mut vote = Vote { granted: false, promised: ours.promised(), record: Bytes::new() };
+    let mut vote = Vote { granted: false, promised: ours.promised(), record: Bytes::new(), proposer: None };
     let changed = match request {
         VoteRequest::Peek(known) => {
             vote.granted = ours.proposal_id() == known && confirms_read(cx.env(), ours);
+            vote.proposer = cx.reported_proposer(partition);
             None
         }
         // An equal ballot is granted again, because anti-entropy may have delivered the promise first.

@@ -17,6 +17,7 @@
 //! - I16 (registers are linearizable): every proposal descends from every chosen one with a lower ID.
 //! - I17 (votes are durable): a vote is fsynced before it counts, and a replica that may have lost one abstains.
 //! - I18 (conditional writes are exactly-once): all attempts of a write have one outcome, which is reported truthfully.
+//! - I24 (reads settle writes): a proposal that a later request does not see is never chosen.
 
 mod acceptor;
 mod proposer;
@@ -33,7 +34,7 @@ use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, Header, Kind, UpdateRequest, Vote};
 
-pub(crate) use self::acceptor::Acceptor;
+pub(crate) use self::acceptor::{Acceptor, confirms_read};
 use self::proposer::{Proposer, ProposerShared, RoundContext};
 use self::request::{RegisterRequest, validate_linearizable, validate_update};
 use self::stats::RegisterResult;
@@ -170,9 +171,9 @@ impl RegisterCoordinator {
     ) {
         // The peer has a different replica configuration. The round restarts once the two nodes agree.
         if frame.as_ref().and_then(Frame::kind) != Some(Kind::ReplicaConfigReply) {
-            self.resume(cx, monitor, step_id, |proposer, _| {
+            self.resume(cx, monitor, step_id, |proposer, cx| {
                 let frame = frame.filter(|frame| frame.kind() == Some(Kind::Vote));
-                proposer.handle_vote(peer, frame.and_then(|frame| Vote::decode(frame.body).ok()));
+                proposer.handle_vote(cx, peer, frame.and_then(|frame| Vote::decode(frame.body).ok()));
             });
         }
     }

@@ -3,9 +3,9 @@
 //! A round applies its batch to the local copy, and takes the first path that fits:
 //!
 //! ```text
-//!   nothing changed, and the copy is at rest or has no version    Peek
-//!   the copy is at rest on a ballot of this proposer              Accept
-//!   otherwise, or after a refusal                                 Prepare, apply the batch again, Accept
+//!   nothing changed, and the copy is at rest             Peek, which the proposer of that copy must grant
+//!   the copy is at rest on a ballot of this proposer     Accept
+//!   otherwise, or after a refusal                        Prepare, apply the batch again, Accept
 //! ```
 //!
 //! Nothing is answered before the round has its quorum, because the local copy may be stale or may hold a proposal
@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_protocol::register::{Ballot, CALLERS_MAX, CallerReceipts, ProposalId, RegisterClock, RegisterState};
-use quorate_protocol::replica::{ItemKey, decode_verified};
+use quorate_protocol::replica::{DueIndex, ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Expiry, Hlc, Instant, PartitionId, TableOwner, backoff};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
@@ -28,7 +28,7 @@ use super::acceptor::{check_may_vote, confirms_read};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Correlation, InjectedBug, Ticket, remaining_ms};
+use crate::env::{Correlation, InjectedBug, ShardEnv, Ticket, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
 use crate::quorum::QuorumStatus;
 use crate::requests::{RequestMonitor, Verb, clock_skew_error};
@@ -211,6 +211,11 @@ impl Proposer {
     }
 
     pub(super) fn handle_local_read(&mut self, cx: &mut RoundContext<'_, '_>, copy: LocalCopy) {
+        // After a pause of the process, this input can precede the timer. A write must not be proposed again once its
+        // sender has given up, because a read may have settled it since.
+        if self.next_deadline <= cx.shard.now().instant && !cx.shard.env().has_bug(InjectedBug::ProposeAfterDeadline) {
+            self.fail_overdue(cx);
+        }
         let Step::Reading(promises) = std::mem::replace(&mut self.step, Step::Idle) else { return };
         let copy = copy.map_err(cannot_coordinate);
         let stored = match check_may_coordinate(cx.shard, self.partition).and(copy) {
@@ -230,7 +235,7 @@ impl Proposer {
         }
     }
 
-    fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, votes: VoteCollector) {
+    fn begin_round(&mut self, cx: &mut RoundContext<'_, '_>, stored: Option<&StoredItem>, mut votes: VoteCollector) {
         let empty = Siblings::default();
         let item = stored.map_or(&empty, |stored| &stored.item);
         let state = match self.evaluate(cx.shard, item) {
@@ -244,10 +249,11 @@ impl Proposer {
             env.has_bug(InjectedBug::FailOnOwnCopy) && self.batch.iter().all(|request| request.verb() == Verb::Put);
         let may_reuse_ballot = (is_own_ballot || env.has_bug(InjectedBug::ReuseForeignBallot) && !item.is_empty())
             && item.is_at_rest()
-            && self.highest_seen <= item.promised();
+            && self.highest_seen <= item.promised()
+            && !may_be_purged(env, item);
         if !state.is_changed() && (self.batch.is_empty() || skips_vote) {
             self.reply(cx, known, &votes);
-        } else if !state.is_changed() && self.refusals == 0 && confirms_read(env, item) {
+        } else if !state.is_changed() && self.refusals == 0 && self.plan_peek(cx.shard, item, &mut votes) {
             cx.monitor.stats.registers.peek_rounds += 1;
             let request = PeekRequest { address: self.address.clone(), known };
             let frame = Frame::encode(self.header(cx.shard, Kind::Peek), &request);
@@ -264,6 +270,13 @@ impl Proposer {
             cx.shard.env_mut().counters.cas_unfinished_items += u64::from(!item.is_at_rest());
             self.prepare(cx.shard, stored, votes, item.clone());
         }
+    }
+
+    /// Returns whether a `Peek` can confirm the local copy `item`, and tells `votes` whose grant that needs.
+    fn plan_peek(&self, cx: &ShardContext<'_>, item: &Siblings, votes: &mut VoteCollector) -> bool {
+        let proposer = item.proposal_id().ballot.proposer;
+        let needs_proposer = !item.versions().is_empty() && cx.needs_proposer(self.partition, proposer);
+        confirms_read(cx.env(), item) && (!needs_proposer || votes.require_proposer(cx, proposer))
     }
 
     /// Promises a new ballot locally, and asks the other owners to promise it too.
@@ -382,10 +395,13 @@ impl Proposer {
     }
 
     /// Counts the vote of `peer`. `None` means that it cannot vote.
-    pub(super) fn handle_vote(&mut self, peer: PeerIndex, vote: Option<Vote>) {
+    pub(super) fn handle_vote(&mut self, cx: &mut RoundContext<'_, '_>, peer: PeerIndex, vote: Option<Vote>) {
         let Step::Voting(phase, votes) = &mut self.step else { return };
         let granted = vote.and_then(|vote| {
             self.highest_seen = self.highest_seen.max(vote.promised);
+            if let Some(proposer) = vote.proposer {
+                votes.record_proposer(cx.shard, peer, proposer);
+            }
             if let Phase::Prepare(promises) = phase
                 && !vote.record.is_empty()
             {
@@ -401,7 +417,7 @@ impl Proposer {
         let Step::Voting(phase, votes) = std::mem::replace(&mut self.step, Step::Idle) else { return };
         if votes.status() != QuorumStatus::Met {
             return match phase {
-                _ if !votes.was_refused() => self.fail_batch(cx, &votes),
+                _ if !votes.was_refused() && !votes.lacks_only_proposer() => self.fail_batch(cx, &votes),
                 Phase::Peek(_) => self.refusals += 1,
                 Phase::Prepare(_) | Phase::Accept(_) => self.back_off(cx),
             };
@@ -523,6 +539,15 @@ fn check_may_coordinate(cx: &ShardContext<'_>, partition: PartitionId) -> Result
         return Err(env.not_an_owner(partition));
     }
     env.check_owner_limit(partition).and_then(|()| check_may_vote(cx, partition))
+}
+
+/// Returns whether `item` is a tombstone that other owners may purge before they can receive a new proposal. They would
+/// forget its ballot, so their empty copies would confirm a read despite that proposal: I24 (reads settle writes).
+fn may_be_purged(env: &ShardEnv, item: &Siblings) -> bool {
+    let is_old = |purge_at| env.recent_cuts.front().is_some_and(|cut| purge_at < cut.to_bits());
+    item.is_deleted()
+        && DueIndex::Purge.position(item.due_times()).is_some_and(is_old)
+        && !env.has_bug(InjectedBug::ReusePurgedBallot)
 }
 
 fn cannot_coordinate(reason: impl std::fmt::Display) -> Failure {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Instant, NodeId, PartitionId};
+use quorate_protocol::types::{ActorId, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 
 use crate::env::{Correlation, InjectedBug, Output, Owners, ShardEnv};
@@ -12,6 +12,8 @@ use crate::quorum::{JointQuorum, QuorumStatus, Slot, SlotSet};
 
 /// Minimum time after which a request is sent again to the owners that have not voted. It doubles with each resend.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
+/// Time for which a `Peek` that has its quorum waits for the item's proposer. The alternative costs two fsyncs.
+const PROPOSER_WAIT: Duration = Duration::from_millis(50);
 
 /// The votes that a coordinator has requested and received for one message.
 #[derive(Debug)]
@@ -26,6 +28,8 @@ pub(super) struct VoteCollector {
     refused: SlotSet,
     /// The owners that are down or replied with an error.
     unavailable: SlotSet,
+    /// The proposer that has yet to grant a `Peek`, and the owners that may be it.
+    missing_proposer: Option<(ActorId, SlotSet)>,
     pub(super) started_at: Instant,
     /// The time at which [`Self::handle_timeout`] is due.
     pub(super) timeout_at: Instant,
@@ -48,6 +52,7 @@ impl VoteCollector {
             granted: SlotSet::default(),
             refused: SlotSet::default(),
             unavailable: owners.slots().filter(is_down).collect(),
+            missing_proposer: None,
             started_at: now,
             timeout_at: now.after(env.peers.latency.hedge_check_delay(Duration::ZERO)),
             resend_after: RESEND_AFTER,
@@ -58,9 +63,26 @@ impl VoteCollector {
         self.frame = frame;
     }
 
+    /// Requires a `Peek` to be granted by the owner that has the ID `proposer`. Returns `false` if none can be asked.
+    pub(super) fn require_proposer(&mut self, cx: &ShardContext<'_>, proposer: ActorId) -> bool {
+        let candidates = cx.proposer_candidates(self.partition, proposer);
+        self.missing_proposer = (candidates.count() > 0).then_some((proposer, candidates));
+        self.missing_proposer.is_some()
+    }
+
+    /// Records the proposer ID that `peer` has reported with its grant.
+    pub(super) fn record_proposer(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, proposer: ActorId) {
+        cx.record_peer_proposer(self.partition, peer, proposer);
+        self.missing_proposer.take_if(|(missing, _)| *missing == proposer);
+    }
+
     /// Sends the request to as many more owners as a quorum needs, most responsive first.
     pub(super) fn ask_enough(&mut self, cx: &mut ShardContext<'_>) {
         let (now, failed) = (cx.now().instant, self.refused.union(self.unavailable));
+        let candidates = self.missing_proposer.map_or(SlotSet::default(), |(_, candidates)| candidates);
+        for slot in candidates.difference(self.contacted.union(failed)).iter() {
+            self.ask(cx, slot);
+        }
         loop {
             let (missing, needed) = self.quorum.missing(self.contacted.difference(failed));
             if missing == 0 {
@@ -94,6 +116,9 @@ impl VoteCollector {
     /// Asks the remaining owners because the vote is taking longer than usual.
     pub(super) fn handle_timeout(&mut self, cx: &mut ShardContext<'_>) {
         let (now, waited) = (cx.now().instant, cx.now().instant.since(self.started_at));
+        if let Some((_, candidates)) = self.missing_proposer.as_mut().filter(|_| waited >= PROPOSER_WAIT) {
+            *candidates = SlotSet::default();
+        }
         if waited >= self.resend_after {
             (self.resend_after, self.contacted) = (waited * 2, self.granted.union(self.refused));
             self.owners.slot_of(cx.env().view.my_index()).into_iter().for_each(|me| self.contacted.insert(me));
@@ -114,11 +139,25 @@ impl VoteCollector {
     }
 
     pub(super) fn status(&self) -> QuorumStatus {
-        self.quorum.status(self.granted, self.refused.union(self.unavailable))
+        let failed = self.refused.union(self.unavailable);
+        match (self.quorum.status(self.granted, failed), self.missing_proposer) {
+            (QuorumStatus::Met, Some((_, candidates))) => {
+                match candidates.difference(self.granted.union(failed)).count() {
+                    0 => QuorumStatus::Failed,
+                    _ => QuorumStatus::Pending,
+                }
+            }
+            (status, _) => status,
+        }
     }
 
     pub(super) fn was_refused(&self) -> bool {
         self.refused.count() > 0
+    }
+
+    /// Returns whether a `Peek` has its quorum, but not the grant of the item's proposer.
+    pub(super) fn lacks_only_proposer(&self) -> bool {
+        self.missing_proposer.is_some() && self.quorum.missing(self.granted).0 == 0
     }
 
     pub(super) fn voters(&self, env: &ShardEnv) -> Vec<NodeId> {

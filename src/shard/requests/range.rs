@@ -23,6 +23,8 @@
 //! expiry time while this node's clock is wrong. Leaving these cases to gets keeps merging, repair and the other
 //! consistency rules in one place (see `read`).
 //!
+//! A linearizable item also needs one unless the owner that proposed it has been counted, so that owner is asked too.
+//!
 //! Deleted items are compared like any others but are not returned. A page may therefore be empty without being the
 //! last one.
 //!
@@ -46,7 +48,7 @@ use quorate_protocol::replica::{
     ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row, sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{Address, Hlc, Instant, PartitionId, SortKey, WallTime, plural};
+use quorate_protocol::types::{ActorId, Address, Hlc, Instant, PartitionId, SortKey, WallTime, plural};
 use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -61,6 +63,7 @@ use crate::env::{
 };
 use crate::local::{ShardContext, ShardEvent};
 use crate::quorum::{Slot, SlotSet};
+use crate::registers::confirms_read;
 
 /// Limit on a shard's range queries plus its pending range reads from storage, including reads for peers. Each one
 /// holds a page in memory.
@@ -130,6 +133,10 @@ struct RangeQuery {
     /// The owners that count toward R: this node and each peer that matched the local rows or listed its own keys,
     /// excluding any that may have lost acknowledged writes.
     counted: SlotSet,
+    /// The proposers of linearizable rows that are not known to be among the counted owners.
+    missing_proposers: BTreeSet<ActorId>,
+    /// The owners that may be one of those proposers.
+    proposer_candidates: SlotSet,
     /// The item keys at which a peer in the read quorum differs from this node's rows.
     mismatched_keys: BTreeSet<Bytes>,
     /// The last key up to which the local rows were compared with every peer in the read quorum, or `None` if no peer
@@ -227,6 +234,8 @@ impl RangeCoordinator {
             replied: SlotSet::default(),
             timed_out: SlotSet::default(),
             counted: SlotSet::default(),
+            missing_proposers: BTreeSet::new(),
+            proposer_candidates: SlotSet::default(),
             mismatched_keys: BTreeSet::new(),
             compared_until: None,
             timeout_at: deadline,
@@ -254,13 +263,15 @@ impl RangeCoordinator {
             (Some(RangeReader::Peer { partition, source, correlation, hash, was_unverified }), Ok(page)) => {
                 cx.env_mut().counters.range_peer_rows += page.len() as u64;
                 let unverified = was_unverified || cx.is_unverified(partition) || !cx.env().owns(partition);
-                let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash) };
+                let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
+                let keys = || page.rows().map(|row| row.key);
+                let is_vote = keys().next().is_some_and(is_linearizable);
+                let proposer = is_vote.then(|| cx.reported_proposer(partition)).flatten();
+                let reply = RangeDigestReply { unverified, keys: digest_reply(&page, hash), proposer };
                 let header = cx.env().response_header(Kind::RangeDigestReply, correlation);
                 let bytes = Frame::encode(header, &reply);
                 // A matching row of a linearizable item counts as a vote: I17 (votes are durable).
-                let is_linearizable = |key| ItemKey::parse(key).is_some_and(|(_, it)| it.table().is_linearizable());
-                let keys = || page.rows().map(|row| row.key);
-                match keys().next().is_some_and(is_linearizable) && keys().any(|key| cx.is_unsynced(key)) {
+                match is_vote && keys().any(|key| cx.is_unsynced(key)) {
                     true => cx.reply_after_next_fsync(source, bytes),
                     false => cx.env_mut().reply(source, bytes),
                 }
@@ -278,6 +289,7 @@ impl RangeCoordinator {
                 query.replied = query.contacted;
                 query.counted = if is_unverified { SlotSet::default() } else { query.contacted };
                 query.page = page;
+                query.require_proposers(cx);
                 self.request_digests(cx, query_id);
             }
         }
@@ -298,7 +310,8 @@ impl RangeCoordinator {
         loop {
             let pending = query.contacted.difference(query.replied).difference(query.timed_out);
             let (_, needed) = quorums.missing(query.counted.union(pending));
-            let candidates = needed.difference(query.contacted).iter();
+            let proposers = query.awaited_proposers().difference(query.contacted);
+            let candidates = if proposers.count() > 0 { proposers } else { needed.difference(query.contacted) }.iter();
             let rank = |slot: &_| (cx.env().peers.rank(owners.peer(*slot), now.instant), *slot);
             let Some(slot) = candidates.min_by_key(rank) else { break };
             let peer = owners.peer(slot);
@@ -329,7 +342,7 @@ impl RangeCoordinator {
             });
             cx.env_mut().ping(peer, partition, now.instant);
         }
-        if quorums.missing(query.counted).0 == 0 {
+        if quorums.missing(query.counted).0 == 0 && query.awaited_proposers().count() == 0 {
             self.finish_range(cx, query_id);
         } else if query.contacted.difference(query.replied).count() == 0 {
             self.fail_range(cx, query_id);
@@ -358,11 +371,15 @@ impl RangeCoordinator {
         }
         query.replied.insert(slot);
         let reply = frame.filter(|frame| frame.kind() == Some(Kind::RangeDigestReply));
-        if let Some(Ok(RangeDigestReply { unverified: false, keys })) =
+        if let Some(Ok(RangeDigestReply { unverified: false, keys, proposer })) =
             reply.map(|reply_frame| RangeDigestReply::decode(reply_frame.body.clone()))
             && query.record_differences(keys)
         {
             query.counted.insert(slot);
+            if let Some(proposer) = proposer {
+                cx.record_peer_proposer(query.range.partition, peer, proposer);
+                query.missing_proposers.remove(&proposer);
+            }
         }
         self.request_digests(cx, query_id);
     }
@@ -513,18 +530,19 @@ impl RangeCoordinator {
             }
             // `None` marks the item for a point read.
             let item = row.and_then(|row| query.decode_item(&last_sort_key, row));
-            let mut reply = item.filter(|item| cx.can_evaluate_expiry(item) && !needs_round(cx, item)).map(|item| {
-                let revision = item.register().map(|_| Revision::new(item.hlc().to_bits()).to_token());
-                let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
-                if query.request.without_values {
-                    visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
-                }
-                GetReply {
-                    token: revision.unwrap_or_else(|| signer.token(&visible.context, &last_sort_key)),
-                    versions: visible.live,
-                    horizon: Hlc::ZERO,
-                }
-            });
+            let mut reply =
+                item.filter(|item| cx.can_evaluate_expiry(item) && !query.needs_round(cx, item)).map(|item| {
+                    let revision = item.register().map(|_| Revision::new(item.hlc().to_bits()).to_token());
+                    let mut visible = item.into_visible(cx.now().wall_time).with_policy(policy);
+                    if query.request.without_values {
+                        visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
+                    }
+                    GetReply {
+                        token: revision.unwrap_or_else(|| signer.token(&visible.context, &last_sort_key)),
+                        versions: visible.live,
+                        horizon: Hlc::ZERO,
+                    }
+                });
             // Owners also seek after a value that has expired or lost to a delete. Omitting it would hide its group.
             let is_absent = reply.take_if(|reply| reply.versions.is_empty()).is_some();
             if is_absent && row.is_none_or(|row| query.range.seek_target(key, row.record).is_none()) {
@@ -559,6 +577,36 @@ impl RangeQuery {
         if let Err(failure) = forward_after(cx, self.source, &self.frame, self.range.partition, failure) {
             cx.env_mut().reply_failure(self.source, self.frame.header.correlation, &failure);
         }
+    }
+
+    /// Finds the other owners that have proposed the local rows: I24 (reads settle writes).
+    fn require_proposers(&mut self, cx: &ShardContext<'_>) {
+        if !self.request.first.table().is_linearizable() {
+            return;
+        }
+        let partition = self.range.partition;
+        for proposer in self.page.rows().filter_map(|row| Siblings::proposer_of_record(row.record)) {
+            if cx.needs_proposer(partition, proposer) && self.missing_proposers.insert(proposer) {
+                self.proposer_candidates = self.proposer_candidates.union(cx.proposer_candidates(partition, proposer));
+            }
+        }
+    }
+
+    /// Returns the owners whose reply is worth waiting for, because it may spare the client some point reads.
+    fn awaited_proposers(&self) -> SlotSet {
+        match self.missing_proposers.is_empty() {
+            true => SlotSet::default(),
+            false => self.proposer_candidates.difference(self.replied).difference(self.timed_out),
+        }
+    }
+
+    /// Returns whether `item` is linearizable and the equal copies of the counted owners do not prove its state. Its
+    /// proposal may never be chosen or may have a successor, or the owners may have yet to agree on its expiry.
+    fn needs_round(&self, cx: &ShardContext<'_>, item: &Siblings) -> bool {
+        item.register().is_some()
+            && (!confirms_read(cx.env(), item) && !cx.env().has_bug(InjectedBug::RangeIgnoresPromise)
+                || self.missing_proposers.contains(&item.proposal_id().ballot.proposer)
+                || item.versions().iter().any(|version| version.expires_at.is_expired(cx.now().wall_time)))
     }
 
     fn wake_at(&self) -> Instant {
@@ -665,14 +713,6 @@ impl RangeQuery {
         }
         true
     }
-}
-
-/// Returns whether `item` is linearizable and a quorum of equal copies does not prove its state. Such a copy may hold a
-/// proposal that is never chosen, or a value whose expiry the owners have yet to agree on.
-fn needs_round(cx: &ShardContext<'_>, item: &Siblings) -> bool {
-    let Some(version) = item.register().and(item.versions().first()) else { return false };
-    version.expires_at.is_expired(cx.now().wall_time)
-        || !item.is_at_rest() && !cx.env().has_bug(InjectedBug::RangeIgnoresPromise)
 }
 
 /// Validates the limits and bounds of a range request.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::purge::{
     DiskOrigin, PurgeBug, PurgeConfig, PurgeOutput, PurgeState, PurgeTracker, QUIET_EPOCHS, StaleDisk,
@@ -107,7 +108,11 @@ impl TestCluster {
         let tables = vec![TableRecord { name: "latest".to_owned(), policy: ConflictPolicy::LastWriterWins }];
         let first = ClusterSpec::initial(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
         let spec = ClusterSpec { tables, ..first };
-        let view = |at: u16| Arc::new(View::from_spec(NodeId::new(u128::from(at) + 1), &spec, 2, 2).unwrap());
+        let view = |at: u16| {
+            let mut view = View::from_spec(NodeId::new(u128::from(at) + 1), &spec, 2, 2).unwrap();
+            view.formats = ClusterFormats::at(FormatLevel::LATEST);
+            Arc::new(view)
+        };
         let mut cluster = Self {
             nodes: Vec::new(),
             views: (0..nodes).map(view).collect(),

@@ -9,11 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_protocol::register::{CallerReceipt, CallerReceipts, Outcome, ProposalId, Revision};
+use quorate_protocol::register::{CallerReceipt, CallerReceipts, Change, Outcome, ProposalId, Revision};
 use quorate_protocol::replica::{Mutation, decode_verified};
 use quorate_protocol::types::{Hlc, WriteId};
 use quorate_protocol::version::{Dot, Siblings};
-use quorate_protocol::wire::{Decision, Frame, Kind, PrepareRequest};
+use quorate_protocol::wire::{Decision, Frame, Kind, PrepareRequest, UpdateRequest};
 
 use super::deletes::is_fenced;
 use super::violation::Checker;
@@ -31,6 +31,40 @@ pub(crate) struct ProposalOracle {
     items: BTreeMap<usize, Proposals>,
     /// The items whose highest proposal is not known to be chosen.
     undecided: BTreeSet<usize>,
+    /// The latest deadline of the attempts of a write that have reached a node.
+    attempt_deadlines: BTreeMap<(WriteId, u16), u64>,
+    /// The last time at which a node proposed a write before the deadline of an attempt that it had received.
+    proposed_at: BTreeMap<WriteId, u64>,
+}
+
+impl ProposalOracle {
+    /// Records that a request with the given deadline has reached a node.
+    pub(crate) fn record_request(&mut self, node_idx: u16, frame: &Frame, deadline: u64) {
+        if frame.kind() == Some(Kind::Update)
+            && let Ok(update) = UpdateRequest::decode(frame.body.clone())
+            && update.change != Change::Resolve
+        {
+            let latest = self.attempt_deadlines.entry((update.write_id, node_idx)).or_default();
+            *latest = deadline.max(*latest);
+        }
+    }
+
+    /// Returns the last time at which an attempt of a write was proposed, or 0 if none was.
+    pub(crate) fn proposed_at(&self, write_id: WriteId) -> u64 {
+        self.proposed_at.get(&write_id).copied().unwrap_or_default()
+    }
+
+    /// Records the attempts in a committed record, unless it is a copy of an earlier proposal.
+    fn record_attempts(&mut self, now: u64, node_idx: u16, at: usize, record: &Siblings) {
+        if self.items.get(&at).is_some_and(|item| item.records.contains_key(&record.proposal_id())) {
+            return;
+        }
+        for write_id in receipts(record).entries().iter().map(|receipt| receipt.write_id) {
+            if self.attempt_deadlines.get(&(write_id, node_idx)).is_some_and(|deadline| now <= *deadline) {
+                self.proposed_at.insert(write_id, now);
+            }
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -145,6 +179,7 @@ pub(crate) fn check_commit(sim: &mut SimCluster, node_idx: u16, at: usize, write
     }
     if !is_purge {
         sim.proposals.undecided.insert(at);
+        sim.proposals.record_attempts(sim.now, node_idx, at, &after);
         check(sim, at, |proposals| proposals.observe(&after));
     }
     if is_within_tolerance(sim)

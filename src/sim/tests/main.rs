@@ -574,6 +574,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ForgetPurgedReceipts), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::ReportUnknownAsNotApplied), &[Checker::Consensus], 3, 60),
     (SimBug::Shard(InjectedBug::ForgetPurgedRevision), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::ReadWithoutProposer), &[Checker::Linearizability], 13, 200),
+    (SimBug::Shard(InjectedBug::ReadIgnoresFirstPromise), &[Checker::Linearizability], 33, 300),
 ];
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.
@@ -631,6 +633,16 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),
         "`i19_replica_does_not_recover_from_owners_in_a_later_purge_epoch`: \
          a replica must recover and coordinate before it learns of the epoch that purged the item",
+    ),
+    (
+        SimBug::Shard(InjectedBug::ReusePurgedBallot),
+        "`i24_ballot_of_a_purged_tombstone_is_not_reused`: \
+         a coordinator must be cut off just as the other owners purge the item",
+    ),
+    (
+        SimBug::Shard(InjectedBug::ProposeAfterDeadline),
+        "`i24_paused_coordinator_does_not_propose_a_write_again_after_its_deadline`: \
+         the pause must fall between the two phases of the write's second round",
     ),
 ];
 

@@ -4,6 +4,7 @@ mod recovery;
 mod retries;
 mod revision_floor;
 mod rounds;
+mod settling;
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use quorate_protocol::register::{Change, Condition, Outcome};
 use quorate_protocol::types::{Address, Durability, WriteId};
 use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Body, Decision, GetReply, Header, Kind, UpdateReply, UpdateRequest};
+use quorate_protocol::wire::{Body, Decision, FailureCode, GetReply, Header, Kind, UpdateReply, UpdateRequest};
 
 use super::anti_entropy::three_nodes;
 use super::cluster::{Packet, Response, TestCluster, table_address, values};
@@ -110,6 +111,16 @@ impl Scenario {
         let request = self.request(condition, change);
         let id = self.send(at, &request);
         decision(self.finish(id, nodes))
+    }
+
+    /// Sends an addition, loses all frames except those of `kinds`, and returns its failure.
+    fn lose_add(&mut self, at: usize, delta: i64, kinds: &[Kind]) -> FailureCode {
+        let budget_ms = std::mem::replace(&mut self.cluster.budget_ms, 300);
+        let id = self.send_add(at, delta);
+        self.cluster.budget_ms = budget_ms;
+        let response = self.run(id, |packet| kinds.contains(&packet.frame.kind().unwrap()));
+        self.cluster.network.clear();
+        response.unwrap().unwrap_failure().code
     }
 
     fn repeat(&mut self, at: usize, nodes: &[usize], request: &UpdateRequest) -> Option<Response> {

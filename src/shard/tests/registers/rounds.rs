@@ -11,11 +11,11 @@ use super::{ALL, Scenario, check, check_on, decision, number};
 use crate::InjectedBug;
 use crate::tests::anti_entropy::{locate, run_exchanges, shard, three_nodes};
 use crate::tests::cluster::{Packet, Response, address, put_request};
-use crate::tests::purge::{assert_nothing_stored, ranked_owners, restart};
+use crate::tests::purge::{assert_nothing_stored, ranked_owners};
 use crate::tests::rebalance::{change_layout, joint_phase_exchanges, three_owners_of};
 
 /// Returns the number of rounds that a node began with a `Peek`, an `Accept` and a `Prepare`.
-fn rounds(s: &Scenario, at: usize) -> [u64; 3] {
+pub(super) fn rounds(s: &Scenario, at: usize) -> [u64; 3] {
     let stats = &shard(&s.cluster, at).request_stats().registers;
     [stats.peek_rounds, stats.accept_rounds, stats.prepare_rounds]
 }
@@ -28,7 +28,7 @@ fn copy(s: &mut Scenario, from: usize, to: usize) {
 }
 
 /// Reads the item as a client of a range read does.
-fn read_by_range(s: &mut Scenario, at: usize, nodes: &[usize]) -> Option<i64> {
+pub(super) fn read_by_range(s: &mut Scenario, at: usize, nodes: &[usize]) -> Option<i64> {
     let id = s.cluster.send_request(at, Kind::Range, RangeRequest::from(s.k.clone()).to_body().into());
     let Response::Range(mut page) = s.finish(id, nodes)? else { return None };
     number(page.items.pop()?.1.map(Response::Get).or_else(|| s.read(at, nodes)))
@@ -195,9 +195,7 @@ fn i16_condition_does_not_fail_on_a_stale_copy() {
 #[test]
 fn copied_proposal_below_a_promise_is_not_read() {
     check(&[InjectedBug::ReadIgnoresPromise, InjectedBug::RangeIgnoresPromise], (Some(11), Some(111)), |s| {
-        s.send_add(0, 10);
-        restart(&mut s.cluster, 0);
-        s.cluster.inject_bug(s.bug);
+        s.lose_add(0, 10, &[]);
         let rival = s.send_add(1, 100);
         s.deliver(rival, &[Kind::Prepare, Kind::Vote], &[1, 2]);
         copy(s, 0, 2);

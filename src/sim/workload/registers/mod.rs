@@ -36,6 +36,8 @@ const IDLE_ITEMS: u64 = 3;
 const SHIFT_NS: u64 = 1_500 * MS;
 /// The number of requests after which a client gives up an operation. In the final audit, that is a violation.
 const REQUESTS_MAX: u32 = 8;
+/// The probability that a client gives up a write of unknown outcome, as an S3 client must, in parts per million.
+const ABANDON_CHANCE: u32 = 200_000;
 /// An upper bound on the drift of a wall clock during a run.
 const DRIFT_MS_MAX: u64 = 100;
 /// One in this many puts and deletes has a revision floor.
@@ -53,6 +55,14 @@ struct Operation {
     requests: u32,
     /// The entry of a write in the item's history.
     handle: Option<WriteHandle>,
+}
+
+/// A write that was answered with an unknown outcome.
+#[derive(Debug)]
+struct UnknownWrite {
+    item: usize,
+    handle: WriteHandle,
+    answered_at: u64,
 }
 
 #[derive(Debug)]
@@ -74,6 +84,7 @@ pub(crate) struct RegisterWorkload {
     /// The item at each position of the ring. It is replaced when its history is full.
     ring: BTreeMap<u64, usize>,
     histories: BTreeMap<usize, RegisterHistory>,
+    unknown_writes: BTreeMap<WriteId, UnknownWrite>,
     /// The remaining operations of the final audit, last one first: an item and a change, or `None` for a read.
     audits: Vec<(usize, Option<Change>)>,
 }
@@ -88,7 +99,15 @@ impl RegisterWorkload {
             revisions: BTreeMap::new(),
         };
         let clients = (0..options.load.registers.clients).map(client).collect();
-        Self { rng, clients, started: 0, ring: BTreeMap::new(), histories: BTreeMap::new(), audits: Vec::new() }
+        Self {
+            rng,
+            clients,
+            started: 0,
+            ring: BTreeMap::new(),
+            histories: BTreeMap::new(),
+            unknown_writes: BTreeMap::new(),
+            audits: Vec::new(),
+        }
     }
 
     pub(crate) fn start(&self, sim: &mut SimCluster) {
@@ -118,7 +137,13 @@ impl RegisterWorkload {
     }
 
     /// Checks all histories. One that is too large to check also fails the run.
-    pub(crate) fn check_histories(&self, sim: &mut SimCluster) {
+    pub(crate) fn check_histories(&mut self, sim: &mut SimCluster) {
+        // I24 (reads settle writes) starts with format level 2. It does not cover a retry or a delayed attempt until
+        // that has been proposed too.
+        for (write_id, write) in self.unknown_writes.iter().filter(|_| !sim.options.has_upgrade()) {
+            let history = self.histories.get_mut(&write.item).expect("the write is in the history of its item");
+            history.settle(write.handle, write.answered_at.max(sim.proposals.proposed_at(*write_id)) / 1_000);
+        }
         for (item, history) in &self.histories {
             match history.check() {
                 Ok(replies) => sim.stats.register_replies += replies as u64,
@@ -280,7 +305,13 @@ impl RegisterWorkload {
     /// Continues or gives up an operation whose request brought no result.
     fn retry(&mut self, sim: &mut SimCluster, client: usize, mut operation: Operation, response: &ItemResponse) {
         let is_unknown = matches!(response, ItemResponse::Update(Err(WriteError::OutcomeUnknown { .. })));
-        let has_load = self.has_load(sim);
+        let persists = self.has_load(sim) && !(is_unknown && self.rng.chance(ABANDON_CHANCE));
+        if let (true, RegisterRequest::Update(update, _), Some(handle)) =
+            (is_unknown, &operation.request, operation.handle)
+        {
+            let write = UnknownWrite { item: operation.item, handle, answered_at: sim.now };
+            self.unknown_writes.entry(update.write_id).or_insert(write);
+        }
         let (state, mut pause_ms) = (&mut self.clients[client], 0);
         if let RegisterRequest::Update(update, attempt) = &mut operation.request {
             let mut sequence = update.write_id.sequence();
@@ -305,7 +336,7 @@ impl RegisterWorkload {
             (operation.node, pause_ms) = (random_member(sim), self.rng.below(4 << operation.requests));
         }
         if operation.requests < REQUESTS_MAX
-            && ((is_unknown || !has_failed) && has_load || sim.phase == RunPhase::Check)
+            && ((is_unknown || !has_failed) && persists || sim.phase == RunPhase::Check)
         {
             state.operation = Some(operation);
             return sim.events.push(sim.now + pause_ms * MS, SimEvent::RegisterStep { client });
