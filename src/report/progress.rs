@@ -29,6 +29,8 @@ pub struct PendingTransfer {
     /// Whether the new owner has started to copy the partition.
     started: bool,
     waits_for: BTreeSet<NodeId>,
+    /// The nodes in `waits_for` whose copies are unverified, so that an exchange with them does not count.
+    unverified: BTreeSet<NodeId>,
 }
 
 /// A member that is handing off its data before it leaves the cluster, with the number of partition replicas and hints
@@ -73,6 +75,8 @@ pub struct ChangeProgress {
     left: Vec<NodeId>,
     /// The members that sent no report.
     pub unresponsive: Vec<NodeId>,
+    /// The members without which the rebalance cannot finish.
+    required: BTreeSet<NodeId>,
     /// The unresponsive members that other members still reach.
     alive_to_peers: Vec<NodeId>,
     non_members: Vec<(NodeId, NonMemberReason)>,
@@ -129,6 +133,7 @@ impl ChangeProgress {
                 }),
             }
         }
+        progress.required.extend(progress.leaving.iter().map(|leaving| leaving.node));
         progress
     }
 
@@ -143,6 +148,7 @@ impl ChangeProgress {
     ) {
         let size = replicas.values().map(|copy| copy.bytes).max().unwrap_or_default();
         let moving_owners = || replicas.values().filter(|copy| copy.is_moving && copy.role == "owner");
+        self.required.extend(replicas.values().flat_map(|copy| &copy.waits_for));
         for to in metadata.layout().owners(partition) {
             let is_new = metadata.previous_layout().is_some_and(|before| !before.is_owner(partition, to));
             let copy = replicas.get(&to);
@@ -164,7 +170,15 @@ impl ChangeProgress {
             if waits_for.is_empty() {
                 waits_for.extend(moving_owners().flat_map(|copy| &copy.waits_for));
             }
-            self.pending.push(PendingTransfer { partition, to, started: copy.is_some(), waits_for });
+            let is_unverified = |node: &NodeId| *node != to && replicas.get(node).is_some_and(|copy| copy.unverified);
+            let unverified: BTreeSet<NodeId> = waits_for.iter().copied().filter(is_unverified).collect();
+            self.required.insert(to);
+            // An unverified owner in turn waits for all the others.
+            if !unverified.is_empty() {
+                let owners_in = metadata.previous_layout().unwrap_or(metadata.layout());
+                self.required.extend(owners_in.owners(partition));
+            }
+            self.pending.push(PendingTransfer { partition, to, started: copy.is_some(), waits_for, unverified });
         }
         self.draining += replicas.keys().filter(|node| !metadata.layout().is_owner(partition, **node)).count();
     }

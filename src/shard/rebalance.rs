@@ -86,7 +86,8 @@ pub struct MoveStatus {
     pub partition: PartitionId,
     /// This node's role in the partition.
     pub role: ReplicaRole,
-    /// The nodes that the move is waiting for, as known to this node.
+    /// The nodes that the move is waiting for, as known to this node. A node that is down is listed only if the move
+    /// cannot continue without it.
     pub waits_for: Vec<NodeId>,
 }
 
@@ -126,7 +127,9 @@ impl MoveState {
 impl Rebalancer {
     /// Returns the partitions that are moving, with the nodes that each move is waiting for.
     pub(crate) fn moves(&self, view: &View) -> Vec<MoveStatus> {
-        let others = PeerView { registry: &view.registry, absent: &self.absent, all_reported: false };
+        // Every node that is down counts as absent, so that it is listed only if the wait for it has no time limit.
+        let down = self.down_since.keys().copied().collect();
+        let others = PeerView { registry: &view.registry, absent: &down, all_reported: false };
         let status = |(partition, state): (&PartitionId, &MoveState)| {
             let awaited = self.awaited_members(view, state);
             let waits_for = match awaited.is_empty() {

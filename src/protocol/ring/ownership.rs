@@ -278,12 +278,7 @@ impl Ownership {
             ReplicaRole::Leaving if uncompared.is_empty() && partners.iter().any(is_active) => {
                 Some(Action::DropReplica)
             }
-            ReplicaRole::Learner
-                if !self.paused
-                    && all_compared
-                    && self.has_compared_enough(self.config.current(), peers)
-                    && self.can_count(peers) =>
-            {
+            ReplicaRole::Learner if !self.paused && all_compared && self.is_warm(peers) => {
                 Some(Action::Announce(CatchUpStatus::Warm, without_self(&partners)))
             }
             ReplicaRole::Owner | ReplicaRole::Joining
@@ -322,10 +317,14 @@ impl Ownership {
 
     /// Returns the nodes that the partition's move is waiting for, as seen from this node: those with which
     /// anti-entropy has yet to complete, or those that have not announced that they caught up. The list is empty if the
-    /// partition is not moving.
+    /// partition is not moving. An absent node is listed only if the move cannot continue without it.
     #[must_use]
     pub fn waits_for(&self, peers: PeerView<'_>) -> Vec<NodeId> {
-        let uncompared = self.uncompared(&self.partners(peers), peers);
+        let mut uncompared = self.uncompared(&self.partners(peers), peers);
+        let present: Vec<NodeId> = uncompared.iter().copied().filter(|node| !peers.absent.contains(node)).collect();
+        if self.can_advance_with(&present, peers) {
+            uncompared = present;
+        }
         if !uncompared.is_empty() || self.role() != ReplicaRole::Owner {
             return uncompared;
         }
@@ -335,6 +334,17 @@ impl Ownership {
             true if self.paused => Vec::new(),
             true => learners.copied().filter(|learner| !self.warm.contains(learner)).collect(),
             false => new_owners.into_iter().filter(|node| !self.ready.contains(node)).collect(),
+        }
+    }
+
+    /// Returns whether further exchanges with `nodes` would be enough to end this node's stage of the move.
+    fn can_advance_with(&self, nodes: &[NodeId], peers: PeerView<'_>) -> bool {
+        let mut later = self.clone();
+        later.compared.extend(nodes);
+        match self.role() {
+            ReplicaRole::Learner => later.is_warm(peers),
+            ReplicaRole::Owner | ReplicaRole::Joining => later.is_ready(PeerView { all_reported: true, ..peers }),
+            ReplicaRole::Leaving | ReplicaRole::NotOwner => false,
         }
     }
 
@@ -420,6 +430,11 @@ impl Ownership {
     /// could neither serve requests nor become current until this node is known to hold those writes.
     fn can_count(&self, peers: PeerView<'_>) -> bool {
         !self.unverified || self.has_compared_enough(&self.desired, peers)
+    }
+
+    /// Returns whether this learner has caught up far enough to join a pending set.
+    fn is_warm(&self, peers: PeerView<'_>) -> bool {
+        self.has_compared_enough(self.config.current(), peers) && self.can_count(peers)
     }
 
     /// Returns whether this new owner has every write that was acknowledged under earlier configurations.

@@ -240,12 +240,35 @@ fn watch_shows_the_remaining_wait_for_an_unresponsive_member() {
     reports.insert(NodeId::new(3), MemberReport::default());
     let progress = ChangeProgress::new(&metadata, &reports);
     for (seconds, words) in [
-        (0, "n3 is not responding; moves continue without it after a minute where"),
-        (40, "n3 is not responding (for 40s); moves continue without it in about 20s where"),
-        (90, "n3 is not responding (for 1m); moves continue without it where"),
+        (0, "n3 is not responding; the current moves continue without it after a minute;"),
+        (40, "n3 is not responding (for 40s); the current moves continue without it in about 20s;"),
+        (90, "n3 is not responding (for 1m); the current moves continue without it;"),
     ] {
         let unresponsive = BTreeMap::from([(NodeId::new(3), Duration::from_secs(seconds))]);
         let output = progress.to_text(&metadata, &ProgressTrend { throughput: None, unresponsive });
         assert!(output.contains(words), "{output}");
+    }
+}
+
+/// Regression test: the text promised that moves would continue after a minute, whatever they were waiting for.
+#[test]
+fn text_promises_no_progress_without_a_required_member() {
+    let metadata = grown();
+    let before = metadata.previous_layout().unwrap();
+    let partition = metadata.layout().owned_by(NodeId::new(4)).next().unwrap();
+    // Each case has the node that is down, and the node for which the learner n4 waits. n2 is unverified.
+    for (down, awaited, is_required) in [(3, 3, true), (3, 2, true), (4, 1, true), (3, 1, false)] {
+        let mut reports = reports_during_transfer(before, &metadata, 1..5);
+        for (node, report) in &mut reports {
+            for copy in report.moves.as_mut().unwrap().copies.iter_mut().filter(|copy| copy.partition == partition) {
+                copy.unverified = *node == NodeId::new(2);
+                copy.waits_for.extend((copy.role == "learner").then_some(NodeId::new(awaited)));
+            }
+        }
+        reports.insert(NodeId::new(down), MemberReport::default());
+        let output = text(&metadata, &reports);
+        assert_eq!(output.contains("cannot finish until it returns"), is_required, "{output}");
+        assert_eq!(output.contains("continue without it"), !is_required, "{output}");
+        assert_eq!(output.contains("waiting for n2 (unverified: n2)"), awaited == 2, "{output}");
     }
 }

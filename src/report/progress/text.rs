@@ -107,13 +107,18 @@ impl ChangeProgress {
                 dead.join(" --remove ")
             ));
         }
-        for PendingTransfer { partition, to, started, waits_for } in self.pending.iter().take(LISTED_PARTITIONS_MAX) {
+        for pending in self.pending.iter().take(LISTED_PARTITIONS_MAX) {
+            let PendingTransfer { partition, to, started, waits_for, unverified } = pending;
             let state = if *started { "copying" } else { "pending" };
             let waiting_for = match waits_for.is_empty() {
                 true => String::new(),
                 false => format!("; waiting for {}", labels_of(registry, waits_for.iter().copied())),
             };
-            lines.push(format!("{partition} -> {}   {state}{waiting_for}", label_of(registry, *to)));
+            let unverified = match unverified.is_empty() {
+                true => String::new(),
+                false => format!(" (unverified: {})", labels_of(registry, unverified.iter().copied())),
+            };
+            lines.push(format!("{partition} -> {}   {state}{waiting_for}{unverified}", label_of(registry, *to)));
         }
         if self.pending.len() > LISTED_PARTITIONS_MAX {
             lines.push(format!("and {} more", self.pending.len() - LISTED_PARTITIONS_MAX));
@@ -164,7 +169,8 @@ impl ChangeProgress {
         let since = since.map(|since| format!(" (for {})", units::age(*since))).unwrap_or_default();
         let waits = match self.is_done() {
             true => String::new(),
-            false => format!("; moves continue without it{when} where other replicas have the data"),
+            false if self.required.contains(&node) => "; the change cannot finish until it returns".to_owned(),
+            false => format!("; the current moves continue without it{when}"),
         };
         format!(
             "{name} is not responding{since}{waits}; if it is permanently lost, run `quorate cluster change \

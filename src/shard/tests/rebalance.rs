@@ -10,7 +10,7 @@ use quorate_protocol::ring::{Layout, LayoutNode, ReplicaConfig, ReplicaRole};
 use quorate_protocol::types::{Address, Consistency, Durability, NodeId, PartitionId};
 use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest};
 
-use super::anti_entropy::{locate, shard};
+use super::anti_entropy::{locate, run_exchanges, shard};
 use super::cluster::{Packet, TestCluster, TestDisk, address, put_request, values};
 use super::hinted_handoff::{KeyFixture, five_nodes, hint_count, run_handoff, sloppy_put};
 use super::purge::delete_request;
@@ -60,6 +60,26 @@ pub(super) fn owners(cluster: &TestCluster, at: usize, partition: PartitionId) -
     let mut owners: Vec<u128> = config.owners().iter().map(|node| node.as_u128() - 1).collect();
     owners.sort_unstable();
     owners
+}
+
+/// An unverified learner needs a majority of the new replica set, which it lacks while n3 is down.
+#[test]
+fn move_lists_a_down_owner_only_if_it_cannot_continue_without_it() {
+    for is_unverified in [false, true] {
+        let mut cluster = three_owners_of(4);
+        cluster.crash(2);
+        change_layout(&mut cluster, &[0, 2, 3]);
+        if is_unverified {
+            cluster.crash(3);
+            cluster.boot(3, true);
+        }
+        run_handoff(&mut cluster);
+        let moves = shard(&cluster, 3).moves();
+        assert!(!moves.is_empty());
+        assert!(moves.iter().all(|it| it.waits_for.contains(&NodeId::new(3)) == is_unverified), "{moves:?}");
+        (0..4).for_each(|_| run_exchanges(&mut cluster));
+        assert_eq!(shard(&cluster, 3).moves().is_empty(), !is_unverified);
+    }
 }
 
 #[test]
