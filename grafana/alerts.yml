@@ -60,6 +60,14 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $labels.node }} does not count toward read quorums"
           description: "The node may have lost acknowledged writes. It counts again after anti-entropy has compared it with all other owners."
           runbook: "Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node."
+      - alert: QuorateMajorityLoss
+        expr: quorate_majority_loss_partitions > 0
+        for: 0m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: a majority lost data in {{ $value }} partitions of {{ $labels.node }}"
+          description: "All tables may lack acknowledged writes. Items in .cas tables and S3 objects are unavailable until the loss is accepted."
+          runbook: "Run `quorate status`, and then `quorate cluster accept-loss`. See deploy/README.md#majority-loss."
       - alert: QuorateNodeCannotVote
         expr: quorate_cas_partitions_without_vote > 0 and on (cluster) sum by (cluster) (quorate_cas_operations_total) > 0
         for: 5m

@@ -286,6 +286,26 @@ tests:
         description: The node may have lost acknowledged writes. It counts again after anti-entropy has
           compared it with all other owners.
         runbook: Run `quorate status` and restart any member that is down. See deploy/README.md#unverified-node.
+- name: a majority loss fires at once
+  interval: 1m
+  input_series:
+  - series: quorate_majority_loss_partitions{cluster="c", node="n1"}
+    values: 0 0 8 8
+  alert_rule_test:
+  - eval_time: 1m
+    alertname: QuorateMajorityLoss
+    exp_alerts: []
+  - eval_time: 3m
+    alertname: QuorateMajorityLoss
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: page
+      exp_annotations:
+        summary: 'c: a majority lost data in 8 partitions of n1'
+        description: All tables may lack acknowledged writes. Items in .cas tables and S3 objects are unavailable until the loss is accepted.
+        runbook: Run `quorate status`, and then `quorate cluster accept-loss`. See deploy/README.md#majority-loss.
 - name: a node without a vote fires only in a cluster that uses .cas tables
   interval: 1m
   input_series:

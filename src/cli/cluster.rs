@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 use std::str::FromStr;
 use std::time::Duration;
 
+use accept_loss::AcceptLossArgs;
 use admin::AdminArgs;
 pub(super) use admin::{MemberArgs, dial_any};
 use anyhow::{Context as _, bail, ensure};
@@ -36,6 +37,7 @@ use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 use super::request::{parse_timeout, replica_count_parser};
 
+mod accept_loss;
 mod admin;
 mod change;
 mod desired;
@@ -69,6 +71,7 @@ enum ClusterCommand {
     Undo(UndoArgs),
     RotateTokens(RotateTokensArgs),
     EnableFormats(EnableFormatsArgs),
+    AcceptLoss(AcceptLossArgs),
 }
 
 /// The lower bound of the default partition count. It is enough for twelve nodes with three replicas.
@@ -328,6 +331,7 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
         ClusterCommand::Undo(args) => return args.run(connector),
         ClusterCommand::RotateTokens(args) => return tokens::run(args),
         ClusterCommand::EnableFormats(args) => return enable_formats::run(args, connector),
+        ClusterCommand::AcceptLoss(args) => return accept_loss::run(args, connector),
     };
     let plan = args.validate()?;
     let credentials = args.admin.credentials()?;

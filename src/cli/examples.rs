@@ -397,6 +397,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         "cluster enable-formats",
         &[("quorate cluster enable-formats", "Finish an upgrade; nodes can no longer be rolled back")],
     ),
+    ("cluster accept-loss", &[("quorate cluster accept-loss", "Serve linearizable items again after a majority loss")]),
     (
         "cluster rotate-tokens",
         &[(

@@ -35,7 +35,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// STORED is the size of a node's items on disk, and OBSOLETE estimates how much of it compaction would free. LIVE is
 /// the size of the current data before compression. The age of the last verified backup counts from its start.
 ///
-/// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds.
+/// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds, or
+/// if a majority of the owners of a partition has lost data.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Print JSON.
@@ -60,7 +61,8 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
         output::print(to_text(view.as_ref(), &rows, output::terminal_width(), Colors::for_stdout()).as_bytes())?;
     }
     let responding = rows.iter().any(|row| row.status.is_ok());
-    Ok(if responding { CommandOutcome::Success } else { CommandOutcome::Failed })
+    let has_loss = rows.iter().any(|row| row.status.as_ref().is_ok_and(|it| it.majority_loss_partitions > 0));
+    Ok(if responding && !has_loss { CommandOutcome::Success } else { CommandOutcome::Failed })
 }
 
 /// Fetches the member list and the status of every node. The seed nodes in the client's configuration are queried

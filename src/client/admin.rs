@@ -189,6 +189,11 @@ impl AdminClient {
         self.call_metadata(Kind::EnableFormats, encode_control(&phase)).await
     }
 
+    /// Accepts the majority losses that this node has detected so far. Requires an admin certificate.
+    pub async fn accept_loss(&self) -> Result<(), ClientError> {
+        self.call(Kind::AcceptLoss, Bytes::new(), Kind::Pong).await.map(drop)
+    }
+
     /// Fails if the node is too old to be a member of a cluster at this format level.
     pub fn check_supported(&self, level: FormatLevel) -> Result<(), ClientError> {
         let supported = level.check_supported(self.hello().supported_level());
@@ -329,6 +334,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::Reach => "the reachability check",
         Kind::RecordBackup => "the request to record the backup",
         Kind::EnableFormats => "the request to enable formats",
+        Kind::AcceptLoss => "the request to accept the loss",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
         Kind::ChangeAccess => "the access policy change",

@@ -58,6 +58,7 @@ impl NodeStatus {
             resolve_errors: Vec::new(),
             s3_plain_http: false,
             formats: NodeFormats::default(),
+            majority_loss_partitions: 0,
             backups: None,
             purge: None,
             generation: BootGeneration::new(1),

@@ -17,6 +17,9 @@ pub struct NodeCondition {
     shards: u16,
     durability: String,
     unverified: bool,
+    /// The number of the node's partitions in which a majority of the owners has lost data. Their linearizable items
+    /// are unavailable until an administrator accepts the loss.
+    majority_loss_partitions: u32,
     /// The level of free disk space: `normal`, `reserve` or `emergency`.
     disk: String,
     disk_free_bytes: u64,
@@ -61,6 +64,7 @@ impl From<NodeStatus> for NodeCondition {
             shards: status.shards,
             durability: status.durability,
             unverified: status.unverified,
+            majority_loss_partitions: status.majority_loss_partitions,
             disk: status.disk_level,
             disk_free_bytes: status.disk_free,
             disk_reserve_bytes: status.disk_reserve,

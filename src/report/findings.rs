@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
-use quorate_protocol::types::HostPort;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{HostPort, plural};
 use quorate_protocol::wire::{NodeStatus, ViewReply};
 
 use crate::cell::TextStyle;
@@ -161,6 +161,14 @@ fn add_node_problems(status: &NodeStatus, address: &HostPort, messages: &mut Vec
              with all other owners has completed"
         );
         messages.push((TextStyle::Warn, text));
+    }
+    if status.majority_loss_partitions > 0 {
+        let text = format!(
+            "{name} and other owners have lost data, a majority in {}: all tables may lack acknowledged writes there, \
+             and linearizable items are unavailable until you run `quorate cluster accept-loss`",
+            plural(status.majority_loss_partitions as usize, "partition")
+        );
+        messages.push((TextStyle::Bad, text));
     }
     let error = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
     if error > HLC_AHEAD_MAX {

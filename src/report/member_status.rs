@@ -107,6 +107,9 @@ impl MemberStatus {
         if status.unverified {
             append("unverified", TextStyle::Warn);
         }
+        if status.majority_loss_partitions > 0 {
+            append("majority loss", TextStyle::Bad);
+        }
         match &*status.disk_level {
             "" | "normal" => {}
             "reserve" => append("disk nearly full", TextStyle::Warn),

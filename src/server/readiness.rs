@@ -112,8 +112,12 @@ fn check_data(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> Result<
         Verification::Resumed | Verification::Fresh => {
             Err("waiting for the other members to confirm that this node's disk was not replaced or rolled back")
         }
-        Verification::Verified | Verification::Lost if waits_only_for_down_members(shared, view, peers) => Ok(()),
-        Verification::Verified | Verification::Lost => {
+        Verification::Verified | Verification::Unsynced | Verification::Lost
+            if waits_only_for_down_members(shared, view, peers) =>
+        {
+            Ok(())
+        }
+        Verification::Verified | Verification::Unsynced | Verification::Lost => {
             Err("this node may have lost acknowledged writes; it does not count toward read quorums until it has been \
                  compared with all other owners; start any member that is down")
         }

@@ -229,7 +229,7 @@ impl NodeShared {
     pub(crate) fn set_verification(&self, verification: Verification) {
         *self.verification.lock().unwrap_or_else(PoisonError::into_inner) = verification;
         for inbox in &self.inboxes {
-            inbox.push(ShardInput::Unverified(verification != Verification::Verified));
+            inbox.push(ShardInput::Verification(verification));
         }
     }
 
@@ -381,6 +381,7 @@ impl NodeShared {
         // Until every shard has reported, use the number of partitions that the layout assigns to this node.
         let planned = || view.as_ref().map_or(0, |view| view.layout.owned_by(self.node).count());
         let partitions = summary.partitions.unwrap_or_else(planned);
+        let majority_losses: usize = self.cached_reports().map(|(_, report)| report.majority_losses.len()).sum();
         NodeStatus {
             node: self.node,
             name: self.config.name.clone(),
@@ -393,6 +394,7 @@ impl NodeShared {
             shards: self.config.shards,
             durability: self.config.durability.as_str().to_owned(),
             unverified: self.verification() != Verification::Verified,
+            majority_loss_partitions: u32::try_from(majority_losses).unwrap_or(u32::MAX),
             disk_level: level.as_str().to_owned(),
             disk_free: space.free,
             disk_reserve: space.reserve,
@@ -462,7 +464,8 @@ impl NodeShared {
                     partition,
                     bytes: sizes.get(&partition).copied().unwrap_or_default(),
                     role: role_name(moving.map_or(ReplicaRole::Owner, |movement| movement.role)).to_owned(),
-                    unverified: report.unverified_partitions.contains(&partition),
+                    unverified: report.unverified_partitions.contains(&partition)
+                        || report.majority_losses.contains(&partition),
                     is_moving: moving.is_some(),
                     waits_for: moving.map(|movement| movement.waits_for.clone()).unwrap_or_default(),
                 }

@@ -412,7 +412,7 @@ impl Dispatcher {
                     self.registers.handle_durable(cx, &mut self.requests.replicator.monitor, id);
                 }
                 // The other tickets are only used for reads.
-                Waiter::Ticket(_) => {}
+                Waiter::Ticket(_) | Waiter::Fsync => {}
                 Waiter::Frame(output) => cx.env_mut().outbox.push(output),
                 Waiter::Exchange(exchange) => self.recheck.handle_exchange(cx, exchange),
             }

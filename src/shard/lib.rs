@@ -65,7 +65,7 @@ mod requests;
 mod transfer;
 
 pub use env::{CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId};
-pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason};
+pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
 pub use rebalance::MoveStatus;
 pub use registers::RegisterStats;
@@ -76,6 +76,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
@@ -226,19 +227,43 @@ impl Shard {
         self.dispatcher.requests.replicator.in_flight.bytes() + self.dispatcher.registers.bytes()
     }
 
-    /// Sets whether this node's disk is unverified, meaning that it may have lost acknowledged writes.
+    /// Sets the state of this node's disk, which says whether it may have lost acknowledged writes.
     ///
     /// Replies from an unverified replica do not count toward R; see I4 (unknown is not absent).
-    pub fn set_unverified(&mut self, unverified: bool) {
-        self.env.config.unverified = unverified;
-        match unverified {
-            true => {
+    pub fn set_verification(&mut self, now: Now, verification: Verification) {
+        let previous = std::mem::replace(&mut self.env.config.verification, verification);
+        match (previous, verification) {
+            (_, Verification::Verified) => self.local.readiness_mut().mark_disk_verified(),
+            // The exchanges since the start still count.
+            (Verification::Resumed, Verification::Unsynced) => {}
+            _ => {
                 self.env.counters.purge_disturbances += 1;
                 self.local.mark_all_unverified(&self.env);
                 self.dispatcher.rebalancer.handle_data_loss(self.env.view.me);
+                for pair in self.local.pairs(&self.env) {
+                    self.dispatcher.anti_entropy.schedule_soon(now, pair);
+                }
             }
-            false => self.local.readiness_mut().mark_disk_verified(),
         }
+        self.local.verify_all_complete(&self.env);
+    }
+
+    /// Returns the partitions in which this node does not vote for the given reason.
+    pub fn partitions_in(&self, state: VoteState) -> impl Iterator<Item = PartitionId> {
+        self.local.votes().partitions(state)
+    }
+
+    /// Returns the number of partitions in which this node does not vote for any reason.
+    #[must_use]
+    pub fn partitions_without_vote(&self) -> usize {
+        let abstains =
+            |it: &PartitionId| self.local.readiness().is_unverified(*it) || self.local.votes().get(*it).is_some();
+        self.local.partitions().filter(abstains).count()
+    }
+
+    /// Accepts the majority losses that this shard has detected so far, and votes in their partitions again.
+    pub fn accept_majority_loss(&mut self) {
+        self.local.clear_vote_state(&self.env, VoteState::MajorityLost);
     }
 
     /// Returns whether any local partition may lack acknowledged writes, so that its replies do not count toward R yet.

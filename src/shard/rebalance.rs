@@ -403,7 +403,7 @@ impl Rebalancer {
         inject_skipped_exchanges(cx, state);
         // If all other owners are dead, no exchange will come to end the verification.
         cx.verify_if_complete(partition);
-        state.ownership.set_unverified(cx.is_unverified(partition));
+        state.ownership.set_unverified(cx.is_unverified_source(partition));
         state.ownership.set_paused(view.layout.is_paused());
         let actions = state.ownership.actions(others);
         let is_idle = state.ownership.is_stable() && state.next_config.is_none() && !Self::needs_config(cx, partition);
@@ -483,6 +483,10 @@ impl Rebalancer {
             current.contains(&me) && (is_new_owner || !state.was_ready && current.iter().any(is_remaining_owner));
         if is_unverified {
             cx.local_mut().readiness_mut().begin_loss(partition);
+            // A power loss can remove the ready marker, but not the fsynced configuration that made this node an owner.
+            if is_new_owner {
+                cx.mark_votes_lost(partition);
+            }
             let is_transferred = !is_new_owner && !cx.local().readiness().is_transferring(partition);
             cx.write_metadata(transfer_cursor_mutation(
                 partition,

@@ -39,6 +39,9 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
     }
     let partition = corrupt.partition;
     cx.handle_lost_records(partition);
+    if corrupt.loses_votes(cx.env()) {
+        cx.handle_lost_votes(partition);
+    }
     cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().view.write_quorum);
     cx.env_mut().counters.corrupt_items_repaired += 1;
     cx.quarantine_item(partition, key, corrupt.record);

@@ -100,7 +100,11 @@ fn has_recovered(sim: &SimCluster, at: usize) -> bool {
     let will_lose_more = node.disk.fail_sync || node.disk.boot_record.recent_writes_lost || node.restore_loop.is_some();
     // A node that was declared dead may still be running, but its copies are about to be lost.
     let will_lose_more = will_lose_more || sim.declared_dead.map(usize::from) == Some(at);
-    !node.is_unverified() && node.purge_epoch == sim.purge.epoch && !will_lose_more && (!node.corrupt || is_intact())
+    !node.is_unverified()
+        && node.has_all_votes()
+        && node.purge_epoch == sim.purge.epoch
+        && !will_lose_more
+        && (!node.corrupt || is_intact())
 }
 
 /// Returns whether W owners have each write of an item that was acknowledged or read.

@@ -472,6 +472,18 @@ impl SimDisk {
         Some((partition, key))
     }
 
+    /// Silently corrupts every item.
+    pub(crate) fn corrupt_all_items(&mut self, rng: &mut SimRng) {
+        self.make_durable(self.sequence);
+        for (partition, map) in self.committed.clone() {
+            for (key, record) in rows_of_kind(&map, KeyKind::Item) {
+                if let Some(corrupt) = corrupt_record(rng, key, record, None) {
+                    self.overwrite(partition, key, &corrupt);
+                }
+            }
+        }
+    }
+
     /// Flips a bit in the header of a random item: in its version vector, a dot, a timestamp, a length or a checksum.
     /// Returns whether an item was changed.
     pub(crate) fn corrupt_header(&mut self, rng: &mut SimRng) -> bool {
@@ -738,6 +750,7 @@ impl Storage for ShardDisk<'_> {
         Ok(PartitionImage {
             log: rows_of_kind(map, KeyKind::LogEntry).map(entry).collect::<Result<_, ReadError>>()?,
             tree: map.get([KeyKind::Tree as u8].as_slice()).map(|record| self.stored_tree(record, map)),
+            vote_state: map.get([KeyKind::VoteState as u8].as_slice()).cloned(),
             scrub_progress: map.get([KeyKind::ScrubProgress as u8].as_slice()).cloned(),
             transfer_progress: map.get([KeyKind::TransferProgress as u8].as_slice()).cloned(),
         })

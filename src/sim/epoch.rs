@@ -139,7 +139,7 @@ pub(crate) fn poll_verification(sim: &mut SimCluster, node_idx: u16) {
     else {
         return;
     };
-    let is_status_change = |input: &ShardInput| matches!(input, ShardInput::Unverified(_));
+    let is_status_change = |input: &ShardInput| matches!(input, ShardInput::Verification(_));
     let is_unverified = node.shards.iter().any(|sim_shard| {
         // A shard's status is stale while a status change is still in its inbox.
         sim_shard.shard.as_ref().is_none_or(Shard::is_unverified) || sim_shard.inbox.iter().any(is_status_change)
@@ -166,9 +166,9 @@ pub(crate) fn drain_outputs(sim: &mut SimCluster, node_idx: u16) {
             }
             EpochOutput::SetVerification(verification, reason) => {
                 sim.log(|| format!("n{} is {} {reason:?}", node_idx + 1, verification.as_str()));
-                let unverified = verification != Verification::Verified;
-                let unverified = unverified && sim.options.bug != Some(SimBug::TrustLostDisk);
-                sim.push_input_all(node_idx, || ShardInput::Unverified(unverified));
+                if sim.options.bug != Some(SimBug::TrustLostDisk) {
+                    sim.push_input_all(node_idx, || ShardInput::Verification(verification));
+                }
             }
         }
     }

@@ -76,6 +76,8 @@ pub(crate) enum FaultRevert {
     ReadErrors(u16),
     DiskFull(u16),
     SlowDisk(u16),
+    /// Destroys data on these nodes, after they have voted without the others.
+    LoseMajority(Vec<u16>),
     /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
     /// copy.
     ClonedNode {

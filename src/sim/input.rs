@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage};
 use quorate_protocol::types::{Instant, PartitionId};
@@ -69,7 +70,9 @@ pub(crate) enum ShardInput {
         peer: u16,
         reachable: bool,
     },
-    Unverified(bool),
+    Verification(Verification),
+    /// The operator accepts the majority losses that the shard has detected.
+    AcceptLoss,
     Purge(Option<PurgeState>),
     /// Storage for a partition has been created.
     Created(PartitionId),

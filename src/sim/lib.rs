@@ -66,6 +66,7 @@ mod event_queue;
 mod gossip;
 mod input;
 mod links;
+mod lost_votes;
 mod nemesis;
 mod network;
 mod node;

@@ -1,7 +1,8 @@
 //! The nemesis, which injects faults at random intervals and reverts them later.
 //!
 //! Faults that destroy data stay within the documented tolerance: at most `SimOptions::data_loss_owners_max` owners of
-//! a partition are degraded at a time. All other faults can affect any number of nodes concurrently.
+//! a partition are degraded at a time. All other faults can affect any number of nodes concurrently. The faults in
+//! `lost_votes` exceed the tolerance on purpose.
 
 use quorate_protocol::epoch::EPOCH_HISTORY_MAX;
 use quorate_protocol::types::{Durability, Hlc};
@@ -16,7 +17,7 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
-use crate::{addresses, cloned_node, degraded, links, process, purge, recheck_script, upgrades};
+use crate::{addresses, cloned_node, degraded, links, lost_votes, process, purge, recheck_script, upgrades};
 
 /// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
@@ -131,6 +132,7 @@ pub(crate) fn inject_fault(
         Fault::ChangeTable => admins.change_table(sim, node_idx),
         Fault::ChangeAddress => addresses::change(sim, node_idx, duration_ns),
         Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),
+        Fault::LoseMajority => lost_votes::start_majority_loss(sim, duration_ns),
         Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
         Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
@@ -201,6 +203,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
             sim.nodes[usize::from(node_idx)].disk.full = false;
             set_disk_level(sim, node_idx, DiskLevel::Normal);
         }
+        FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => sim.nodes[usize::from(node_idx)].disk.slowdown = 1,
     }

@@ -145,6 +145,11 @@ impl SimNode {
         }
     }
 
+    /// Returns whether the running process votes in all of its partitions.
+    pub(crate) fn has_all_votes(&self) -> bool {
+        self.shards.iter().flat_map(|it| &it.shard).all(|shard| shard.partitions_without_vote() == 0)
+    }
+
     pub(crate) const fn is_degraded(&self) -> bool {
         self.degraded_at.is_some()
     }

@@ -334,11 +334,13 @@ pub enum Fault {
     ChangeAddress,
     /// A node returns to the previous release while an administrator upgrades the cluster.
     RollBack,
+    /// The disks of a majority of a partition's owners are wiped, restored or corrupted at once. See `lost_votes`.
+    LoseMajority,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -371,12 +373,13 @@ impl Fault {
         Self::RestoreLoop,
         Self::ChangeAddress,
         Self::RollBack,
+        Self::LoseMajority,
     ];
 }
 
 /// A set of [`Fault`] kinds, parsed from and displayed as a comma-separated list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FaultSet(u32);
+pub struct FaultSet(u64);
 
 impl FaultSet {
     /// Creates a set that contains the given kinds of faults.
@@ -508,6 +511,7 @@ impl SimOptions {
             registers::options::adjust_options(&mut options, overrides);
         }
         models::options::adjust_options(&mut options, overrides);
+        crate::lost_votes::adjust_options(&mut options, overrides);
         if overrides.no_faults {
             options.disable_faults();
         }
@@ -753,6 +757,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         // These residues include no older regression seed, so those runs are unchanged.
         Fault::ChangeAddress => seed % 11 == 2,
         Fault::RollBack => seed % 14 == 8,
+        Fault::LoseMajority => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::{EpochTracker, Verification};
 use quorate_protocol::purge::{PurgeBug, PurgeEpoch};
 use quorate_protocol::replica::{Batch, KeyKind};
 use quorate_protocol::types::limits::BUDGET_MS_MAX;
@@ -54,7 +55,8 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     node.running = true;
     let origin = epoch::start(sim, node_idx);
     let node = &mut sim.nodes[at];
-    let unverified = node.is_unverified() && !trust;
+    let tracker = node.epoch_tracker.as_ref().filter(|_| !trust);
+    let verification = tracker.map_or(Verification::Verified, EpochTracker::verification);
     let generation = node.disk.open();
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
     // Key hints would hide the faults of anti-entropy, so a third of the seeds drop all of them and a third drop some.
@@ -84,7 +86,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             shards,
             durability,
             value_bytes_max: VALUE_BYTES_LIMIT,
-            unverified,
+            verification,
             hint_bytes_max: sim.options.hint_bytes_max,
             log_bytes_max: sim.options.log_bytes_max,
             accept_loss: false,
@@ -267,7 +269,8 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::Reachability { peer, reachable } => {
                 shard.handle_reachability(now, PeerIndex::new(peer), reachable, &mut shard_disk);
             }
-            ShardInput::Unverified(unverified) => shard.set_unverified(unverified),
+            ShardInput::Verification(verification) => shard.set_verification(now, verification),
+            ShardInput::AcceptLoss => shard.accept_majority_loss(),
             ShardInput::Purge(state) => shard.set_purge_state(now, state, &mut shard_disk),
             ShardInput::Created(partition) => {
                 shard

@@ -110,6 +110,8 @@ pub struct SimStats {
     pub repaired_nodes: u64,
     /// The number of times that an administrator accepted data loss.
     pub accepted_losses: u64,
+    /// The number of times that a majority of a partition's owners lost data.
+    pub majority_losses: u64,
     /// The number of expired values that became tombstones.
     pub expired: u64,
     /// The number of pruned version vectors.
@@ -181,6 +183,7 @@ impl SimStats {
         self.fenced_disks += run.fenced_disks;
         self.repaired_nodes += run.repaired_nodes;
         self.accepted_losses += run.accepted_losses;
+        self.majority_losses += run.majority_losses;
         self.expired += run.expired;
         self.batches += run.batches;
         self.pruned += run.pruned;

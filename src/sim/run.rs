@@ -218,6 +218,9 @@ impl Simulation {
     fn next_phase(&mut self) {
         let sim = &mut self.sim;
         gossip::check_total_rate(sim);
+        if sim.phase == RunPhase::Heal {
+            crate::lost_votes::accept_majority_losses(sim);
+        }
         let is_busy = self.register_workload.is_busy(sim) || self.model_workload.is_busy(sim);
         let after = match sim.phase {
             RunPhase::Load => {

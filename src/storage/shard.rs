@@ -374,7 +374,9 @@ impl Storage for ShardStorage<'_> {
         // Unreadable progress is reported as an empty record, which is invalid and makes the shard scrub at once.
         let scrub_progress = database.db().get_cf(&writer.handle, [KeyKind::ScrubProgress as u8]);
         let scrub_progress = scrub_progress.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
-        Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor, scrub_progress })
+        let vote_state = database.db().get_cf(&writer.handle, [KeyKind::VoteState as u8]);
+        let vote_state = vote_state.map_or(Some(Bytes::new()), |record| record.map(Bytes::from));
+        Ok(PartitionImage { log: log?, tree, transfer_progress: transfer_cursor, scrub_progress, vote_state })
     }
 }
 

@@ -8,6 +8,7 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::wire::ClusterSpec;
 
+use crate::formats::admin;
 use crate::readiness::wait_for_readyz;
 use crate::rebalance::change;
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
@@ -72,6 +73,47 @@ fn lost_disk_rejoins_while_another_node_is_down() {
     for item in ITEMS {
         assert_eq!(cluster.http(0).get(item).expect(200).body, b"kept");
     }
+}
+
+/// The second write reaches only n1 and n2, which then both lose their disks.
+#[test]
+fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
+    const ITEM: &str = "/v1/kv/t.cas/k?timeout_ms=500";
+    let mut cluster = start_with_seeds(3, 3);
+    cluster.create().expect_code(0);
+    cluster.wait_all_ready();
+    cluster.http(2).put(ITEM, None, b"old").expect(200);
+    cluster.nodes[2].kill();
+    let wait_for_ok = |cluster: &TestCluster, method: &str| {
+        wait_for("the item to be available", || match cluster.http(0).request(method, ITEM, &[], b"") {
+            response if response.status == 200 => Ok(response.body),
+            response => Err(response.to_string()),
+        })
+    };
+    wait_for_ok(&cluster, "PUT");
+    for node in 0..2 {
+        cluster.nodes[node].kill();
+        fs::remove_dir_all(cluster.path(&format!("n{}", node + 1))).expect("failed to remove the data directory");
+    }
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_ready();
+
+    let status = admin(&cluster, "status").run().expect_code(1).text();
+    assert!(status.contains("majority loss") && status.contains("`quorate cluster accept-loss`"), "{status}");
+    cluster.nodes[0].kill();
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+    assert!(cluster.http(0).metric("quorate_majority_loss_partitions") > 0.0);
+    admin(&cluster, "cluster accept-loss").run().expect_code(1).expect_stderr(&["--yes"]);
+    for http in cluster.http_clients() {
+        let response = http.get(ITEM);
+        assert!(response.status >= 500, "{response}");
+        http.get("/v1/kv/t/k?quorum=strict").expect(404);
+    }
+
+    admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
+    assert_eq!(wait_for_ok(&cluster, "GET"), b"old");
+    admin(&cluster, "status").run().expect_code(0);
 }
 
 /// With a replication factor of 1, a node that joined through its seed would stay unverified forever.

@@ -20,8 +20,8 @@
 //! |---|---|
 //! | is unchanged ([`Verification::Resumed`]) | once all reachable members have confirmed it |
 //! | is new ([`Verification::Fresh`]) | once all other members have confirmed it |
-//! | was moved, or lost power without `sync` durability | after an exchange with every other owner |
-//! | lacks an epoch that a peer reports, at any time | after an exchange with every other owner |
+//! | lost unsynced writes ([`Verification::Unsynced`]) | after that and an exchange with every other owner |
+//! | was moved or lacks a reported epoch ([`Verification::Lost`]) | after an exchange with every other owner |
 //!
 //! Members share the epochs that they remember for disconnected nodes, so that any running member can detect a
 //! rollback.
@@ -134,6 +134,8 @@ struct PeerEpochState {
 #[derive(Debug)]
 pub struct EpochTracker {
     verification: Verification,
+    /// The state that follows [`Verification::Resumed`] if no peer reports a rollback.
+    after_confirmation: Verification,
     history: EpochHistory,
     /// Whether the data directory's current write progress marker has been persisted, and may have been sent to a peer.
     announced: bool,
@@ -156,6 +158,7 @@ impl EpochTracker {
         let members = records.members.as_ref().map(|record| decode_control(record, "peer disk epochs")).transpose()?;
         let mut tracker = Self {
             verification: Verification::from_record(records.verification.as_deref()),
+            after_confirmation: Verification::Verified,
             history: EpochHistory::new(previous.unwrap_or_default(), disk_status.process),
             announced: false,
             peers: BTreeMap::new(),
@@ -167,7 +170,14 @@ impl EpochTracker {
         match (tracker.verification, disk_status.unverified_reason()) {
             (Verification::Verified, None) => tracker.verification = Verification::Resumed,
             (_, _) if disk_status.accept_loss => tracker.set_verification(Verification::Verified, None),
-            (_, Some(reason)) => tracker.set_verification(Verification::Lost, Some(reason)),
+            (Verification::Lost, reason @ Some(_)) | (_, reason @ Some(UnverifiedReason::Moved)) => {
+                tracker.set_verification(Verification::Lost, reason);
+            }
+            // A restored volume snapshot looks like a power loss, so the peers must rule out a rollback first.
+            (Verification::Unsynced, reason) | (_, reason @ Some(_)) => {
+                tracker.after_confirmation = Verification::Unsynced;
+                tracker.set_verification(Verification::Resumed, reason);
+            }
             (_, None) => {}
         }
         Ok(tracker)
@@ -307,9 +317,9 @@ impl EpochTracker {
     }
 
     /// Records that this node holds all acknowledged writes, once each of its partitions has completed anti-entropy
-    /// with every other owner.
+    /// with every other owner. That does not replace the peers' confirmation of a resumed disk.
     pub fn handle_verified(&mut self) {
-        if self.verification != Verification::Verified {
+        if !matches!(self.verification, Verification::Verified | Verification::Resumed) {
             self.set_verification(Verification::Verified, None);
         }
     }
@@ -354,17 +364,18 @@ impl EpochTracker {
                 let down =
                     |peer: &PeerEpochState| !peer.up && (peer.reported_down || now.since(peer.since) >= DOWN_TIMEOUT);
                 if peers.all(|peer| peer.confirmed || down(peer)) {
-                    self.set_verification(Verification::Verified, None);
+                    self.set_verification(self.after_confirmation, None);
                 }
             }
-            Verification::Verified | Verification::Fresh | Verification::Lost => {}
+            Verification::Verified | Verification::Fresh | Verification::Unsynced | Verification::Lost => {}
         }
     }
 
     fn set_verification(&mut self, verification: Verification, reason: Option<UnverifiedReason>) {
-        // `Resumed` is derived at each start and is stored as `Verified`, so this transition needs no write.
-        if self.verification != Verification::Resumed || verification != Verification::Verified {
-            self.persist(EpochRecordKind::Verification, Bytes::from_static(verification.as_str().as_bytes()));
+        // `Resumed` is derived at each start and is stored as its successor, so that transition needs no write.
+        if self.verification != Verification::Resumed || verification != self.after_confirmation {
+            let stored = if verification == Verification::Resumed { self.after_confirmation } else { verification };
+            self.persist(EpochRecordKind::Verification, Bytes::from_static(stored.as_str().as_bytes()));
         }
         self.verification = verification;
         self.outputs.push_back(EpochOutput::SetVerification(verification, reason));

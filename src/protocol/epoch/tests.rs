@@ -271,6 +271,21 @@ fn power_loss_is_evaluated_with_the_previous_durability() {
 }
 
 #[test]
+fn power_loss_is_remembered_but_never_hides_a_loss_of_fsynced_writes() {
+    let offline =
+        DiskStatus { clean_shutdown: false, same_kernel_boot: false, durability: Durability::Os, ..CLEAN_DISK };
+    let moved = DiskStatus { moved: true, ..offline };
+    let mut cluster = TestCluster::new();
+    let states = [offline, CLEAN_DISK, moved, offline].map(|disk_status| {
+        cluster.stop(2);
+        cluster.start_on(2, disk_status, false);
+        cluster.deliver_all();
+        cluster.verification(2)
+    });
+    assert_eq!(states, [Verification::Unsynced, Verification::Unsynced, Verification::Lost, Verification::Lost]);
+}
+
+#[test]
 fn replaced_disk_is_reported_until_it_records_the_missing_epochs() {
     let mut cluster = TestCluster::new();
     cluster.stop(2);

@@ -9,12 +9,15 @@ use crate::types::Durability;
 pub enum Verification {
     /// The disk holds all acknowledged writes, so the node's replies count toward R.
     Verified,
-    /// The local startup checks found no data loss, and the node is waiting for the reachable peers to confirm that its
-    /// disk was not rolled back.
+    /// The local startup checks found no loss of fsynced writes, and the node is waiting for the reachable peers to
+    /// confirm that its disk was not rolled back.
     Resumed,
     /// The disk is new, and not all members have confirmed yet that the node had no earlier disk.
     Fresh,
-    /// The node may have lost acknowledged writes, which anti-entropy with the other owners must restore.
+    /// The node may have lost acknowledged writes that were not fsynced, which anti-entropy with the other owners must
+    /// restore. It still has all of its votes.
+    Unsynced,
+    /// Like `Unsynced`, but the node may also have lost fsynced writes, and thus votes.
     Lost,
 }
 
@@ -26,6 +29,8 @@ impl Verification {
             // `Resumed` is not stored, because each start derives it again.
             Self::Verified | Self::Resumed => "verified",
             Self::Fresh => "fresh",
+            // Release 0.2 reads this as `Lost`.
+            Self::Unsynced => "unsynced",
             Self::Lost => "lost",
         }
     }
@@ -37,6 +42,7 @@ impl Verification {
         match record {
             None | Some(b"verified") => Self::Verified,
             Some(b"fresh") => Self::Fresh,
+            Some(b"unsynced") => Self::Unsynced,
             Some(_) => Self::Lost,
         }
     }

@@ -15,6 +15,7 @@
 //!   purge index        0c | timestamp u64 | item key
 //!   digest index       0d | table 00 | hash u64 | esc(key) 00 00 | esc(sort key) 00 00
 //!   key hint           0f | target node u128 | partition u16 | item key
+//!   vote state         10
 //! ```
 //!
 //! Kinds 07 to 09 and 0f are in the column family `hints`, which exists even if this node does not store the partition.
@@ -62,6 +63,8 @@ pub enum KeyKind {
     Digest = 13,
     /// A key hint: an empty row that names an item of which another owner has missed a write.
     KeyHint = 15,
+    /// The reason why this node does not vote in the partition, if there is one. Since format level 2.
+    VoteState = 16,
 }
 
 /// The form in which a node remembers a write that an owner has missed.
@@ -283,6 +286,12 @@ impl ItemKey {
     #[must_use]
     pub fn parts(&self) -> Option<(KeyHash, Address)> {
         Self::parse(&self.0)
+    }
+
+    /// Returns the table name in a raw item key or in the bound of a range, or an empty name if there is none.
+    #[must_use]
+    pub fn table_of(bytes: &[u8]) -> &[u8] {
+        bytes.get(1 + size_of::<u64>()..).and_then(|rest| rest.split(|byte| *byte == 0).next()).unwrap_or_default()
     }
 
     /// Decodes the key hash and address from a raw item key, or returns `None` if it is malformed.

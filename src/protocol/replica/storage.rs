@@ -178,6 +178,8 @@ pub struct PartitionImage {
     pub transfer_progress: Option<Bytes>,
     /// The encoded progress of the partition's scrub, if any was stored.
     pub scrub_progress: Option<Bytes>,
+    /// The encoded reason why this node does not vote, if one was stored. It is empty if it cannot be read.
+    pub vote_state: Option<Bytes>,
 }
 
 /// A put or delete of one storage key.

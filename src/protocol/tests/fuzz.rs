@@ -366,8 +366,14 @@ fn ranges() {
 fn exchanges() {
     let partition = PartitionId::new(3);
     let compare = CompareRequest { partition, root: 9, inner: vec![1, 63] };
-    let compared =
-        CompareReply { ready: true, unverified: true, in_bulk_repair: true, incarnation: 4, sums: vec![5; 64] };
+    let compared = CompareReply {
+        ready: true,
+        unverified: true,
+        in_bulk_repair: true,
+        votes: wire::ReplicaVotes::Kept,
+        incarnation: 4,
+        sums: vec![5; 64],
+    };
     let key = ItemKey::new(&address(), KeyHash::from_bits(5)).as_bytes().clone();
     let keys = DiffRequest {
         partition,
@@ -630,5 +636,6 @@ fn node_status() -> NodeStatus {
         purge: Some(wire::PurgeSummary { admitted: true, purge_after, horizon_age, status }),
         backups: Some(vec![backup]),
         formats: wire::NodeFormats { supported: FormatLevel::V2, cluster: ClusterFormats::at(FormatLevel::V1) },
+        majority_loss_partitions: 26,
     }
 }

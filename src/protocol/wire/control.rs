@@ -430,6 +430,10 @@ pub struct NodeStatus {
     /// The node's format levels. [`NodeStatus::encode`] appends them from protocol version 8 on.
     #[serde(skip)]
     pub formats: NodeFormats,
+    /// The number of the node's partitions with a majority loss that no administrator has accepted. It follows
+    /// `formats`.
+    #[serde(skip)]
+    pub majority_loss_partitions: u32,
 }
 
 impl NodeStatus {
@@ -438,7 +442,7 @@ impl NodeStatus {
     pub fn encode(&self, version: u8) -> Bytes {
         match FormatLevel::of_protocol(version) {
             FormatLevel::V1 => encode_control(self),
-            FormatLevel::V2 => encode_control(&(self, self.formats)),
+            FormatLevel::V2 => encode_control(&(self, self.formats, self.majority_loss_partitions)),
         }
     }
 
@@ -446,7 +450,10 @@ impl NodeStatus {
     pub fn decode(body: &[u8]) -> Result<Self, WireError> {
         match decode_with_layout(body, "status")? {
             (status, []) => Ok(status),
-            (status, rest) => Ok(Self { formats: decode_control(rest, "status")?, ..status }),
+            (status, rest) => {
+                let (formats, majority_loss_partitions) = decode_control(rest, "status")?;
+                Ok(Self { formats, majority_loss_partitions, ..status })
+            }
         }
     }
 }

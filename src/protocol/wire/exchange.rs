@@ -43,10 +43,24 @@ pub struct CompareReply {
     pub unverified: bool,
     /// Whether the replica is taking part in a bulk repair, whose work an exchange would repeat.
     pub in_bulk_repair: bool,
+    /// The state of the replica's votes on linearizable items.
+    pub votes: ReplicaVotes,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
     /// The requested Merkle tree hashes, or empty if both replicas have the same root hash.
     pub sums: Vec<u64>,
+}
+
+/// A replica's knowledge of whether it still has all of its votes, from best to worst. It uses two flags of a
+/// [`CompareReply`] that release 0.2 neither sets nor reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReplicaVotes {
+    /// The replica knows of no loss of fsynced data.
+    Kept = 0,
+    /// The peers have yet to confirm that the replica's disk was not replaced or rolled back.
+    Unconfirmed = 1,
+    /// The replica may have lost votes, and they have not been restored.
+    Lost = 2,
 }
 
 /// An anti-entropy request for the keys and hashes of the items in a range that may differ from the sender's.
@@ -148,7 +162,8 @@ impl CompareRequest {
 
 impl Body for CompareReply {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(u8::from(self.ready) * (1 + 2 * u8::from(self.unverified) + 4 * u8::from(self.in_bulk_repair)));
+        let flags = 1 + 2 * u8::from(self.unverified) + 4 * u8::from(self.in_bulk_repair) + 8 * self.votes as u8;
+        out.put_u8(u8::from(self.ready) * flags);
         out.put_u64(self.incarnation);
         out.put_u16(u16::try_from(self.sums.len()).expect("a tree has 4,096 leaves"));
         for sum in &self.sums {
@@ -169,7 +184,19 @@ impl CompareReply {
             sums.push(reader.u64("sum")?);
         }
         reader.finish()?;
-        Ok(Self { ready: ready != 0, unverified: ready & 2 != 0, in_bulk_repair: ready & 4 != 0, incarnation, sums })
+        let votes = match (ready >> 3) & 3 {
+            0 => ReplicaVotes::Kept,
+            1 => ReplicaVotes::Unconfirmed,
+            _ => ReplicaVotes::Lost,
+        };
+        Ok(Self {
+            ready: ready != 0,
+            unverified: ready & 2 != 0,
+            in_bulk_repair: ready & 4 != 0,
+            votes,
+            incarnation,
+            sums,
+        })
     }
 }
 

@@ -217,6 +217,8 @@ kinds! {
     DetailsReply = 99,
     /// Applies a [`crate::formats::FormatPhase`]. The reply has the cluster metadata. Since protocol version 8.
     EnableFormats = 100,
+    /// Accepts the majority losses that a member has detected. The reply is a [`Kind::Pong`]. Since protocol version 8.
+    AcceptLoss = 101,
 }
 
 impl Kind {
@@ -264,6 +266,7 @@ impl Kind {
             | Self::Change
             | Self::ChangeAccess
             | Self::EnableFormats
+            | Self::AcceptLoss
             | Self::Join
             | Self::Reach
             | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),

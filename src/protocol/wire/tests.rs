@@ -185,7 +185,9 @@ proptest! {
         let partition = PartitionId::new(leaf);
         let compare = CompareRequest { partition, root, inner };
         prop_assert_eq!(CompareRequest::decode(compare.to_body()).unwrap(), compare);
-        let compared = CompareReply { ready: more, unverified: false, in_bulk_repair: more, incarnation, sums };
+        let votes = [ReplicaVotes::Kept, ReplicaVotes::Unconfirmed, ReplicaVotes::Lost];
+        let votes = votes[usize::from(more) * sums.len() % 3];
+        let compared = CompareReply { ready: more, unverified: false, in_bulk_repair: more, votes, incarnation, sums };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
         let leaves = [leaf % 4_096].into_iter().collect();
         let diff = DiffRequest { partition, leaves, after, until, sums: vec![hash] };

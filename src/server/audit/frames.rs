@@ -60,6 +60,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::Change => ("cluster.change", describe::change(body, shared.metadata().as_deref())),
         Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),
         Kind::EnableFormats => ("cluster.enable_formats", describe::enable_formats(body)),
+        Kind::AcceptLoss => ("cluster.accept_loss", Some(vec![Action::new("cluster.accept_loss", "majority loss")])),
         Kind::Compact => ("node.compact", describe::compact(body)),
         Kind::RecordBackup => ("backup.record", describe::record_backup(body)),
         Kind::ChangeTable => ("table.change", describe::change_table(body)),

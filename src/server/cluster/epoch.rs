@@ -59,7 +59,7 @@ pub(crate) fn open(
                  missing"
             );
         }
-        (Verification::Lost, Verification::Lost) => tracing::error!(
+        (Verification::Lost | Verification::Unsynced, _) => tracing::error!(
             "this node may have lost acknowledged writes; it does not count toward read quorums until anti-entropy \
              has compared it with all other owners; to accept the loss instead, start it once with --accept-loss"
         ),

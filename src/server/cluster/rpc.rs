@@ -260,6 +260,7 @@ impl ControlHandler {
                 self.submit_change(peer, responder, |reply_tx| ControlCommand::EnableFormats(phase, reply_tx));
                 Ok(None)
             }
+            Some(Kind::AcceptLoss) => self.handle_accept_loss(responder).map(|()| None),
             Some(Kind::Members) => {
                 let gossip = shared.gossip().ok_or_else(uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
@@ -288,6 +289,22 @@ impl ControlHandler {
             shared.compaction.start();
         }
         Ok(encode_control(&shared.compaction.progress()))
+    }
+
+    fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {
+        let shared = self.0.shared.clone();
+        shared.view().ok_or_else(uninitialized)?;
+        shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
+        let responder = responder.defer();
+        tokio::spawn(async move {
+            // A shard handles its inputs in order, so its report confirms the acceptance.
+            let reply = match shared.reports().await.len() == shared.inboxes.len() {
+                true => Ok((Kind::Pong, Bytes::new())),
+                false => Err(Failure::new(FailureCode::TimedOut, "a shard did not respond; check `quorate status`")),
+            };
+            responder.send(&shared, reply);
+        });
+        Ok(())
     }
 
     fn handle_epoch_check(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {

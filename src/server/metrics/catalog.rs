@@ -379,8 +379,13 @@ const METRICS: &[Metric] = &[
     ),
     gauge(
         "quorate_cas_partitions_without_vote",
-        "Number of partitions in which this node cannot vote on linearizable items because it is unverified.",
-        |n| n.sum(|s| s.unverified_partitions) as f64,
+        "Number of partitions in which this node cannot vote on linearizable items because it may have lost votes.",
+        |n| n.sum(|s| s.partitions_without_vote) as f64,
+    ),
+    gauge(
+        "quorate_majority_loss_partitions",
+        "Number of this node's partitions in which a majority of the owners lost data, until that is accepted.",
+        |n| f64::from(n.status.majority_loss_partitions),
     ),
     gauge("quorate_boot_generation", "Number of times a server has started on this data directory.", |n| {
         n.status.generation.as_u64() as f64

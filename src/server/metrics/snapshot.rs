@@ -104,7 +104,7 @@ pub struct ShardStats {
     pub hints: u64,
     pub hint_bytes: u64,
     pub key_hints: u64,
-    pub unverified_partitions: u64,
+    pub partitions_without_vote: u64,
     /// The age of the oldest pending hint, counted from when this process stored or loaded it.
     pub oldest_hint: Duration,
     /// The longest time for which a partition has not been scrubbed.

@@ -337,7 +337,7 @@ impl ControlPlane {
     }
 
     async fn start_shards(&mut self, store: &Store, view: &Arc<View>) -> Result<(), Failure> {
-        let unverified = self.shared.verification() != Verification::Verified;
+        let verification = self.shared.verification();
         let mut waiting = Vec::new();
         for (number, thread) in (0_u16..).zip(&mut self.shards) {
             let inbox = self.shared.inboxes.get(usize::from(number)).cloned();
@@ -357,7 +357,7 @@ impl ControlPlane {
                     shards: self.shared.config.shards,
                     durability: self.shared.config.durability,
                     value_bytes_max: self.shared.config.value_bytes_max,
-                    unverified,
+                    verification,
                     hint_bytes_max: self.shared.config.storage.hint_bytes_max.as_bytes()
                         / u64::from(self.shared.config.shards),
                     log_bytes_max: LOG_BYTES_MAX,

@@ -20,7 +20,7 @@ use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
-use quorate_shard::{Now, Output, Shard, Source, SourceId};
+use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
 use quorate_transport::{FrameSender, SendError, StreamClass, failure_frame};
 use slab::Slab;
@@ -76,6 +76,7 @@ pub(crate) struct ShardDriver<'db> {
     /// changes, the shard publishes a new report immediately, because the reports are used to plan the removal of
     /// members.
     published_unverified: bool,
+    published_majority_loss: bool,
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,
     /// The purge progress that the shard last published to the other threads.
@@ -115,6 +116,7 @@ impl<'db> ShardDriver<'db> {
             turns: TurnStats::default(),
             published_at: Instant::default(),
             published_unverified: false,
+            published_majority_loss: false,
             report_stale: true,
             purge_progress: None,
             failed_sends: Vec::new(),
@@ -191,6 +193,8 @@ impl<'db> ShardDriver<'db> {
         let now = self.clock.now();
         let unverified = self.shard.unverified_partitions().next().is_some();
         let has_changed = std::mem::replace(&mut self.published_unverified, unverified) != unverified;
+        let has_loss = self.shard.partitions_in(VoteState::MajorityLost).next().is_some();
+        let has_changed = std::mem::replace(&mut self.published_majority_loss, has_loss) != has_loss || has_changed;
         if has_changed || self.report_stale && now.instant.since(self.published_at) >= PUBLISH_INTERVAL {
             self.inbox.status_cache().publish(self.report(now));
             (self.published_at, self.report_stale) = (now.instant, false);
@@ -214,6 +218,8 @@ impl<'db> ShardDriver<'db> {
             item_cache: self.storage.item_cache_stats(),
             unverified: self.shard.is_unverified(),
             unverified_partitions: self.shard.unverified_partitions().collect(),
+            partitions_without_vote: self.shard.partitions_without_vote(),
+            majority_losses: self.shard.partitions_in(VoteState::MajorityLost).collect(),
             in_sync: self.shard.partitions_in_sync().collect(),
             in_flight: self.shard.in_flight(),
             background_share: f64::from(self.shard.background_permille()) / 1_000.0,
@@ -277,7 +283,8 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Ports { peer, ports, process } => self.links.open(peer, &ports, process),
             ShardInput::PeerConnected(peer) => self.links.on_inbound_certificate(&peer),
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
-            ShardInput::Unverified(unverified) => self.shard.set_unverified(unverified),
+            ShardInput::Verification(verification) => self.shard.set_verification(now, verification),
+            ShardInput::AcceptLoss => self.shard.accept_majority_loss(),
             ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),
             ShardInput::ClockBounds(bounds) => self.shard.set_clock_bounds(bounds),
             ShardInput::SlowLogThreshold(threshold) => self.shard.set_slow_threshold(threshold),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::types::Instant;
@@ -74,8 +75,10 @@ pub(crate) enum ShardInput {
     Failed(String),
     /// A new measurement of free disk space.
     DiskLevel(DiskLevel, DiskSpace),
-    /// Whether this node may have lost acknowledged writes and therefore does not count toward read quorums.
-    Unverified(bool),
+    /// The state of this node's disk, which decides whether the node counts toward read quorums.
+    Verification(Verification),
+    /// An administrator accepts the majority losses that the shard has detected.
+    AcceptLoss,
     /// The node's purge state, or `None` if the shard must take no part in replication.
     PurgeState(Option<PurgeState>),
     /// The range in which this node's wall clock agrees with most members' clocks.
@@ -187,7 +190,8 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::Completed(_)
         | ShardInput::Durable(_)
         | ShardInput::Failed(_)
-        | ShardInput::Unverified(_)
+        | ShardInput::Verification(_)
+        | ShardInput::AcceptLoss
         | ShardInput::PurgeState(_)
         | ShardInput::DiskLevel(..)
         | ShardInput::ClockBounds(_)

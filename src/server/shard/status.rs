@@ -38,6 +38,10 @@ pub(crate) struct ShardReport {
     pub(crate) unverified: bool,
     /// The partitions whose copies may lack acknowledged writes.
     pub(crate) unverified_partitions: Vec<PartitionId>,
+    /// The number of partitions in which the shard does not vote on linearizable items.
+    pub(crate) partitions_without_vote: usize,
+    /// The partitions with a majority loss that no administrator has accepted.
+    pub(crate) majority_losses: Vec<PartitionId>,
     /// The last time that each partition matched all its other replicas, or `None` if unknown.
     pub(crate) in_sync: Vec<(PartitionId, Option<Instant>)>,
     /// The number of requests in flight.
@@ -78,7 +82,7 @@ impl ShardReport {
             hints,
             hint_bytes,
             key_hints: self.key_hints,
-            unverified_partitions: self.unverified_partitions.len() as u64,
+            partitions_without_vote: self.partitions_without_vote as u64,
             oldest_hint: self.oldest_hint + elapsed,
             oldest_scrub: self.oldest_scrub,
             in_sync_ages: self.in_sync.iter().map(age).collect(),

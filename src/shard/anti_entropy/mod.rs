@@ -30,6 +30,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::replica::{DigestRange, ItemKey, ItemPage, ReadError, ReadId, UnreadableCopy, decode_verified};
 use quorate_protocol::ring::ReplicaRole;
@@ -37,7 +38,7 @@ use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, Failure, FailureCode, Frame, Kind, MergeRequest, ReadReply,
-    ReadRequest, ReadResult, decode_control,
+    ReadRequest, ReadResult, ReplicaVotes, decode_control,
 };
 use rand_core::Rng;
 
@@ -45,7 +46,8 @@ use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 use self::schedule::{ExchangeSchedule, RUNNING_MAX};
 use crate::env::{ANNOUNCE_INTERVAL, Now, ShardEnv, Ticket, TicketTable};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, pairs_of,
+    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, VoteState,
+    pairs_of,
 };
 
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
@@ -98,6 +100,8 @@ struct RunningExchange {
     peer_lags: bool,
     /// Whether the other replica may lack acknowledged writes.
     peer_unverified: bool,
+    /// The worst state of its votes that the other replica has reported in this exchange.
+    peer_votes: ReplicaVotes,
     /// Whether anti-entropy can repair only the local replica, because the peer's disk is full and the peer has
     /// rejected an item.
     is_one_way: bool,
@@ -210,7 +214,7 @@ impl AntiEntropy {
             anti_entropy.schedule.add(pair, now, true);
         }
         local.schedule_tree_builds();
-        if env.config.unverified {
+        if env.config.verification != Verification::Verified {
             local.mark_all_unverified(env);
         }
         anti_entropy
@@ -350,6 +354,7 @@ impl AntiEntropy {
             peer_incarnation: None,
             peer_lags: false,
             peer_unverified: false,
+            peer_votes: ReplicaVotes::Kept,
             is_one_way: false,
             has_read_error: false,
             is_deferred: false,
@@ -556,6 +561,7 @@ impl AntiEntropy {
                     return self.fail_exchange(cx, exchange);
                 }
                 running.peer_unverified |= reply.unverified;
+                running.peer_votes = running.peer_votes.max(reply.votes);
                 running.peer_lags |=
                     !reply.ready || frame.is_some_and(|it| it.header.purge_epoch < cx.env().purge.epoch);
                 let is_same_copy = *running.peer_incarnation.get_or_insert(reply.incarnation) == reply.incarnation;
@@ -659,13 +665,16 @@ impl AntiEntropy {
     /// Records that anti-entropy with a peer has completed. Once the received items are durable, this counts as
     /// progress for a local replica that is catching up after possible data loss or during a partition move.
     fn handle_completed(&mut self, cx: &mut ShardContext<'_>, running: &RunningExchange, outcome: ExchangeOutcome) {
-        let RunningExchange { pair, peer_unverified, peer_incarnation, .. } = *running;
+        let RunningExchange { pair, peer_unverified, peer_votes, peer_incarnation, .. } = *running;
+        if peer_votes == ReplicaVotes::Unconfirmed && cx.vote_state(pair.partition) == Some(VoteState::Lost) {
+            self.schedule.expedite(pair, cx.now().instant.after(POLL_INTERVAL));
+        }
         if peer_unverified && cx.local().readiness().move_awaits(pair) {
             self.schedule.expedite(pair, cx.now().instant.after(UNVERIFIED_RETRY_DELAY));
         }
         if !self.waits_for_disk(cx.now(), pair, outcome) {
             let incarnation = peer_incarnation.expect("a completed exchange has received a compare reply");
-            cx.verify_when_durable(pair, incarnation, peer_unverified);
+            cx.verify_when_durable(pair, incarnation, peer_unverified, peer_votes);
         }
     }
 

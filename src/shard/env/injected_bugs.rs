@@ -169,6 +169,12 @@ pub enum InjectedBug {
     PurgeRecentPromise,
     /// Violates I17 (votes are durable): a corrupt linearizable item counts as compared or as empty.
     SkipCorruptRegister,
+    /// Violates I17 (votes are durable): owners that have lost votes recover from the others, however many they are.
+    IgnoreMajorityLoss,
+    /// Violates I17 (votes are durable): an owner whose disk may yet turn out to be rolled back counts as intact.
+    TrustUnconfirmedOwner,
+    /// Violates I17 (votes are durable): a replica votes at once on a record that it repaired from incomplete copies.
+    TrustIncompleteRepair,
     /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
     OmitCallerReceipts,
     /// Violates I18 (conditional writes are exactly-once): a repeat whose condition fails leaves no receipt.
@@ -202,7 +208,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 81] = [
+    pub const ALL: [Self; 84] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -270,6 +276,9 @@ impl InjectedBug {
         Self::JoinDropsPromise,
         Self::PurgeRecentPromise,
         Self::SkipCorruptRegister,
+        Self::IgnoreMajorityLoss,
+        Self::TrustUnconfirmedOwner,
+        Self::TrustIncompleteRepair,
         Self::OmitCallerReceipts,
         Self::OmitFailureReceipts,
         Self::IgnoreReceiptHorizon,

@@ -30,6 +30,8 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
@@ -68,9 +70,9 @@ pub struct ShardConfig {
     pub durability: Durability,
     /// Maximum size of a value that a client may write, in bytes.
     pub value_bytes_max: usize,
-    /// Whether the node may have lost acknowledged writes. If so, its replies must not count toward read quorums. See
+    /// The state of the node's disk. Unless it is verified, the node's replies must not count toward read quorums. See
     /// I4 (unknown is not absent).
-    pub unverified: bool,
+    pub verification: Verification,
     /// Whether the operator accepts the loss of data that no other owner can restore (`--accept-loss`).
     pub accept_loss: bool,
     /// Maximum bytes of hints that this shard stores for one target node. The same limit applies separately to key
@@ -549,7 +551,12 @@ impl ShardEnv {
         self.view.layout.parameters().replicas / 2 + 1
     }
 
-    /// Returns whether a recovery may proceed without the votes in a corrupt linearizable item of `partition`.
+    /// Returns whether all members report lost votes, and this node may store its vote states.
+    pub(crate) fn tracks_lost_votes(&self) -> bool {
+        self.view.formats.prepared() >= FormatLevel::V2
+    }
+
+    /// Returns whether a recovery of `partition` may proceed although no owner may have some of the votes.
     /// An operator allows that with `--accept-loss`, either on this node or when removing one of the owners.
     pub(crate) fn accepts_lost_votes(&self, partition: PartitionId) -> bool {
         let is_accepted = |node| self.view.registry.removal(node).is_some_and(|removal| removal.accept_loss);

@@ -139,6 +139,11 @@ impl<'a> ShardContext<'a> {
         self.local.mark_lost(self.env, partition);
     }
 
+    /// See [`LocalState::mark_votes_lost`].
+    pub(crate) fn mark_votes_lost(&mut self, partition: PartitionId) {
+        self.local.mark_votes_lost(self.env, partition);
+    }
+
     /// Lets a partition count toward read quorums again if its recovery from possible data loss is complete. See
     /// [`LocalState::verify_if_complete`].
     pub(crate) fn verify_if_complete(&mut self, partition: PartitionId) {

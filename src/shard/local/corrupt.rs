@@ -19,7 +19,7 @@ use quorate_protocol::wire::{Kind, ReadReply, ReadRequest, ReadResult};
 
 use super::{ItemRef, ShardContext};
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Now, ShardEnv};
+use crate::env::{InjectedBug, Now, ShardEnv};
 
 /// Maximum number of concurrent item repairs. Further corrupt items are repaired when they are next read.
 const REPAIRS_MAX: usize = 64;
@@ -40,6 +40,8 @@ pub(crate) struct CorruptItem {
     /// are corrupt too.
     unavailable: u8,
     also_corrupt: u8,
+    /// Whether the item is linearizable, and another owner's copy is corrupt or may lack votes too.
+    has_incomplete_source: bool,
     /// The merge of the copies received so far.
     pub(crate) merged: Siblings,
     /// Whether the local item was still corrupt when it was reread after all other owners had replied. If so, the
@@ -55,13 +57,23 @@ impl CorruptItem {
         1 + self.unavailable + self.also_corrupt
     }
 
-    /// Returns whether the missing copies, with those of removed owners, could have formed a majority. An owner
-    /// that was removed with `--accept-loss` does not count.
-    fn may_lack_majority(&self, env: &ShardEnv) -> bool {
+    /// Returns whether the repair counts as a loss of votes. The verification that follows finds out how many owners
+    /// have lost theirs.
+    pub(crate) fn loses_votes(&self, env: &ShardEnv) -> bool {
+        self.has_incomplete_source
+            && env.tracks_lost_votes()
+            && !env.accepts_lost_votes(self.partition)
+            && !env.has_bug(InjectedBug::TrustIncompleteRepair)
+    }
+
+    /// Returns whether the missing copies, with those of removed owners, could have formed a majority that no
+    /// verification would detect. An owner that was removed with `--accept-loss` does not count.
+    fn may_hide_majority_loss(&self, env: &ShardEnv) -> bool {
         let removals = env.owner_nodes(self.partition).filter_map(|node| env.view.registry.removal(node));
         let removed = removals.filter(|removal| !removal.accept_loss).count();
-        usize::from(self.missing_copies()) + removed
-            >= usize::from(env.majority()).min(env.owners(self.partition).count())
+        (removed > 0 || !env.tracks_lost_votes())
+            && usize::from(self.missing_copies()) + removed
+                >= usize::from(env.majority()).min(env.owners(self.partition).count())
     }
 }
 
@@ -110,6 +122,7 @@ impl CorruptItems {
             waiting: others,
             unavailable: 0,
             also_corrupt: 0,
+            has_incomplete_source: false,
             merged: Siblings::default(),
             confirmed: false,
             deadline: now.instant.after(REPAIR_TIMEOUT),
@@ -162,8 +175,10 @@ impl ShardContext<'_> {
         let corrupt = self.local.corrupt.items.get_mut(key)?;
         let initial_policy = self.env.initial_policy(corrupt.address.table());
         let restores_votes = corrupt.address.table().is_linearizable();
+        corrupt.has_incomplete_source |=
+            restores_votes && reply.as_ref().is_some_and(|it| it.unverified || it.result == ReadResult::Corrupt);
         // An unverified owner cannot finish its own recovery while this copy is corrupt, so waiting for it would
-        // deadlock. Nor does its copy count as lost: a power loss makes a node unverified but loses no vote.
+        // deadlock.
         let reply = reply.map(|reply| ReadReply { unverified: reply.unverified && !restores_votes, ..reply });
         let item = match reply {
             Some(ReadReply { result: ReadResult::Absent, unverified: false }) => Some(Siblings::default()),
@@ -190,7 +205,7 @@ impl ShardContext<'_> {
             return None;
         }
         // I17 (votes are durable): an unreadable copy may be that of the coordinator that has this node's vote.
-        let may_lose_votes = corrupt.unavailable > 0 || corrupt.may_lack_majority(self.env);
+        let may_lose_votes = corrupt.unavailable > 0 || corrupt.may_hide_majority_loss(self.env);
         if restores_votes && may_lose_votes && !self.env.accepts_lost_votes(corrupt.partition) {
             return None;
         }

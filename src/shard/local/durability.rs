@@ -21,6 +21,8 @@ pub(crate) enum Waiter {
     /// A completed anti-entropy exchange that cannot count toward this replica's catch-up until the items it received
     /// are durable.
     Exchange(CompletedExchange),
+    /// A request for an fsync on which no operation depends.
+    Fsync,
 }
 
 /// A finished anti-entropy exchange that will count as evidence that a new owner, or a replica that may have lost

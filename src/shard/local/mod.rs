@@ -29,6 +29,7 @@ mod pending;
 mod readiness;
 mod scrub;
 mod state;
+mod vote_states;
 mod votes;
 
 pub(crate) use disk_space::is_object_gc_record;
@@ -43,6 +44,7 @@ pub(super) use orphans::OrphanHints;
 pub use orphans::{OrphanHint, OrphanReason};
 pub(super) use pending::{ItemRef, LocalCopy, LocalRead, StoredItem, latch_full_error, latch_full_failure};
 pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
+pub use vote_states::VoteState;
 
 use std::collections::VecDeque;
 
@@ -56,7 +58,7 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{VECTOR_ENTRIES_WARN, VERSIONS_WARN};
 use quorate_protocol::types::{Address, PartitionId, WriteId};
 use quorate_protocol::version::{ConflictPolicy, Dot, DueTimes, RequestFingerprint, Siblings};
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::{Failure, FailureCode, ReplicaVotes};
 use rand_core::Rng;
 
 use self::disk_space::TOMBSTONE_BYTES;
@@ -449,7 +451,17 @@ impl ShardContext<'_> {
 
     /// Counts a completed anti-entropy exchange toward this replica's catch-up once the received items are durable.
     /// Otherwise a power loss could remove them from a replica that is already trusted to have them.
-    pub(crate) fn verify_when_durable(&mut self, pair: ExchangePair, incarnation: u64, peer_unverified: bool) {
+    pub(crate) fn verify_when_durable(
+        &mut self,
+        pair: ExchangePair,
+        incarnation: u64,
+        peer_unverified: bool,
+        peer_votes: ReplicaVotes,
+    ) {
+        // The new report counts only together with the items of this exchange.
+        if self.local.votes.set_partner(pair, peer_votes) {
+            self.local.readiness.void_comparison(pair);
+        }
         if self.env.has_bug(InjectedBug::VerifyBeforeFsync) {
             return self.mark_compared(pair);
         }

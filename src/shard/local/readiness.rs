@@ -114,6 +114,10 @@ impl PartitionReadiness {
         self.pending_lost.insert(partition);
     }
 
+    pub(super) fn is_loss_pending(&self, partition: PartitionId) -> bool {
+        self.pending_lost.contains(&partition)
+    }
+
     /// Cancels the pending marking of `partition` as having lost data, without any recovery, because an administrator
     /// has accepted the loss.
     pub(super) fn accept_loss(&mut self, partition: PartitionId) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{
     Batch, DigestCodec, DotIssuer, HintId, ItemKey, KeyKind, Mutation, ReadError, RecentWrites, Storage,
@@ -25,6 +26,7 @@ use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
 use super::scrub::Scrubs;
+use super::vote_states::{VoteState, VoteStates};
 use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, Now, ShardEnv};
 
@@ -47,6 +49,7 @@ pub(crate) struct LocalState {
     pub(super) digest_codec: DigestCodec,
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
+    pub(super) votes: VoteStates,
     /// The peers, per partition, with which an anti-entropy exchange has completed while both nodes were in the current
     /// purge epoch.
     pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
@@ -73,6 +76,7 @@ impl LocalState {
         let (mut readiness, mut lost) = (PartitionReadiness::default(), BTreeSet::new());
         let mut scrubs = Scrubs::default();
         let mut due_rows = DueRows::default();
+        let mut votes = VoteStates::default();
         // This includes partitions that the node is about to own or still has to hand over.
         for partition in env.partitions() {
             if storage.has_partition(partition) {
@@ -82,7 +86,8 @@ impl LocalState {
                 let (log, cursor) =
                     (RecentWrites::load(&image.log, env.config.log_bytes_max)?, image.transfer_progress);
                 scrubs.add_partition(partition, image.scrub_progress);
-                let is_lost = env.config.unverified && log.last() == 0;
+                votes.load(partition, image.vote_state.as_deref());
+                let is_lost = env.config.verification != Verification::Verified && log.last() == 0;
                 let is_future_owner = || env.view.layout.is_owner(partition, env.view.me) && !env.owns(partition);
                 // A new owner finishes its transfer before its promotion, so an unfinished one indicates data loss.
                 let is_current_owner = env.replica_config(partition).current().owners().contains(&env.view.me);
@@ -116,6 +121,7 @@ impl LocalState {
             digest_codec: DigestCodec::default(),
             incarnations: Incarnations::new(env.rng.next_u64()),
             readiness,
+            votes,
             repaired_in_epoch: BTreeSet::new(),
             due_rows,
             hints: Hints::default(),
@@ -126,6 +132,11 @@ impl LocalState {
             disk_level: DiskLevel::default(),
             disk_space: DiskSpace::default(),
         };
+        if env.config.accept_loss {
+            local.clear_vote_state(env, VoteState::Lost);
+            local.clear_vote_state(env, VoteState::MajorityLost);
+        }
+        lost.extend(local.votes.partitions(VoteState::Lost));
         for partition in lost {
             local.mark_lost(env, partition);
         }
@@ -142,6 +153,10 @@ impl LocalState {
 
     pub(crate) fn readiness_mut(&mut self) -> &mut PartitionReadiness {
         &mut self.readiness
+    }
+
+    pub(crate) fn votes(&self) -> &VoteStates {
+        &self.votes
     }
 
     pub(crate) fn trees(&self) -> &MerkleTrees {
@@ -244,6 +259,7 @@ impl LocalState {
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);
+        self.votes.remove_partition(partition);
         // An exchange with a removed owner may still complete, and must not count for a copy that no longer exists.
         self.cancel_exchanges(partition);
         self.items.dirty_partitions.remove(&partition);
@@ -293,7 +309,7 @@ impl LocalState {
         let is_owner_unknown =
             |partition| env.view.layout.is_owner(partition, env.view.me) && !env.replica_config(partition).is_known();
         self.readiness.unverified_partitions().next().is_some()
-            || env.config.unverified && env.partitions().any(is_owner_unknown)
+            || env.config.verification != Verification::Verified && env.partitions().any(is_owner_unknown)
     }
 
     /// Excludes a partition from read quorums because this node owns it although its disk had no record of that, so
@@ -315,11 +331,23 @@ impl LocalState {
         // A partition without other owners stays unverified, because no node can supply the missing writes.
         let with_owners = |&partition| (partition, env.remaining_owners(partition).collect());
         self.readiness.mark_all_unverified(self.partitions.keys().map(with_owners));
+        if env.config.verification == Verification::Lost {
+            for partition in self.partitions().collect::<Vec<_>>() {
+                self.mark_votes_lost(env, partition);
+                // A peer must not rely on an exchange in which this node reported no loss.
+                self.incarnations.renew(partition);
+            }
+        }
     }
 
     /// Stops waiting for anti-entropy exchanges with members that were removed from the cluster.
     pub(crate) fn forget_removed_peers(&mut self, env: &ShardEnv) {
         self.readiness.forget_peers(|peer| env.is_removed(PeerIndex::new(peer)));
+        self.verify_all_complete(env);
+    }
+
+    /// Calls [`Self::verify_if_complete`] for every unverified partition.
+    pub(crate) fn verify_all_complete(&mut self, env: &ShardEnv) {
         for partition in self.readiness.unverified_partitions().collect::<Vec<_>>() {
             self.verify_if_complete(env, partition);
         }
@@ -329,7 +357,8 @@ impl LocalState {
     /// anti-entropy exchanges must be complete. If acknowledged writes could still be missing, an administrator must
     /// have accepted the loss.
     pub(super) fn verify_if_complete(&mut self, env: &ShardEnv, partition: PartitionId) {
-        if !self.readiness.is_fully_compared(partition) {
+        // A rollback that the peers are about to report may be part of a majority loss.
+        if !self.readiness.is_fully_compared(partition) || env.config.verification == Verification::Resumed {
             return;
         }
         let view = &env.view;
@@ -343,7 +372,8 @@ impl LocalState {
         };
         let quorum = env.majority();
         let mut sets = env.replica_config(partition).replica_sets();
-        if !has_no_source && !sets.any(|set| set.has_unaccepted_loss(quorum, &view.registry, is_unverified)) {
+        let has_unaccepted_loss = sets.any(|set| set.has_unaccepted_loss(quorum, &view.registry, is_unverified));
+        if !has_no_source && !has_unaccepted_loss && self.finish_vote_recovery(env, partition) {
             self.readiness.mark_verified(partition, |verified| {
                 self.batch.mutations.push(transfer_cursor_mutation(verified, Bytes::from_static(TRANSFER_COMPLETE)));
             });

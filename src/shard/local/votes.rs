@@ -66,12 +66,13 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Makes `partition` unverified, also after a restart, because the record of a linearizable item has disappeared.
-    pub(super) fn handle_lost_votes(&mut self, partition: PartitionId) {
+    /// Makes `partition` unverified, also after a restart, because the record of a linearizable item is lost.
+    pub(crate) fn handle_lost_votes(&mut self, partition: PartitionId) {
         // A sole owner has no source for the record, so it would only stay unavailable.
         if self.env.owns(partition) && self.env.remaining_owners(partition).next().is_some() {
             self.local.durability.cancel_exchanges(partition);
             self.write_metadata(transfer_cursor_mutation(partition, TRANSFER_UNVERIFIED.into()));
+            self.mark_votes_lost(partition);
             self.mark_lost(partition);
         }
     }

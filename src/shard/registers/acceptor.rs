@@ -14,7 +14,7 @@ use quorate_protocol::wire::{
 
 use super::request::validate_linearizable;
 use crate::env::{Destination, InjectedBug, ShardEnv, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, VoteState, latch_full_failure};
 
 /// The decoded body of a request for a vote.
 #[derive(Debug)]
@@ -100,13 +100,21 @@ impl VoteRequest {
 
 /// Fails if this node's copy of `partition` may have forgotten votes.
 pub(super) fn check_may_vote(cx: &ShardContext<'_>, partition: PartitionId) -> Result<(), Failure> {
-    if cx.env().admitted && (!cx.is_unverified(partition) || cx.env().has_bug(InjectedBug::VoteWhileUnverified)) {
+    let state = cx.vote_state(partition);
+    let has_votes = state.is_none() && !cx.is_unverified(partition);
+    if cx.env().admitted && (has_votes || cx.env().has_bug(InjectedBug::VoteWhileUnverified)) {
         return Ok(());
     }
-    let message = format!(
-        "this node cannot vote in partition {partition} until it has compared its data with all other owners; retry \
-         on another node"
-    );
+    let message = match state {
+        Some(VoteState::MajorityLost) => format!(
+            "a majority of the owners of partition {partition} has lost data, so its linearizable items may lack \
+             acknowledged writes; an administrator must run `quorate cluster accept-loss`"
+        ),
+        _ => format!(
+            "this node cannot vote in partition {partition} until it has compared its data with the other owners; \
+             retry on another node"
+        ),
+    };
     Err(Failure::new(FailureCode::Unreadable, message))
 }
 

@@ -74,7 +74,7 @@ impl AntiEntropyServer {
             let message = format!("invalid Merkle tree inner node {node}; it must be less than {FANOUT}");
             return Err(Failure::new(FailureCode::BadInput, message));
         }
-        let unverified = cx.is_unverified(request.partition);
+        let unverified = cx.is_unverified_source(request.partition);
         // Decline during a transfer, or the peer would also push the same items one by one at a much higher cost.
         let is_transferring = cx.local().readiness().is_transferring(request.partition);
         let is_busy = is_transferring
@@ -94,6 +94,7 @@ impl AntiEntropyServer {
             ready: sums.is_some(),
             unverified,
             in_bulk_repair,
+            votes: cx.replica_votes(request.partition),
             incarnation,
             sums: sums.unwrap_or_default(),
         };

@@ -353,7 +353,7 @@ impl ReplicaReader {
             _ => None,
         };
         let result = Self::read_result(cx, copy, detail);
-        let reply = ReadReply { result, unverified: cx.is_unverified(partition) };
+        let reply = ReadReply { result, unverified: cx.is_key_unverified(partition, key.as_bytes()) };
         let header = |kind| cx.env().response_header(kind, correlation);
         let bytes = match uses {
             Some(uses) => PreReadReply::encode_frame(header(Kind::PreReadReply), &uses, &reply),

@@ -116,7 +116,7 @@ impl Scans {
         let Some(header) = cx.env_mut().route_partition(source, partition, frame)? else { return Ok(()) };
         // The sender relies on this list (I4). A peer counts a joining owner only toward its pending set, but a client
         // cannot make that distinction.
-        if cx.is_unverified(partition) || !from_peer && cx.env().is_catching_up(partition) {
+        if cx.is_table_unverified(partition, &range.table) || !from_peer && cx.env().is_catching_up(partition) {
             return Err(unverified_failure(partition));
         }
         self.read(cx, partition, range, ScanRequester::Remote { source, correlation: header.correlation });
@@ -149,7 +149,7 @@ impl Scans {
         let mut failed = SlotSet::default();
         for (slot, peer) in owners.slots().zip(owners.peers()) {
             match peer == cx.env().view.my_index() {
-                true if !cx.is_unverified(partition) => {
+                true if !cx.is_table_unverified(partition, &range.table) => {
                     self.read(cx, partition, range.clone(), ScanRequester::Local(scan_id));
                 }
                 false if cx.env().peers.is_up(peer) => {

@@ -216,8 +216,8 @@ impl RangeCoordinator {
         let deadline = deadline_of(source, &frame.header);
         let (read_id, query_id) = (cx.next_read_id(), self.last_id + 1);
         self.last_id = query_id;
-        self.pending_reads
-            .insert(read_id, RangeReader::Local { query_id, was_unverified: cx.is_unverified(partition) });
+        let was_unverified = cx.is_key_unverified(partition, &range.from);
+        self.pending_reads.insert(read_id, RangeReader::Local { query_id, was_unverified });
         cx.read_range(read_id, range.clone());
         let query = RangeQuery {
             source,
@@ -399,10 +399,8 @@ impl RangeCoordinator {
         self.check_capacity()?;
         let read_id = cx.next_read_id();
         let correlation = header.correlation;
-        self.pending_reads.insert(
-            read_id,
-            RangeReader::Peer { partition, source, correlation, hash, was_unverified: cx.is_unverified(partition) },
-        );
+        let was_unverified = cx.is_key_unverified(partition, &from);
+        self.pending_reads.insert(read_id, RangeReader::Peer { partition, source, correlation, hash, was_unverified });
         let (limit, bytes, now) = (usize::MAX, usize::MAX, cx.now().wall_time);
         cx.read_range(
             read_id,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::purge::{
@@ -131,7 +132,7 @@ impl TestCluster {
             let disk = TestDisk::bootstrapped(&cluster.views[at]);
             let node = TestNode { disk, ..TestNode::default() };
             cluster.nodes.push(node);
-            cluster.start(at, false, DiskOrigin::Bootstrap);
+            cluster.start(at, Verification::Verified, DiskOrigin::Bootstrap);
         }
         cluster
     }
@@ -143,10 +144,14 @@ impl TestCluster {
     }
 
     pub(super) fn boot(&mut self, at: usize, unverified: bool) {
-        self.start(at, unverified, DiskOrigin::Resumed);
+        self.start(at, if unverified { Verification::Lost } else { Verification::Verified }, DiskOrigin::Resumed);
     }
 
-    fn start(&mut self, at: usize, unverified: bool, origin: DiskOrigin) {
+    pub(super) fn set_verification(&mut self, at: usize, verification: Verification) {
+        self.nodes[at].shard.as_mut().unwrap().set_verification(self.now, verification);
+    }
+
+    pub(super) fn start(&mut self, at: usize, verification: Verification, origin: DiskOrigin) {
         self.boots += 1;
         let durability = self.durability;
         let config = ShardConfig {
@@ -154,7 +159,7 @@ impl TestCluster {
             shards: 1,
             durability,
             value_bytes_max: VALUE_BYTES_MAX,
-            unverified,
+            verification,
             hint_bytes_max: HINT_BYTES_MAX,
             log_bytes_max: LOG_BYTES_MAX,
             absent_after: ABSENT_AFTER,
@@ -313,7 +318,7 @@ impl TestCluster {
     pub(super) fn swap_disk(&mut self, at: usize, disk: TestDisk) {
         self.crash(at);
         self.nodes[at].disk = disk;
-        self.start(at, true, DiskOrigin::Replaced);
+        self.start(at, Verification::Lost, DiskOrigin::Replaced);
     }
 
     pub(super) fn set_peer_up(&mut self, at: usize, peer: usize, up: bool) {

@@ -215,6 +215,7 @@ impl Storage for TestDisk {
                 (true, Some(4)) => image.tree = Some(value.clone()),
                 (true, Some(2)) => image.scrub_progress = Some(value.clone()),
                 (true, Some(10)) => image.transfer_progress = Some(value.clone()),
+                (true, Some(16)) => image.vote_state = Some(value.clone()),
                 (true, Some(3)) => {
                     let sequence = u64::from_be_bytes(key[1..].try_into().unwrap());
                     image.log.push((sequence, value.clone()));

@@ -1,6 +1,7 @@
 //! Tests of inspect requests, which return the header of a node's own copy of an item and change nothing.
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::{KeyHash, PreferenceList, partition_of};
 use quorate_protocol::types::{Address, Consistency, Durability};
@@ -52,7 +53,7 @@ fn inspect_distinguishes_absent_unreadable_and_unverified() {
         panic!("expected an unreadable copy")
     };
     assert!(reason.contains("injected"), "{reason}");
-    cluster.nodes[2].shard.as_mut().unwrap().set_unverified(true);
+    cluster.set_verification(2, Verification::Lost);
     let unverified_reply = inspect(&mut cluster, 2, &k);
     assert!(
         unverified_reply.unverified && matches!(unverified_reply.result, InspectResult::Header(_)),

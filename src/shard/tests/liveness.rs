@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::ClockSkew;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
@@ -128,7 +129,7 @@ fn i23_forwarder_passes_over_an_owner_that_is_cut_off() {
 fn i23_owner_forwards_the_reads_for_which_it_has_no_quorum() {
     check("t", InjectedBug::FailWithoutForwarding, &[None; 4], |s| {
         s.cut(s.owners[0], &[s.owners[2]]);
-        s.cluster.nodes[s.owners[0]].shard.as_mut().unwrap().set_unverified(true);
+        s.cluster.set_verification(s.owners[0], Verification::Lost);
         s.failures(s.owners[0])
     });
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::{Layout, LayoutNode, ReplicaConfig, ReplicaRole};
 use quorate_protocol::types::{Address, Consistency, Durability, NodeId, PartitionId};
 use quorate_protocol::wire::{Body, Frame, Header, Kind, MergeRequest, PageRequest, PutRequest};
@@ -361,7 +362,7 @@ fn i4_lost_partition_stays_unverified_across_restarts_until_synced() {
         assert!(shard(&cluster, 1).is_unverified());
         cluster.crash(1);
         cluster.boot(1, true);
-        cluster.nodes[1].shard.as_mut().unwrap().set_unverified(false);
+        cluster.set_verification(1, Verification::Verified);
         run_handoff(&mut cluster);
     }
     cluster.drop_filter = Box::new(|_| false);

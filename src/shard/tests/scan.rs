@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{DigestKey, Listing, ListingStep, ScanEntry, ScanOrder};
 use quorate_protocol::types::{Address, Durability};
@@ -79,7 +80,7 @@ fn scan_during_move_uses_current_owners() {
 #[test]
 fn scan_fails_without_quorum_of_verified_owners() {
     let mut cluster = TestCluster::new(3, 3, Durability::Os);
-    cluster.nodes[2].shard.as_mut().unwrap().set_unverified(true);
+    cluster.set_verification(2, Verification::Lost);
     cluster.drop_filter = Box::new(|packet| packet.to == 1 || packet.from == 1);
     for node in [0, 2] {
         let failure = list(&mut cluster, node).unwrap_err();
@@ -165,7 +166,7 @@ fn i20_owner_that_becomes_unverified_during_its_read_does_not_count() {
         };
         let id = cluster.send_request(0, Kind::Scan, request.to_body().into());
         cluster.deliver_all();
-        cluster.nodes[node].shard.as_mut().unwrap().set_unverified(true);
+        cluster.set_verification(node, Verification::Lost);
         cluster.nodes[node].disk.hold_scans = false;
         cluster.run_turn(node);
         cluster.deliver_all();

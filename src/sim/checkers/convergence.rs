@@ -167,8 +167,9 @@ fn differing_item(sim: &SimCluster) -> Option<String> {
 /// Describes a node that is still excluded from read quorums because it may have lost data and awaits anti-entropy
 /// repair. Returns `None` if there is no such node.
 fn unverified_node(sim: &SimCluster) -> Option<String> {
-    let node_idx = sim.nodes.iter().position(|node| node.is_unverified() && !node.removed)?;
-    Some(format!("n{} is still unverified and does not count toward read quorums", node_idx + 1))
+    let node_idx =
+        sim.nodes.iter().position(|node| (node.is_unverified() || !node.has_all_votes()) && !node.removed)?;
+    Some(format!("n{} is still unverified or does not vote", node_idx + 1))
 }
 
 /// Describes a replica whose digest index or Merkle tree does not match its records: I14 (digests match records).

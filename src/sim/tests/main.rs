@@ -245,6 +245,7 @@ fn move_continues_after_the_current_and_the_newest_owners_are_lost() {
 #[test]
 fn register_regression_seeds_find_no_violation() {
     let seeds = [
+        (117, "the acceptance of a majority loss was not fsynced, so a power loss undid it"),
         (1_798_417_748_627, "the purge gossip stopped while a node was an epoch behind"),
         (1_798_417_750_012, "the purge gossip stopped while a node was an epoch behind"),
         (1_798_417_758_144, "an exchange that completed after a partition was dropped kept the node from draining"),
@@ -356,6 +357,12 @@ fn register_histories_are_linearizable_and_cover_each_feature() {
         stats.registers_purged_under_load,
     ];
     assert!(features.iter().all(|count| *count > 10), "{stats:?}");
+}
+
+#[test]
+fn i17_majority_loss_is_served_only_after_it_is_accepted() {
+    let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::LoseMajority, Fault::Crash])));
+    assert!(stats.majority_losses > 5 && stats.accepted_losses > 5, "{stats:?}");
 }
 
 /// The repair of a corrupt register and the verification of an owner that had lost power waited for each other.
@@ -568,6 +575,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::RecoverFromOneOwner), &[Checker::Consensus, Checker::Linearizability], 109, 300),
     (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 54, 300),
     (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 1, 60),
+    (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::IgnoreReceiptHorizon), &[Checker::Consensus], 1, 60),
@@ -627,7 +636,12 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
         SimBug::Shard(InjectedBug::SkipCorruptRegister),
         "`i17_corrupt_majority_waits_until_the_loss_is_accepted`: \
-         the nemesis never corrupts a majority of the copies",
+         it has no scenario, because `IgnoreMajorityLoss` breaks the same guarantee at format level 2",
+    ),
+    (
+        SimBug::Shard(InjectedBug::TrustUnconfirmedOwner),
+        "`recovery_waits_for_an_owner_whose_disk_is_unconfirmed`: \
+         the simulator never restores a volume snapshot that peers can detect",
     ),
     (
         SimBug::Shard(InjectedBug::RecoverFromLaterEpoch),

@@ -72,6 +72,8 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         item_cache: quorate_storage::ItemCacheStats::default(),
         unverified: false,
         unverified_partitions: Vec::new(),
+        partitions_without_vote: 0,
+        majority_losses: Vec::new(),
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
         oldest_scrub: Duration::ZERO,

@@ -1,0 +1,73 @@
+//! `quorate cluster accept-loss`: ends the majority losses that the members have detected.
+
+use anyhow::Context as _;
+use clap::Args;
+use quorate_client::AdminClient;
+use quorate_protocol::types::NodeId;
+use quorate_protocol::wire::NodeStatus;
+
+use super::admin::{MemberArgs, dial_any};
+use super::label::labels_of;
+use super::members::query_all;
+use crate::cli::confirm::confirm;
+use crate::cli::connection::{Connector, block_on};
+use crate::cli::exit_code::CommandOutcome;
+use crate::cli::output;
+
+/// Accept that a majority of the owners of some partitions has lost data.
+///
+/// The linearizable items of those partitions become available again, with the newest state that any owner still has.
+/// That may undo acknowledged writes, and cannot be reversed. Only the losses that `quorate status` reports are
+/// accepted, not later ones.
+///
+/// The exit code is 1 if a member is down or still unverified. Run the command again if it then reports a loss too.
+#[derive(Debug, Args)]
+pub(super) struct AcceptLossArgs {
+    /// Do not ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// Runs `quorate cluster accept-loss`.
+pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let (nodes, credentials, timeout) = args.member.resolve(connector)?;
+    let (metadata, reports) = block_on(async {
+        let control = dial_any(&nodes, &credentials, timeout).await?;
+        let metadata = control.metadata().await?;
+        let reports = query_all(&control, metadata.registry().members(), &credentials, timeout).await;
+        control.close().await;
+        Ok((metadata, reports))
+    })?;
+    let select = |is_selected: fn(Option<&NodeStatus>) -> bool| -> Vec<NodeId> {
+        reports.iter().filter(|(_, report)| is_selected(report.status.as_ref())).map(|(node, _)| *node).collect()
+    };
+    let affected = select(|status| status.is_some_and(|status| status.majority_loss_partitions > 0));
+    let unknown = select(|status| status.is_none_or(|status| status.unverified || status.cluster.is_none()));
+    let registry = metadata.registry();
+    if affected.is_empty() {
+        output::print(b"no member reports a majority loss; nothing was changed\n")?;
+    } else {
+        let names = labels_of(registry, affected.iter().copied());
+        if !confirm(&format!("this gives up the acknowledged writes that only {names} had"), args.yes)? {
+            return Ok(CommandOutcome::Failed);
+        }
+        for member in registry.members().filter(|member| affected.contains(&member.id)) {
+            let accepted = block_on(async {
+                let control = AdminClient::connect_member(&credentials, member, timeout).await?;
+                control.accept_loss().await?;
+                control.close().await;
+                Ok(())
+            });
+            accepted.with_context(|| format!("failed to accept the loss on {}; run the command again", member.name))?;
+        }
+        output::print(format!("accepted the loss on {names}\n").as_bytes())?;
+    }
+    if unknown.is_empty() {
+        return Ok(CommandOutcome::Success);
+    }
+    let names = labels_of(registry, unknown);
+    output::print(format!("down or unverified, and may yet report a loss: {names}\n").as_bytes())?;
+    Ok(CommandOutcome::Failed)
+}

@@ -1,0 +1,173 @@
+//! Tests of I17 (votes are durable) with faults that Paxos alone does not tolerate.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::epoch::Verification;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::purge::DiskOrigin;
+use quorate_protocol::types::Durability;
+use quorate_protocol::wire::{Body as _, Kind, RangeRequest, ScanRequest};
+
+use super::{ALL, Scenario, check_on, number};
+use crate::tests::anti_entropy::{corrupt_record, locate, run_exchanges, shard, three_nodes};
+use crate::tests::cluster::{Response, TestCluster, TestDisk, address, put_request};
+use crate::tests::purge::restart;
+use crate::tests::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
+use crate::{InjectedBug, VoteState};
+
+/// A way in which a node loses its latest vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Wiped,
+    Restored,
+    Corrupt,
+}
+
+fn at_latest_level(mut cluster: TestCluster) -> TestCluster {
+    for at in 0..cluster.nodes.len() {
+        Arc::make_mut(&mut cluster.views[at]).formats = ClusterFormats::at(FormatLevel::LATEST);
+        restart(&mut cluster, at);
+    }
+    cluster
+}
+
+fn three_owners() -> TestCluster {
+    at_latest_level(three_nodes(Durability::Os))
+}
+
+impl Scenario {
+    /// Raises the counter to 2 on `voters` only, and returns all disks as they were before.
+    fn add_on(&mut self, voters: &[usize]) -> Vec<TestDisk> {
+        let backups = self.cluster.nodes.iter().map(|node| node.disk.clone()).collect();
+        assert_eq!(self.add(0, voters), Some(2));
+        self.cluster.network.clear();
+        backups
+    }
+
+    /// Lets the first nodes raise the counter to 2 and then lose that vote, and runs their recovery.
+    fn lose_votes(&mut self, losses: &[Loss]) {
+        let backups = self.add_on(&(0..losses.len()).collect::<Vec<_>>());
+        for (at, (loss, backup)) in losses.iter().zip(backups).enumerate() {
+            match loss {
+                Loss::Wiped => self.cluster.swap_disk(at, TestDisk::default()),
+                Loss::Restored => self.cluster.swap_disk(at, backup),
+                Loss::Corrupt => drop(corrupt_record(&mut self.cluster, at, &self.k)),
+            }
+        }
+        self.recover();
+    }
+
+    fn start(&mut self, at: usize, verification: Verification) {
+        self.cluster.crash(at);
+        self.cluster.start(at, verification, DiskOrigin::Resumed);
+    }
+
+    fn recover(&mut self) {
+        self.cluster.inject_bug(self.bug);
+        (0..2).for_each(|_| run_exchanges(&mut self.cluster));
+    }
+
+    fn accept_loss(&mut self) {
+        for at in 0..self.cluster.nodes.len() {
+            self.cluster.nodes[at].shard.as_mut().unwrap().accept_majority_loss();
+            self.cluster.run_turn(at);
+        }
+    }
+
+    fn reports_loss(&self, at: usize) -> bool {
+        let partition = locate(&self.cluster, &self.k).0;
+        shard(&self.cluster, at).partitions_in(VoteState::MajorityLost).any(|lost| lost == partition)
+    }
+
+    /// Returns whether a range read and a scan of the counter's table succeed.
+    fn can_list(&mut self, at: usize, nodes: &[usize]) -> [bool; 2] {
+        let partition = locate(&self.cluster, &self.k).0;
+        let scan = ScanRequest { partition, limit: 9, table: "t.cas".into(), after: Bytes::new(), use_quorum: true };
+        [(Kind::Range, RangeRequest::from(self.k.clone()).to_body()), (Kind::Scan, scan.to_body())].map(
+            |(kind, body)| {
+                let id = self.cluster.send_request(at, kind, body.into());
+                matches!(self.finish(id, nodes), Some(Response::Range(_) | Response::Scan(_)))
+            },
+        )
+    }
+}
+
+#[test]
+fn i17_majority_loss_of_any_kind_blocks_items_until_accepted() {
+    let kinds = [Loss::Wiped, Loss::Restored, Loss::Corrupt];
+    for losses in kinds.into_iter().flat_map(|first| kinds.map(|second| [first, second])) {
+        let bugs = [InjectedBug::IgnoreMajorityLoss, InjectedBug::TrustIncompleteRepair];
+        let bugs = if losses.contains(&Loss::Corrupt) { &bugs[..] } else { &bugs[..1] };
+        check_on(three_owners, bugs, (losses, [true, true, false], None, Some(1)), |s| {
+            s.lose_votes(&losses);
+            (0..3).for_each(|at| s.start(at, Verification::Verified));
+            s.recover();
+            let reports = [0, 1, 2].map(|at| s.reports_loss(at));
+            let before = number(s.read(2, &ALL));
+            s.accept_loss();
+            (0..3).for_each(|at| s.start(at, Verification::Verified));
+            (losses, reports, before, number(s.read(2, &ALL)))
+        });
+    }
+}
+
+#[test]
+fn majority_loss_blocks_listings_but_not_ordinary_tables() {
+    check_on(three_owners, &[InjectedBug::IgnoreMajorityLoss], [[false; 2], [false; 2], [true; 2]], |s| {
+        s.lose_votes(&[Loss::Wiped, Loss::Wiped]);
+        let ordinary = address("k");
+        s.cluster.put(0, &put_request(&ordinary, 1, "v", &Bytes::new())).unwrap_put();
+        s.cluster.get(0, &ordinary, 3).unwrap_get();
+        let before = [0, 2].map(|at| s.can_list(at, &ALL));
+        s.accept_loss();
+        [before[0], before[1], s.can_list(2, &ALL)]
+    });
+}
+
+#[test]
+fn move_does_not_hide_a_majority_loss() {
+    check_on(
+        || at_latest_level(three_owners_of(5)),
+        &[InjectedBug::IgnoreMajorityLoss],
+        vec![0, 1, 2],
+        |s| {
+            s.lose_votes(&[Loss::Restored, Loss::Restored]);
+            change_layout(&mut s.cluster, &[2, 3, 4]);
+            s.recover();
+            let before = owners(&s.cluster, 2, locate(&s.cluster, &s.k).0);
+            s.accept_loss();
+            finish_rebalance(&mut s.cluster);
+            assert_eq!(number(s.read(3, &[2, 3, 4])), Some(1));
+            before
+        },
+    );
+}
+
+#[test]
+fn losses_in_turn_and_power_losses_need_no_operator() {
+    check_on(three_owners, &[], [Some(2); 3], |s| {
+        s.add_on(&[0, 1]);
+        [0, 1, 2].map(|wiped| {
+            (0..3).for_each(|at| s.start(at, Verification::Unsynced));
+            s.cluster.swap_disk(wiped, TestDisk::default());
+            s.recover();
+            number(s.read(wiped, &ALL))
+        })
+    });
+}
+
+/// Both voters return from volume snapshots, but a peer reports the second rollback only after the exchanges.
+#[test]
+fn recovery_waits_for_an_owner_whose_disk_is_unconfirmed() {
+    check_on(three_owners, &[InjectedBug::TrustUnconfirmedOwner], None, |s| {
+        let backups = s.add_on(&[0, 1]);
+        s.cluster.swap_disk(0, backups[0].clone());
+        s.cluster.nodes[1].disk = backups[1].clone();
+        s.start(1, Verification::Resumed);
+        s.recover();
+        s.cluster.set_verification(1, Verification::Lost);
+        s.recover();
+        number(s.read(2, &ALL))
+    });
+}

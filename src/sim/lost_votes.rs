@@ -1,0 +1,110 @@
+//! Faults that take votes from linearizable items beyond what Paxos tolerates, and the operator who accepts the loss.
+//!
+//! Each fault first cuts off the owners that it spares, so that they miss the votes that the others then lose. The
+//! checkers stay on until a loss is accepted, which happens only after the load.
+//!
+//! # Limitations
+//!
+//! Ordinary tables do lose writes in these faults, so only runs without their clients have them. The same goes for runs
+//! in which partitions move, a node is cloned or the format level is still 1.
+
+use quorate_shard::VoteState;
+
+use crate::checkers::violation::Checker;
+use crate::cluster::{RunPhase, SimCluster};
+use crate::disk::DiskImage;
+use crate::event::{FaultRevert, MS, SimEvent};
+use crate::input::ShardInput;
+use crate::node::SimNode;
+use crate::options::{Fault, Overrides, SimOptions};
+use crate::rng::SimRng;
+use crate::{nemesis, process};
+
+/// The share of the suitable seeds that get each fault, in parts per million.
+const SHARE: u32 = 200_000;
+
+/// Returns whether the checkers of a run can tell a correct outcome of these faults from a wrong one.
+fn is_suitable(options: &SimOptions) -> bool {
+    let load = &options.load;
+    let has_only_registers = load.operations == 0 && load.object_clients == 0 && load.models.models.is_empty();
+    let has_clones = options.nemesis.kinds.contains(&Fault::CloneNode);
+    has_only_registers && options.n >= 3 && !options.has_rebalancing() && !options.has_upgrade() && !has_clones
+}
+
+/// Adds the faults to some seeds.
+pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
+    let mut rng = SimRng::new(options.seed, "lost votes");
+    if overrides.faults.is_none() && options.bug.is_none() && is_suitable(options) && rng.chance(SHARE) {
+        options.nemesis.kinds.push(Fault::LoseMajority);
+    }
+}
+
+/// Starts the loss of a majority of the owners of a random item. It happens at most once per run.
+pub(crate) fn start_majority_loss(sim: &mut SimCluster, duration_ns: u64) {
+    if sim.stats.majority_losses > 0 || sim.oracle.items.is_empty() {
+        return;
+    }
+    let mut victims = sim.oracle.items[sim.nemesis_rng.index(sim.oracle.items.len())].owners.clone();
+    while victims.len() > usize::from(sim.options.n / 2 + 1) {
+        victims.remove(sim.nemesis_rng.index(victims.len()));
+    }
+    if isolate_voters(sim, &victims, duration_ns) {
+        sim.stats.majority_losses += 1;
+        for victim in &victims {
+            let node = &mut sim.nodes[usize::from(*victim)];
+            node.degraded_at = Some(sim.now + duration_ns);
+            node.disk.backup = Some(node.disk.image());
+        }
+        sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::LoseMajority(victims)));
+    }
+}
+
+/// Cuts off all nodes but `voters`. Returns `false` instead if the run is unsuitable or has another loss of data.
+fn isolate_voters(sim: &mut SimCluster, voters: &[u16], duration_ns: u64) -> bool {
+    if !is_suitable(&sim.options) || sim.nodes.iter().any(SimNode::is_degraded) {
+        return false;
+    }
+    let others = (0..sim.options.nodes).filter(|node| !voters.contains(node));
+    let cuts = others.flat_map(|other| voters.iter().flat_map(move |voter| [(other, *voter), (*voter, other)]));
+    nemesis::cut_for(sim, cuts.collect(), duration_ns);
+    true
+}
+
+/// Wipes, restores or corrupts the disk of each victim.
+pub(crate) fn lose_majority(sim: &mut SimCluster, victims: &[u16]) {
+    if sim.phase != RunPhase::Load {
+        return;
+    }
+    for &victim in victims {
+        process::stop(sim, victim, "a majority loses data");
+        let node = &mut sim.nodes[usize::from(victim)];
+        let backup = node.disk.backup.take().unwrap_or_default();
+        match sim.nemesis_rng.below(4) {
+            0 => drop(node.disk.replace(DiskImage::default())),
+            1 => drop(node.disk.replace(backup)),
+            2 => node.disk.corrupt_wal(&mut sim.disk_rng),
+            _ => {
+                node.disk.corrupt_all_items(&mut sim.disk_rng);
+                node.corrupt = true;
+            }
+        }
+        sim.events.push(sim.now + sim.nemesis_rng.between(1, 300) * MS, SimEvent::Start { node: victim });
+    }
+}
+
+/// Accepts the majority losses that nodes report, and checks that more than one node has lost data.
+pub(crate) fn accept_majority_losses(sim: &mut SimCluster) {
+    for node_idx in 0..sim.options.nodes {
+        let shards = sim.nodes[usize::from(node_idx)].shards.iter().flat_map(|it| &it.shard);
+        let lost = shards.filter_map(|shard| shard.partitions_in(VoteState::MajorityLost).next()).min();
+        let Some(partition) = lost else { continue };
+        if sim.stats.repaired_nodes + (sim.nodes.iter().filter(|node| node.is_degraded()).count() as u64) < 2 {
+            let message = format!("n{} reports a majority loss in {partition} that has not happened", node_idx + 1);
+            return sim.report_violation(Checker::Convergence, message);
+        }
+        sim.log(|| format!("the operator accepts the majority loss on n{}", node_idx + 1));
+        // A node that learns late of an old rollback can cause a report too. No write is lost then.
+        sim.stats.accepted_losses += sim.stats.majority_losses;
+        sim.push_input_all(node_idx, || ShardInput::AcceptLoss);
+    }
+}
