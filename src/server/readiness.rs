@@ -2,7 +2,7 @@
 //!
 //! A load balancer takes a ready node to mean that it can serve a request. A rollout takes it to mean that the next
 //! node may be stopped. A node is therefore ready only if it also does its part for the other members' requests: it
-//! counts toward read quorums, and they have connected to it since it started. The exception is a node that
+//! counts toward read quorums and votes, and they have connected to it since it started. The exception is a node that
 //! cannot verify some of its partitions until a member returns, which may take days.
 //!
 //! The quorum condition counts members, not the owners of each partition. Otherwise two failures in a large cluster
@@ -85,6 +85,11 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     let view = shared.view().ok_or_else(|| state.waiting_reason())?;
     let since = state.connecting_since.get().ok_or("its shards are starting")?;
     check_data(shared, &view, peers)?;
+    if shared.cached_reports().any(|(_, report)| report.has_unchecked_votes) {
+        return Err("this node did not shut down cleanly; it votes on linearizable items once it has compared them \
+                    with the reachable owners"
+            .to_owned());
+    }
     check_host(shared)?;
     check_quorum(&view, peers)?;
     if shared.access.is_suspended() || shared.is_fetching_access_policy() {

@@ -551,13 +551,24 @@ impl SimDisk {
 
     /// Corrupts a batch in the middle of the write-ahead log. Recovery stops there and drops all later batches.
     pub(crate) fn corrupt_wal(&mut self, rng: &mut SimRng) {
-        let intact = rng.index(self.undo_log.len() + 1);
+        self.revert_batches(rng.index(self.undo_log.len() + 1));
+        self.boot_record.wal_corrupt = true;
+    }
+
+    /// Drops the recent batches of the current purge state, and leaves no evidence of that.
+    pub(crate) fn roll_back_silently(&mut self) {
+        let older = self.undo_log.iter().rposition(|(purge_record, _)| *purge_record != self.boot_record.purge_record);
+        self.revert_batches(older.map_or(0, |at| at + 1));
+    }
+
+    /// Reverts the recent batches, except for the oldest `intact` ones.
+    fn revert_batches(&mut self, intact: usize) {
         for (purge_record, undo) in self.undo_log.drain(intact..).rev() {
             apply(&mut self.committed, &undo);
             self.boot_record.purge_record = purge_record;
         }
         self.pending.clear();
-        (self.durable, self.boot_record.wal_corrupt) = (self.committed.clone(), true);
+        self.durable = self.committed.clone();
     }
 
     /// Returns the keys of an item's hints, including those whose removal is not fsynced yet.

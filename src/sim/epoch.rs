@@ -14,7 +14,7 @@
 //!
 //! Backups are restored as file copies. Restoring a volume snapshot leaves no local evidence, so it is allowed to hide
 //! writes while the only member that remembers a newer epoch is down. The tracker's unit tests cover that case. The
-//! disk of a cloned node is such a snapshot.
+//! disk of a cloned node is such a snapshot, and `lost_votes` has rollbacks that are shorter than an epoch's renewal.
 
 use bytes::Bytes;
 use quorate_protocol::epoch::{DiskStatus, EpochOutput, EpochRecordKind, EpochTracker, Verification};

@@ -78,6 +78,8 @@ pub(crate) enum FaultRevert {
     SlowDisk(u16),
     /// Destroys data on these nodes, after they have voted without the others.
     LoseMajority(Vec<u16>),
+    /// Rolls back the disk of this node, after it has voted in a bare majority.
+    ShortRollback(u16),
     /// Stops the second process that runs on a copy of a node's disk. With `keep_clone`, the node continues on that
     /// copy.
     ClonedNode {

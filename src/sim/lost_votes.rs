@@ -20,8 +20,10 @@ use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::{nemesis, process};
 
-/// The share of the suitable seeds that get each fault, in parts per million.
-const SHARE: u32 = 200_000;
+/// The share of the suitable seeds that get one of the faults, in parts per million.
+const SHARE: u32 = 300_000;
+/// The longest isolation before a short rollback. The failure detectors must agree again soon after the restart.
+const ISOLATION_NS_MAX: u64 = 300 * MS;
 
 /// Returns whether the checkers of a run can tell a correct outcome of these faults from a wrong one.
 fn is_suitable(options: &SimOptions) -> bool {
@@ -35,39 +37,64 @@ fn is_suitable(options: &SimOptions) -> bool {
 pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let mut rng = SimRng::new(options.seed, "lost votes");
     if overrides.faults.is_none() && options.bug.is_none() && is_suitable(options) && rng.chance(SHARE) {
-        options.nemesis.kinds.push(Fault::LoseMajority);
+        options.nemesis.kinds.push(rng.pick(&[Fault::LoseMajority, Fault::ShortRollback]));
+    }
+    // A short rollback is repaired only from the owners that are reachable.
+    if options.nemesis.kinds.contains(&Fault::ShortRollback) {
+        options.disable_faults();
+        options.nemesis.kinds.push(Fault::ShortRollback);
     }
 }
 
 /// Starts the loss of a majority of the owners of a random item. It happens at most once per run.
 pub(crate) fn start_majority_loss(sim: &mut SimCluster, duration_ns: u64) {
-    if sim.stats.majority_losses > 0 || sim.oracle.items.is_empty() {
+    if sim.stats.majority_losses > 0 {
         return;
     }
-    let mut victims = sim.oracle.items[sim.nemesis_rng.index(sim.oracle.items.len())].owners.clone();
-    while victims.len() > usize::from(sim.options.n / 2 + 1) {
-        victims.remove(sim.nemesis_rng.index(victims.len()));
+    let Some(victims) = isolate_majority(sim, duration_ns) else { return };
+    sim.stats.majority_losses += 1;
+    for victim in &victims {
+        let node = &mut sim.nodes[usize::from(*victim)];
+        node.degraded_at = Some(sim.now + duration_ns);
+        node.disk.backup = Some(node.disk.image());
     }
-    if isolate_voters(sim, &victims, duration_ns) {
-        sim.stats.majority_losses += 1;
-        for victim in &victims {
-            let node = &mut sim.nodes[usize::from(*victim)];
-            node.degraded_at = Some(sim.now + duration_ns);
-            node.disk.backup = Some(node.disk.image());
-        }
-        sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::LoseMajority(victims)));
-    }
+    sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::LoseMajority(victims)));
 }
 
-/// Cuts off all nodes but `voters`. Returns `false` instead if the run is unsuitable or has another loss of data.
-fn isolate_voters(sim: &mut SimCluster, voters: &[u16], duration_ns: u64) -> bool {
-    if !is_suitable(&sim.options) || sim.nodes.iter().any(SimNode::is_degraded) {
-        return false;
+/// Starts the short rollback of one owner of a random item.
+pub(crate) fn start_short_rollback(sim: &mut SimCluster, duration_ns: u64) {
+    let duration_ns = duration_ns.min(ISOLATION_NS_MAX);
+    let Some(voters) = isolate_majority(sim, duration_ns) else { return };
+    let victim = sim.nemesis_rng.pick(&voters);
+    sim.nodes[usize::from(victim)].degraded_at = Some(sim.now + duration_ns);
+    sim.events.push(sim.now + duration_ns, SimEvent::RevertFault(FaultRevert::ShortRollback(victim)));
+}
+
+/// Cuts off a majority of the owners of a random item from all other nodes, and returns them. Returns `None` if the run
+/// is unsuitable or has another loss of data.
+fn isolate_majority(sim: &mut SimCluster, duration_ns: u64) -> Option<Vec<u16>> {
+    if !is_suitable(&sim.options) || sim.oracle.items.is_empty() || sim.nodes.iter().any(SimNode::is_degraded) {
+        return None;
+    }
+    let mut voters = sim.oracle.items[sim.nemesis_rng.index(sim.oracle.items.len())].owners.clone();
+    while voters.len() > usize::from(sim.options.n / 2 + 1) {
+        voters.remove(sim.nemesis_rng.index(voters.len()));
     }
     let others = (0..sim.options.nodes).filter(|node| !voters.contains(node));
     let cuts = others.flat_map(|other| voters.iter().flat_map(move |voter| [(other, *voter), (*voter, other)]));
     nemesis::cut_for(sim, cuts.collect(), duration_ns);
-    true
+    Some(voters)
+}
+
+/// Kills a node and silently reverts its latest batches.
+pub(crate) fn roll_back(sim: &mut SimCluster, victim: u16) {
+    if sim.phase != RunPhase::Load {
+        return;
+    }
+    process::stop(sim, victim, "its disk is rolled back a little");
+    sim.nodes[usize::from(victim)].disk.roll_back_silently();
+    sim.stats.short_rollbacks += 1;
+    sim.events.push(sim.now + MS, SimEvent::Start { node: victim });
 }
 
 /// Wipes, restores or corrupts the disk of each victim.

@@ -133,6 +133,7 @@ pub(crate) fn inject_fault(
         Fault::ChangeAddress => addresses::change(sim, node_idx, duration_ns),
         Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),
         Fault::LoseMajority => lost_votes::start_majority_loss(sim, duration_ns),
+        Fault::ShortRollback => lost_votes::start_short_rollback(sim, duration_ns),
         Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
         Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
@@ -204,6 +205,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
             set_disk_level(sim, node_idx, DiskLevel::Normal);
         }
         FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
+        FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),
         FaultRevert::SlowDisk(node_idx) => sim.nodes[usize::from(node_idx)].disk.slowdown = 1,
     }

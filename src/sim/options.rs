@@ -336,11 +336,13 @@ pub enum Fault {
     RollBack,
     /// The disks of a majority of a partition's owners are wiped, restored or corrupted at once. See `lost_votes`.
     LoseMajority,
+    /// A process is killed, and its disk loses its latest batches without a trace. It excludes all other faults.
+    ShortRollback,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -374,6 +376,7 @@ impl Fault {
         Self::ChangeAddress,
         Self::RollBack,
         Self::LoseMajority,
+        Self::ShortRollback,
     ];
 }
 
@@ -757,7 +760,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         // These residues include no older regression seed, so those runs are unchanged.
         Fault::ChangeAddress => seed % 11 == 2,
         Fault::RollBack => seed % 14 == 8,
-        Fault::LoseMajority => false,
+        Fault::LoseMajority | Fault::ShortRollback => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

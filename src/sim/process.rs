@@ -53,6 +53,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     let node = &mut sim.nodes[at];
     node.incarnation += 1;
     node.running = true;
+    let unclean_start = node.disk.boot_record.created && !node.disk.boot_record.clean;
     let origin = epoch::start(sim, node_idx);
     let node = &mut sim.nodes[at];
     let tracker = node.epoch_tracker.as_ref().filter(|_| !trust);
@@ -90,6 +91,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             hint_bytes_max: sim.options.hint_bytes_max,
             log_bytes_max: sim.options.log_bytes_max,
             accept_loss: false,
+            unclean_start,
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
             receipt_window: sim.options.receipt_window(),

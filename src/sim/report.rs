@@ -112,6 +112,8 @@ pub struct SimStats {
     pub accepted_losses: u64,
     /// The number of times that a majority of a partition's owners lost data.
     pub majority_losses: u64,
+    /// The number of rollbacks of a disk that were too short for the disk epochs to reveal.
+    pub short_rollbacks: u64,
     /// The number of expired values that became tombstones.
     pub expired: u64,
     /// The number of pruned version vectors.
@@ -184,6 +186,7 @@ impl SimStats {
         self.repaired_nodes += run.repaired_nodes;
         self.accepted_losses += run.accepted_losses;
         self.majority_losses += run.majority_losses;
+        self.short_rollbacks += run.short_rollbacks;
         self.expired += run.expired;
         self.batches += run.batches;
         self.pruned += run.pruned;

@@ -299,6 +299,7 @@ fn register_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (300, 1_500);
             (options.load.registers.active_items, options.load.think_us_max) = (6, 300_000);
         }
+        InjectedBug::VoteAfterUncleanStart => with_registers(options, &[Fault::ShortRollback]),
         InjectedBug::IgnoreMajorityLoss | InjectedBug::TrustIncompleteRepair => {
             with_registers(options, &[Fault::LoseMajority]);
             options.nemesis.duration_ms_max = 1_000;

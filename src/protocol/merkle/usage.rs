@@ -91,6 +91,12 @@ impl PartitionUsage {
         self.tables.values().copied().chain([self.other]).sum()
     }
 
+    /// Returns whether the partition is certain to have no item of a linearizable table.
+    #[must_use]
+    pub fn has_no_registers(&self) -> bool {
+        self.other.items == 0 && !self.tables.keys().any(TableName::is_linearizable)
+    }
+
     /// Removes the tables that `keep` rejects. `None` stands for the tables that are not tracked by name.
     pub fn retain(&mut self, keep: impl Fn(Option<&TableName>) -> bool) {
         self.tables.retain(|name, _| keep(Some(name)));

@@ -371,6 +371,7 @@ fn exchanges() {
         unverified: true,
         in_bulk_repair: true,
         votes: wire::ReplicaVotes::Kept,
+        has_no_registers: false,
         incarnation: 4,
         sums: vec![5; 64],
     };

@@ -36,6 +36,7 @@ pub struct CompareRequest {
 
 /// A replica's anti-entropy reply with the Merkle tree hashes that a [`CompareRequest`] asked for, in request order.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct CompareReply {
     /// Whether the replica's Merkle tree is fully built. If not, the reply contains no hashes.
     pub ready: bool,
@@ -45,6 +46,8 @@ pub struct CompareReply {
     pub in_bulk_repair: bool,
     /// The state of the replica's votes on linearizable items.
     pub votes: ReplicaVotes,
+    /// Whether the replica is known to store no linearizable item. Release 0.2 neither sets nor reads this flag.
+    pub has_no_registers: bool,
     /// Identifies the replica's copy of the partition. It changes whenever the replica may have lost data.
     pub incarnation: u64,
     /// The requested Merkle tree hashes, or empty if both replicas have the same root hash.
@@ -163,7 +166,7 @@ impl CompareRequest {
 impl Body for CompareReply {
     fn encode(&self, out: &mut impl Sink) {
         let flags = 1 + 2 * u8::from(self.unverified) + 4 * u8::from(self.in_bulk_repair) + 8 * self.votes as u8;
-        out.put_u8(u8::from(self.ready) * flags);
+        out.put_u8(u8::from(self.ready) * (flags + 32 * u8::from(self.has_no_registers)));
         out.put_u64(self.incarnation);
         out.put_u16(u16::try_from(self.sums.len()).expect("a tree has 4,096 leaves"));
         for sum in &self.sums {
@@ -194,6 +197,7 @@ impl CompareReply {
             unverified: ready & 2 != 0,
             in_bulk_repair: ready & 4 != 0,
             votes,
+            has_no_registers: ready & 32 != 0,
             incarnation,
             sums,
         })

@@ -187,7 +187,10 @@ proptest! {
         prop_assert_eq!(CompareRequest::decode(compare.to_body()).unwrap(), compare);
         let votes = [ReplicaVotes::Kept, ReplicaVotes::Unconfirmed, ReplicaVotes::Lost];
         let votes = votes[usize::from(more) * sums.len() % 3];
-        let compared = CompareReply { ready: more, unverified: false, in_bulk_repair: more, votes, incarnation, sums };
+        let has_no_registers = more && hash % 2 == 0;
+        let compared = CompareReply {
+            ready: more, unverified: false, in_bulk_repair: more, votes, has_no_registers, incarnation, sums,
+        };
         prop_assert_eq!(CompareReply::decode(compared.to_body()).unwrap(), compared);
         let leaves = [leaf % 4_096].into_iter().collect();
         let diff = DiffRequest { partition, leaves, after, until, sums: vec![hash] };

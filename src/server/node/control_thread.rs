@@ -67,6 +67,7 @@ const RESET_SECRET: &str = "reset-secret";
 
 /// The state of a node's control thread, which handles administration and gossip, owns the database and manages the
 /// node's other threads.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct ControlPlane {
     pub(super) shared: Arc<NodeShared>,
     pub(super) cx: ControlContext,
@@ -83,6 +84,7 @@ pub(super) struct ControlPlane {
     pub(super) policy_fetches: PolicyFetches,
     open_http: bool,
     pub(super) accept_loss: bool,
+    unclean_start: bool,
     http: Option<HttpThread>,
     /// Maximum number of HTTP and S3 connections.
     connections_max: usize,
@@ -190,6 +192,7 @@ impl ControlPlane {
             purge: None,
             disk_origin: if boot.moved { DiskOrigin::Replaced } else { DiskOrigin::Resumed },
             accept_loss,
+            unclean_start: !boot.clean,
             spec,
             open_http,
             http: None,
@@ -363,6 +366,7 @@ impl ControlPlane {
                     log_bytes_max: LOG_BYTES_MAX,
                     absent_after: ABSENT_AFTER,
                     accept_loss: self.accept_loss,
+                    unclean_start: self.unclean_start,
                     skew_max: HLC_AHEAD_MAX,
                     receipt_window: HLC_AHEAD_MAX,
                 },

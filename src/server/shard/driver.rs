@@ -75,8 +75,8 @@ pub(crate) struct ShardDriver<'db> {
     /// Whether the shard's last status report listed a partition that may lack acknowledged writes. When this flag
     /// changes, the shard publishes a new report immediately, because the reports are used to plan the removal of
     /// members.
-    published_unverified: bool,
-    published_majority_loss: bool,
+    /// The conditions in the last report whose changes are published at once.
+    published_conditions: [bool; 3],
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,
     /// The purge progress that the shard last published to the other threads.
@@ -115,8 +115,7 @@ impl<'db> ShardDriver<'db> {
             stop_at: None,
             turns: TurnStats::default(),
             published_at: Instant::default(),
-            published_unverified: false,
-            published_majority_loss: false,
+            published_conditions: [false; 3],
             report_stale: true,
             purge_progress: None,
             failed_sends: Vec::new(),
@@ -191,10 +190,12 @@ impl<'db> ShardDriver<'db> {
     /// shard goes idle, `wait` wakes up once more to publish the final state.
     fn publish_report(&mut self) {
         let now = self.clock.now();
-        let unverified = self.shard.unverified_partitions().next().is_some();
-        let has_changed = std::mem::replace(&mut self.published_unverified, unverified) != unverified;
-        let has_loss = self.shard.partitions_in(VoteState::MajorityLost).next().is_some();
-        let has_changed = std::mem::replace(&mut self.published_majority_loss, has_loss) != has_loss || has_changed;
+        let conditions = [
+            self.shard.unverified_partitions().next().is_some(),
+            self.shard.partitions_in(VoteState::Unchecked).next().is_some(),
+            self.shard.partitions_in(VoteState::MajorityLost).next().is_some(),
+        ];
+        let has_changed = std::mem::replace(&mut self.published_conditions, conditions) != conditions;
         if has_changed || self.report_stale && now.instant.since(self.published_at) >= PUBLISH_INTERVAL {
             self.inbox.status_cache().publish(self.report(now));
             (self.published_at, self.report_stale) = (now.instant, false);
@@ -219,6 +220,7 @@ impl<'db> ShardDriver<'db> {
             unverified: self.shard.is_unverified(),
             unverified_partitions: self.shard.unverified_partitions().collect(),
             partitions_without_vote: self.shard.partitions_without_vote(),
+            has_unchecked_votes: self.shard.partitions_in(VoteState::Unchecked).next().is_some(),
             majority_losses: self.shard.partitions_in(VoteState::MajorityLost).collect(),
             in_sync: self.shard.partitions_in_sync().collect(),
             in_flight: self.shard.in_flight(),

@@ -40,6 +40,8 @@ pub(crate) struct ShardReport {
     pub(crate) unverified_partitions: Vec<PartitionId>,
     /// The number of partitions in which the shard does not vote on linearizable items.
     pub(crate) partitions_without_vote: usize,
+    /// Whether any partition is waiting for the exchanges that follow an unclean start.
+    pub(crate) has_unchecked_votes: bool,
     /// The partitions with a majority loss that no administrator has accepted.
     pub(crate) majority_losses: Vec<PartitionId>,
     /// The last time that each partition matched all its other replicas, or `None` if unknown.

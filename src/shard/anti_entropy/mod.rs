@@ -107,7 +107,7 @@ struct RunningExchange {
     is_one_way: bool,
     /// Whether a disk failed to read one of the differing items.
     has_read_error: bool,
-    /// Whether the exchange was ended in order to wait for a bulk repair.
+    /// Whether the exchange was ended in order to wait for a bulk repair or for more urgent exchanges.
     is_deferred: bool,
     /// The time before which the exchange lists no items, unless it is awaited. See [`RECONNECT_DELAY`].
     list_after: Instant,
@@ -316,6 +316,7 @@ impl AntiEntropy {
                 self.fail_exchange(cx, exchange_id);
             }
         }
+        let skip_at = cx.poll_vote_check();
         let running_max = cx.env().throttle.concurrency(RUNNING_MAX);
         while self.schedule.running() < running_max {
             let urgent = |pair| cx.awaits_exchange(pair);
@@ -330,7 +331,7 @@ impl AntiEntropy {
         let wake_time =
             |running: &RunningExchange| running.pause_until.or(running.throttled_until).unwrap_or(running.deadline);
         let running = self.running.values().map(wake_time);
-        let next = running.chain(scheduled).chain(cx.local().trees().next_page_at()).min();
+        let next = running.chain(scheduled).chain(skip_at).chain(cx.local().trees().next_page_at()).min();
         let latest = now.after(POLL_INTERVAL);
         self.wake_at = Some(next.map_or(latest, |next| next.min(latest)));
     }
@@ -397,7 +398,9 @@ impl AntiEntropy {
                     self.rpcs.insert(rpc_id, rpc);
                 }
                 ExchangeStep::Pause => {
-                    let until = cx.now().instant.after(RECHECK_DELAY);
+                    // The pause only saves work, and the partition's linearizable items may be waiting.
+                    let delay = if cx.vote_check_awaits(pair) { Duration::ZERO } else { RECHECK_DELAY };
+                    let until = cx.now().instant.after(delay);
                     running.pause_until = Some(until);
                     self.wake_by(until);
                 }
@@ -556,7 +559,12 @@ impl AntiEntropy {
                 let Some(reply) = reply else { return self.fail_exchange(cx, exchange) };
                 let is_deferred = self.should_defer(cx, exchange, &reply);
                 let Some(running) = self.running.get_mut(&exchange) else { return };
-                if is_deferred {
+                // The peer has no votes to return, so make room for the exchanges with peers that do.
+                let is_passed = reply.has_no_registers && cx.vote_check_awaits(running.pair);
+                if is_passed {
+                    cx.pass_vote_check(running.pair);
+                }
+                if is_deferred || is_passed {
                     running.is_deferred = true;
                     return self.fail_exchange(cx, exchange);
                 }
@@ -707,6 +715,12 @@ impl AntiEntropy {
         self.rpcs.retain(|_, rpc| rpc.exchange() != exchange_id);
         if running.has_read_error || running.incarnation != cx.local().incarnation(pair.partition) {
             outcome = ExchangeOutcome::Failed;
+        }
+        if cx.vote_check_awaits(pair) {
+            match outcome {
+                ExchangeOutcome::Completed { .. } => cx.pass_vote_check(pair),
+                ExchangeOutcome::Failed => cx.fail_vote_check(pair),
+            }
         }
         let agrees = !running.is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });
         let jitter = u32::try_from(cx.env_mut().rng.next_u64() & 1_023).unwrap_or(0);

@@ -175,6 +175,8 @@ pub enum InjectedBug {
     TrustUnconfirmedOwner,
     /// Violates I17 (votes are durable): a replica votes at once on a record that it repaired from incomplete copies.
     TrustIncompleteRepair,
+    /// Violates I17 (votes are durable): a replica votes after an unclean start without any exchange.
+    VoteAfterUncleanStart,
     /// Violates I18 (conditional writes are exactly-once): a proposer ignores the receipts of earlier rounds.
     OmitCallerReceipts,
     /// Violates I18 (conditional writes are exactly-once): a repeat whose condition fails leaves no receipt.
@@ -208,7 +210,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 84] = [
+    pub const ALL: [Self; 85] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -279,6 +281,7 @@ impl InjectedBug {
         Self::IgnoreMajorityLoss,
         Self::TrustUnconfirmedOwner,
         Self::TrustIncompleteRepair,
+        Self::VoteAfterUncleanStart,
         Self::OmitCallerReceipts,
         Self::OmitFailureReceipts,
         Self::IgnoreReceiptHorizon,

@@ -73,6 +73,8 @@ pub struct ShardConfig {
     /// The state of the node's disk. Unless it is verified, the node's replies must not count toward read quorums. See
     /// I4 (unknown is not absent).
     pub verification: Verification,
+    /// Whether the previous process did not shut down cleanly, so that the disk may lack its last few seconds.
+    pub unclean_start: bool,
     /// Whether the operator accepts the loss of data that no other owner can restore (`--accept-loss`).
     pub accept_loss: bool,
     /// Maximum bytes of hints that this shard stores for one target node. The same limit applies separately to key

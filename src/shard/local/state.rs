@@ -26,6 +26,7 @@ use super::merkle::{MerkleTrees, checkpoint_mutation};
 use super::pending::PendingItems;
 use super::readiness::PartitionReadiness;
 use super::scrub::Scrubs;
+use super::vote_check::VoteCheck;
 use super::vote_states::{VoteState, VoteStates};
 use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, Now, ShardEnv};
@@ -50,6 +51,7 @@ pub(crate) struct LocalState {
     pub(super) incarnations: Incarnations,
     pub(super) readiness: PartitionReadiness,
     pub(super) votes: VoteStates,
+    pub(super) vote_check: VoteCheck,
     /// The peers, per partition, with which an anti-entropy exchange has completed while both nodes were in the current
     /// purge epoch.
     pub(super) repaired_in_epoch: BTreeSet<ExchangePair>,
@@ -122,6 +124,7 @@ impl LocalState {
             incarnations: Incarnations::new(env.rng.next_u64()),
             readiness,
             votes,
+            vote_check: VoteCheck::default(),
             repaired_in_epoch: BTreeSet::new(),
             due_rows,
             hints: Hints::default(),
@@ -135,6 +138,11 @@ impl LocalState {
         if env.config.accept_loss {
             local.clear_vote_state(env, VoteState::Lost);
             local.clear_vote_state(env, VoteState::MajorityLost);
+        }
+        for partition in local.partitions().collect::<Vec<_>>() {
+            if env.config.unclean_start && env.owns(partition) && local.votes.get(partition).is_none() {
+                local.set_vote_state(env, partition, Some(VoteState::Unchecked));
+            }
         }
         lost.extend(local.votes.partitions(VoteState::Lost));
         for partition in lost {

@@ -14,6 +14,9 @@
 //! An owner reports its loss until it votes again. So if two owners lose votes, either one of them has copied the
 //! other's data before the second loss, or each of them counts the other.
 //!
+//! A disk can also lose its last few seconds without a trace, for example when a volume fails over. That looks like any
+//! other crash, so after an unclean start all partitions are `Unchecked`; see `vote_check`.
+//!
 //! A state affects only linearizable tables. A `Lost` partition is also unverified, which affects all tables.
 //!
 //! # Limitations
@@ -37,6 +40,8 @@ use crate::env::{InjectedBug, ShardEnv};
 /// The reason why a replica does not vote, from least to most severe. The numbers are part of the disk format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VoteState {
+    /// The node had an unclean start, and is waiting for an exchange with every reachable owner.
+    Unchecked = 1,
     /// The replica may have lost votes, and is waiting for an exchange with every other owner.
     Lost = 2,
     /// The owners that lost votes could form a majority, and no administrator has accepted that.
@@ -46,7 +51,7 @@ pub enum VoteState {
 impl VoteState {
     /// Decodes a stored state. An invalid record indicates a faulty disk, so it counts as `Lost`.
     fn from_record(record: &[u8]) -> Self {
-        [Self::MajorityLost].into_iter().find(|state| record == [*state as u8]).unwrap_or(Self::Lost)
+        [Self::Unchecked, Self::MajorityLost].into_iter().find(|state| record == [*state as u8]).unwrap_or(Self::Lost)
     }
 }
 
@@ -128,7 +133,7 @@ impl LocalState {
         true
     }
 
-    fn set_vote_state(&mut self, env: &ShardEnv, partition: PartitionId, state: Option<VoteState>) {
+    pub(super) fn set_vote_state(&mut self, env: &ShardEnv, partition: PartitionId, state: Option<VoteState>) {
         let before = match state {
             Some(state) => self.votes.states.insert(partition, state),
             None => self.votes.states.remove(&partition),

@@ -81,6 +81,8 @@ pub(crate) struct TestCluster {
     pub(super) budget_ms: u32,
     /// The `accept_loss` setting for nodes that start from now on.
     pub(super) accept_loss: bool,
+    /// The `unclean_start` setting for nodes that start from now on.
+    pub(super) unclean_start: bool,
     /// The bug that new purge trackers are started with.
     pub(super) purge_bug: Option<PurgeBug>,
     durability: Durability,
@@ -123,6 +125,7 @@ impl TestCluster {
             drop_filter: Box::new(|_| false),
             budget_ms: 500,
             accept_loss: false,
+            unclean_start: false,
             purge_bug: None,
             durability,
             next_request: 0,
@@ -164,6 +167,7 @@ impl TestCluster {
             log_bytes_max: LOG_BYTES_MAX,
             absent_after: ABSENT_AFTER,
             accept_loss: self.accept_loss,
+            unclean_start: self.unclean_start,
             skew_max: HLC_AHEAD_MAX,
             receipt_window: HLC_AHEAD_MAX,
         };

@@ -89,7 +89,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x9a22_c906_2785_f895;
+const OPTIONS_HASH: u64 = 0x4ebb_c135_184e_d669;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -365,6 +365,12 @@ fn i17_majority_loss_is_served_only_after_it_is_accepted() {
     assert!(stats.majority_losses > 5 && stats.accepted_losses > 5, "{stats:?}");
 }
 
+#[test]
+fn i17_short_rollbacks_keep_registers_linearizable() {
+    let stats = assert_registers_pass(0..20, Some(FaultSet::of(&[Fault::ShortRollback])));
+    assert!(stats.short_rollbacks > 20, "{stats:?}");
+}
+
 /// The repair of a corrupt register and the verification of an owner that had lost power waited for each other.
 #[test]
 fn corrupt_register_is_repaired_from_owners_that_lost_power() {
@@ -576,7 +582,8 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::JoinDropsPromise), &[Checker::Consensus, Checker::Convergence], 54, 300),
     (SimBug::Shard(InjectedBug::PurgeRecentPromise), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::IgnoreMajorityLoss), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Consensus, Checker::Linearizability], 0, 60),
+    (SimBug::Shard(InjectedBug::TrustIncompleteRepair), &[Checker::Consensus, Checker::Linearizability], 1, 60),
+    (SimBug::Shard(InjectedBug::VoteAfterUncleanStart), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::OmitCallerReceipts), &[Checker::Consensus], 0, 60),
     (SimBug::Shard(InjectedBug::OmitFailureReceipts), &[Checker::Consensus], 1, 60),
     (SimBug::Shard(InjectedBug::IgnoreReceiptHorizon), &[Checker::Consensus], 1, 60),

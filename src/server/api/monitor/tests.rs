@@ -74,6 +74,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         unverified_partitions: Vec::new(),
         partitions_without_vote: 0,
         majority_losses: Vec::new(),
+        has_unchecked_votes: false,
         in_sync: partitions.map(|p| (PartitionId::new(p), Some(Stopwatch::from_nanos(0)))).collect(),
         in_flight: 1,
         oldest_scrub: Duration::ZERO,

@@ -1,6 +1,7 @@
 //! Tests of I17 (votes are durable) with faults that Paxos alone does not tolerate.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
@@ -10,9 +11,9 @@ use quorate_protocol::types::Durability;
 use quorate_protocol::wire::{Body as _, Kind, RangeRequest, ScanRequest};
 
 use super::{ALL, Scenario, check_on, number};
-use crate::tests::anti_entropy::{corrupt_record, locate, run_exchanges, shard, three_nodes};
+use crate::tests::anti_entropy::{corrupt_record, heal_network, locate, run_exchanges, shard, three_nodes};
 use crate::tests::cluster::{Response, TestCluster, TestDisk, address, put_request};
-use crate::tests::purge::restart;
+use crate::tests::purge::{isolate, restart};
 use crate::tests::rebalance::{change_layout, finish_rebalance, owners, three_owners_of};
 use crate::{InjectedBug, VoteState};
 
@@ -61,6 +62,22 @@ impl Scenario {
     fn start(&mut self, at: usize, verification: Verification) {
         self.cluster.crash(at);
         self.cluster.start(at, verification, DiskOrigin::Resumed);
+    }
+
+    /// Restarts a node whose disk shows no sign of a loss.
+    fn start_unclean(&mut self, at: usize) {
+        self.cluster.unclean_start = true;
+        self.start(at, Verification::Verified);
+        self.cluster.unclean_start = false;
+        self.cluster.inject_bug(self.bug);
+    }
+
+    /// Runs the cluster until a node votes in all partitions, for at most a minute. Returns whether it does.
+    fn wait_for_votes(&mut self, at: usize) -> bool {
+        (0..600).any(|_| {
+            self.cluster.jump_time(Duration::from_millis(100));
+            shard(&self.cluster, at).partitions_without_vote() == 0
+        })
     }
 
     fn recover(&mut self) {
@@ -170,4 +187,52 @@ fn recovery_waits_for_an_owner_whose_disk_is_unconfirmed() {
         s.recover();
         number(s.read(2, &ALL))
     });
+}
+
+#[test]
+fn i17_short_rollback_is_repaired_before_the_next_vote() {
+    for restarts_cleanly in [false, true] {
+        check_on(three_owners, &[InjectedBug::VoteAfterUncleanStart], (None, [false; 2], Some(2)), |s| {
+            s.cluster.nodes[1].disk = s.add_on(&[0, 1]).swap_remove(1);
+            s.start_unclean(1);
+            if restarts_cleanly {
+                s.start(1, Verification::Verified);
+                s.cluster.inject_bug(s.bug);
+            }
+            // Node 0 is connected, but slow.
+            isolate(&mut s.cluster, 0);
+            (0..30).for_each(|_| s.cluster.jump_time(Duration::from_millis(100)));
+            let (early, lists) = (number(s.read(2, &[1, 2])), s.can_list(2, &[1, 2]));
+            heal_network(&mut s.cluster);
+            assert!(s.wait_for_votes(1));
+            s.cluster.crash(0);
+            (early, lists, number(s.read(2, &[1, 2])))
+        });
+    }
+}
+
+#[test]
+fn unclean_start_skips_an_owner_that_is_down_or_completes_no_exchange() {
+    for is_down in [true, false] {
+        check_on(three_owners, &[], Some(2), |s| {
+            s.add_on(&[0, 1]);
+            match is_down {
+                true => s.cluster.crash(0),
+                false => isolate(&mut s.cluster, 0),
+            }
+            (1..3).for_each(|at| s.start_unclean(at));
+            assert!(s.wait_for_votes(1) && s.wait_for_votes(2));
+            number(s.read(2, &[1, 2]))
+        });
+    }
+}
+
+#[test]
+fn unclean_start_does_not_wait_for_the_repair_of_ordinary_tables() {
+    let mut s = Scenario::new(three_owners());
+    s.cluster.crash(2);
+    s.cluster.put(0, &put_request(&address("k"), 1, "v", &Bytes::new())).unwrap_put();
+    s.start_unclean(2);
+    assert!(s.wait_for_votes(2));
+    assert!(s.cluster.stored_item(2, &address("k")).is_empty());
 }
