@@ -4,6 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Address, Consistency, Expiry, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
@@ -127,6 +128,16 @@ impl QuorumOptions {
     #[must_use]
     pub const fn read(self) -> Consistency {
         Consistency { required: self.r, strictness: self.strictness }
+    }
+
+    /// Returns the options for an overwrite whose timestamp decides which of several siblings is shown.
+    ///
+    /// If the ID has no time, a sloppy attempt that cannot read a quorum would be stamped at the cut, and lose although
+    /// it was acknowledged. Such a write is therefore strict.
+    #[must_use]
+    pub fn for_timestamped(self, write_id: WriteId, now: WallTime) -> Self {
+        let offset = Duration::from_millis(write_id.time().as_millis().abs_diff(now.as_millis()));
+        if offset <= HLC_AHEAD_MAX { self } else { Self { strictness: Strictness::Strict, ..self } }
     }
 
     /// Builds a read request with these options.

@@ -1,6 +1,7 @@
 //! Tests of record reads and updates, and of invalid record and row requests.
 
 use quorate_frontend::fake_node::ScriptedReply;
+use quorate_protocol::types::Strictness;
 use quorate_protocol::wire::{FailureCode, WriteMode};
 use serde_json::json;
 
@@ -27,6 +28,17 @@ fn patch_updates_attributes_and_put_replaces_them() {
     // A record is deleted like any other item.
     server.send(&call("DELETE", "/v1/kv/carts/ann")).assert_status(200);
     server.send(&get(CART)).assert_error(404, "not_found", &[]);
+}
+
+#[test]
+fn record_or_cell_whose_id_has_no_time_is_written_strictly() {
+    let server = TestServer::open();
+    for path in [CART, "/v1/cell/t/k/family/column"] {
+        server.send(&put(path, "{}")).assert_status(200);
+        assert_eq!(server.backend.last_request().strictness, Strictness::Sloppy);
+        server.send(&put(path, "{}").header("Quorate-Write-Id", "55555555555555555555555555555555")).assert_status(200);
+        assert_eq!(server.backend.last_request().strictness, Strictness::Strict);
+    }
 }
 
 #[test]

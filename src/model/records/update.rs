@@ -47,6 +47,7 @@ impl RecordUpdate {
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
         let deadline = items.instant().after(timeout);
+        let quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
         let mut attempt = supplied.unwrap_or(Attempt::First);
         // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
         let may_be_congested = |error: &I::Error, delay: Duration| {

@@ -162,8 +162,9 @@ where
         };
         let excess: Vec<Bytes> =
             family.excess_cells(&cells, &sort_key).into_iter().map(|cell| cell.sort.clone()).collect();
+        let quorum = self.quorum.for_timestamped(write_id, self.items.now());
         let request =
-            self.quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
+            quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
         let written = self.items.put_attempt(request, attempt).await?;
         // A late attempt whose cell was deleted adds nothing, so it must not make room.
         if written.versions > 0 {
