@@ -36,6 +36,8 @@ pub enum InjectedBug {
     StampCheckedWithIdTime,
     /// Violates I3 (retries are idempotent): a timestamp is raised above versions that the attempt does not follow.
     StampAboveItem,
+    /// An overwrite is not stamped above a version that its pre-read found, if another write has replaced that since.
+    StampBelowPreRead,
     /// Violates I3 (retries are idempotent): an overwrite that read no quorum of owners replaces newer versions.
     UncheckedFollowsAll,
     /// Violates I3 (retries are idempotent): a sloppy put is stored although no other node answered its pre-read.
@@ -210,7 +212,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 85] = [
+    pub const ALL: [Self; 86] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -223,6 +225,7 @@ impl InjectedBug {
         Self::StampUncheckedAtArrival,
         Self::StampCheckedWithIdTime,
         Self::StampAboveItem,
+        Self::StampBelowPreRead,
         Self::UncheckedFollowsAll,
         Self::WriteAlone,
         Self::KeepReceiptsOpen,

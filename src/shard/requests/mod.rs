@@ -398,7 +398,7 @@ impl RequestCoordinator {
             let next = self.reads.start_read(replicator, cx, id, all_owners, ReadPurpose::FetchContext);
             return self.advance(cx, next);
         }
-        if is_pre_read_stale(cx, put, &item, policy) {
+        if is_pre_read_stale(cx, put, policy) {
             return self.repeat_pre_read(cx, id, item);
         }
         // `prepare_put` checked this too, but the clock may have jumped while the reads were pending.
@@ -422,7 +422,7 @@ impl RequestCoordinator {
         let Some(id) = self.replicator.in_flight.reassign_id(id) else { return };
         let Some(operation) = self.replicator.operation(id) else { return };
         if let PutStage::Read(reads) = &mut operation.request.put_mut().stage {
-            reads.pre_read = Some(PreRead { is_checked: false, found: item.context(), peer_vectors: Vec::new() });
+            reads.pre_read = Some(PreRead::repeat(reads.pre_read.as_ref(), &item));
             reads.item = item;
         }
         self.prepare_put(cx, id);

@@ -16,7 +16,7 @@ use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::REPLICAS_MAX;
-use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Instant, PartitionId, Strictness};
+use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, Strictness};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest};
@@ -286,8 +286,27 @@ pub(super) struct PreRead {
     pub(super) is_checked: bool,
     /// The versions that the first pre-read found, or that the coordinator knew when it repeated the pre-read.
     pub(super) found: VersionVector,
-    /// The versions that each peer knew when it answered. Empty after a repeat, whose replies are later than `found`.
-    pub(super) peer_vectors: Vec<VersionVector>,
+    /// The highest timestamp in `found`. A concurrent write may replace that version before the put is applied.
+    pub(super) latest: Hlc,
+    /// Whether `found` has a version that may have followed another attempt without bringing its receipt.
+    pub(super) has_unconfirmed: bool,
+}
+
+impl PreRead {
+    /// Summarizes a first pre-read that found `item`. `peer_vectors` cover the versions that each peer knew.
+    pub(super) fn new(is_checked: bool, item: &Siblings, peer_vectors: &[VersionVector]) -> Self {
+        // A replaceable version that followed another attempt would have brought that attempt's receipt.
+        let is_unconfirmed =
+            |version: &Version| !version.replaceable && peer_vectors.iter().any(|vector| !vector.covers(version.dot));
+        let has_unconfirmed = item.versions().iter().any(is_unconfirmed);
+        Self { is_checked, found: item.context(), latest: item.hlc(), has_unconfirmed }
+    }
+
+    /// Returns the state from which a pre-read is repeated. Its replies will be later than every version in `item`.
+    pub(super) fn repeat(first: Option<&Self>, item: &Siblings) -> Self {
+        let latest = first.map_or(Hlc::ZERO, |first| first.latest).max(item.hlc());
+        Self { is_checked: false, found: item.context(), latest, has_unconfirmed: false }
+    }
 }
 
 impl PutStage {

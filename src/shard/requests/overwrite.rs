@@ -24,7 +24,7 @@
 use core::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::version::{ConflictPolicy, Siblings, Version};
+use quorate_protocol::version::{ConflictPolicy, Siblings};
 use quorate_protocol::wire::{Frame, Header, Kind, PreReadRequest, ReadRequest, WriteMode};
 
 use super::operation::{ClientRequest, Operation, PutState, ReadPurpose, ReadState};
@@ -110,27 +110,16 @@ pub(super) fn has_enough_answers(cx: &ShardContext<'_>, operation: &Operation) -
         || cx.env().has_bug(InjectedBug::WriteAlone)
 }
 
-/// Returns whether a put must run its pre-read, or run it again, before it is applied to `item`.
-pub(super) fn is_pre_read_stale(
-    cx: &ShardContext<'_>,
-    put: &PutState,
-    item: &Siblings,
-    policy: ConflictPolicy,
-) -> bool {
+/// Returns whether a put must run its pre-read, or run it again, before it is applied.
+pub(super) fn is_pre_read_stale(cx: &ShardContext<'_>, put: &PutState, policy: ConflictPolicy) -> bool {
     // The table's policy or the cut may have changed since the put arrived.
     let Some(pre_read) = put.stage.pre_read() else { return needs_pre_read(cx, put, policy) };
     if !pre_read.is_checked || cx.env().has_bug(InjectedBug::UseStalePreRead) {
         return false;
     }
-    // A replaceable version that followed another attempt would have brought that attempt's receipt.
-    let is_unconfirmed = |version: &Version| {
-        !version.replaceable
-            && pre_read.found.covers(version.dot)
-            && pre_read.peer_vectors.iter().any(|vector| !vector.covers(version.dot))
-    };
     // A new cut can raise the timestamp above those of writes that began after the replies.
     let is_cut_raised = put.pre_read_epoch != cx.env().purge.epoch;
-    is_cut_raised || put.is_overwrite(policy) && item.versions().iter().any(is_unconfirmed)
+    is_cut_raised || put.is_overwrite(policy) && pre_read.has_unconfirmed
 }
 
 /// Returns the result of a read as an item that has all of its values.

@@ -663,7 +663,7 @@ fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation
         (_, Some(pre_read)) => pre_read.is_checked = is_checked,
         (_, None) => {
             cx.env_mut().counters.overwrites_without_read_quorum += u64::from(!is_checked);
-            reads.pre_read = Some(PreRead { is_checked, found: merged.context(), peer_vectors: read.peer_vectors });
+            reads.pre_read = Some(PreRead::new(is_checked, &merged, &read.peer_vectors));
         }
     }
     reads.prior_writes.append(&mut read.prior_writes);

@@ -125,7 +125,10 @@ impl<'a> WriteOrder<'a> {
                 || self.env.has_bug(InjectedBug::StampAboveItem)
         };
         let outranked = item.versions().iter().filter(is_outranked).map(|version| version.hlc);
-        let latest = outranked.fold(self.put.context.hlc, Hlc::max);
+        // A concurrent record update may have replaced a version that was found, and still carry its attributes.
+        let pre_read = self.put.stage.checked_pre_read().filter(|_| self.put.is_overwrite(self.policy));
+        let found = pre_read.filter(|_| !self.env.has_bug(InjectedBug::StampBelowPreRead)).map(|it| it.latest);
+        let latest = outranked.chain(found).fold(self.put.context.hlc, Hlc::max);
         let may_have_lww_versions = self.env.view.may_have_lww_versions(self.put.request.address.table());
         next_timestamp(self.time, latest, self.policy, may_have_lww_versions)
     }

@@ -87,6 +87,31 @@ fn checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock() {
     }
 }
 
+/// A record update carries the attributes that it has read, with their timestamps. A replacement must outrank those.
+#[test]
+fn overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first() {
+    for bug in [None, Some(InjectedBug::StampBelowPreRead)] {
+        let mut cluster = three_nodes(Durability::Os);
+        let k = address("k");
+        cluster.inject_bug(bug);
+        // Writes within one millisecond move the timestamp ahead of the clock.
+        let [.., read] = [1, 2, 3].map(|id| cluster.put(0, &overwrite_request(&k, id, "old")).unwrap_put());
+        let found = cluster.stored_item(0, &k).hlc();
+        let overwrite = cluster.send_put(0, &overwrite_request(&k, 4, "replacement"));
+        for pre_read in std::mem::take(&mut cluster.network) {
+            cluster.deliver(pre_read);
+        }
+        let replies = std::mem::take(&mut cluster.network);
+        let update_id = WriteId::generate(cluster.now.wall_time, 5);
+        cluster.put(0, &patch(&k, update_id.as_u128(), "update", &read.token)).unwrap_put();
+        cluster.network.extend(replies);
+        cluster.deliver_all();
+        let dot = cluster.wait_response(overwrite).unwrap_put().dot;
+        assert_values(&mut cluster, &k, &["replacement", "update"]);
+        assert_eq!(cluster.stored_item(0, &k).version(dot).unwrap().hlc > found, bug.is_none());
+    }
+}
+
 #[test]
 fn id_from_a_fast_clock_is_capped_by_the_arrival() {
     let mut cluster = three_nodes(Durability::Os);

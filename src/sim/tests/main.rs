@@ -614,6 +614,10 @@ const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
         SimBug::Shard(InjectedBug::StampCheckedWithIdTime),
         "`checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock`",
     ),
+    (
+        SimBug::Shard(InjectedBug::StampBelowPreRead),
+        "`overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first`",
+    ),
     (SimBug::Shard(InjectedBug::StampAboveItem), "`unchecked_attempt_spares_a_newer_version_of_its_coordinator`"),
     (SimBug::Shard(InjectedBug::UncheckedFollowsAll), "`unchecked_attempt_spares_a_newer_version_of_its_coordinator`"),
     (SimBug::Shard(InjectedBug::WriteAlone), "`coordinator_that_is_cut_off_stores_nothing`"),
