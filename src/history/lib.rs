@@ -1,7 +1,8 @@
 //! A black-box checker of client histories, shared by the simulator and the chaos tests.
 //!
 //! The checker sees only what clients sent and what they received. It knows nothing of dots, replicas or
-//! faults, so none of those can excuse a result. For strict requests, it checks two rules:
+//! faults. A write counts as *acknowledged* if its reply lists a majority of the owners, as that of a strict write
+//! always does. For strict reads, the checker applies two rules:
 //!
 //! 1. **A replaced value does not return.** If A was acknowledged before B began, and B is a put or delete without a
 //!    context or with one that covers A, then no read that begins after B's acknowledgment shows A.
@@ -11,10 +12,10 @@
 //! In addition, no read shows a value that was never written, has expired, or appears twice.
 //!
 //! A context *covers* the writes that its reply showed or wrote, and the writes that those replaced. A write that is
-//! never acknowledged may take effect at any later time, or never. The same goes for any sloppy write.
+//! never acknowledged may take effect at any later time, or never.
 //!
-//! If the reply to a write says that it was retried, a sloppy read or one that began before that reply may have shown
-//! an earlier attempt, and its context need not cover the acknowledged one. See `src/docs/consistency.md`.
+//! The rules have the limits that `src/docs/consistency.md` states. The checker assumes none of them, so the caller
+//! must name each write to which one applies, with an [`Exception`].
 //!
 //! Items of `.cas` tables have their own checker in [`register`], and the data models have theirs in [`models`].
 //!
@@ -26,8 +27,8 @@
 //!
 //! # Limitations
 //!
-//! - After a context-free delete of unknown outcome or a sloppy context-free write, any later value of the item may
-//!   have been replaced, so only the first rule applies. A workload should move on to new items from time to time.
+//! - After a context-free delete of unknown outcome, any later value of the item may have been replaced, so only the
+//!   first rule applies. A workload should move on to new items from time to time.
 //! - A reply takes time linear in the number of writes to its item.
 
 pub mod models;
@@ -47,7 +48,7 @@ const NEVER: u64 = u64::MAX;
 pub enum Policy {
     /// Concurrent values are all kept.
     Siblings,
-    /// Every write replaces the current value, whatever its context. The nodes' clocks must agree.
+    /// Every write replaces the current value, whatever its context.
     LastWriterWins,
     /// The table switches between keeping siblings and last-writer-wins during the test. A write must replace the
     /// values that it would replace in a table that keeps siblings. It may also hide any other value.
@@ -61,6 +62,52 @@ pub enum Quorum {
     Strict,
     /// Fallback nodes may count toward the quorum, or read and write quorums need not intersect.
     Sloppy,
+}
+
+/// A way in which one write may promise less than the rules say.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exception {
+    /// Several attempts may have taken effect. Each can replace concurrent writes, and a context must cover them all
+    /// only if it comes from a strict read that began after the acknowledgment.
+    Repeated,
+    /// The write may not have read a quorum of owners, so it need not replace versions that are not in its context.
+    Unchecked,
+    /// Clocks may order the write as if it had begun at this earlier time.
+    OrderedFrom(u64),
+    /// Clocks may order the write as if it had been acknowledged at this later time.
+    OrderedUntil(u64),
+    /// The acknowledgment promises nothing.
+    Unacknowledged,
+}
+
+/// The combined effect of the exceptions of one write.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Exceptions {
+    is_repeated: bool,
+    is_unchecked: bool,
+    is_unacknowledged: bool,
+    ordered_from: Option<u64>,
+    ordered_until: u64,
+}
+
+impl Exceptions {
+    /// Adds an exception, and returns whether that makes a difference.
+    pub fn insert(&mut self, exception: Exception) -> bool {
+        let before = self.clone();
+        match exception {
+            Exception::Repeated => self.is_repeated = true,
+            Exception::Unchecked => self.is_unchecked = true,
+            Exception::OrderedFrom(time) => self.ordered_from = Some(self.start(time)),
+            Exception::OrderedUntil(time) => self.ordered_until = self.ordered_until.max(time),
+            Exception::Unacknowledged => self.is_unacknowledged = true,
+        }
+        *self != before
+    }
+
+    /// Returns the earliest time at which a write that began at `began` can be ordered.
+    fn start(&self, began: u64) -> u64 {
+        began.min(self.ordered_from.unwrap_or(NEVER))
+    }
 }
 
 /// A causal context as the consistency checker models it: the writes that one reply returned or acknowledged. The
@@ -105,6 +152,14 @@ pub struct Read {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteHandle(usize);
 
+impl WriteHandle {
+    /// Returns the context of a reply to the write.
+    #[must_use]
+    pub fn context(self) -> Context {
+        Context { writes: vec![self.0], read_at: NEVER }
+    }
+}
+
 /// The value and timing of an acknowledged write, used to explain the consistency violation in an [`Anomaly`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckedWrite {
@@ -140,10 +195,9 @@ pub enum Anomaly {
 #[derive(Debug)]
 struct Entry {
     write: Write,
-    /// The time at which the write was acknowledged, or `NEVER` if it is unacknowledged or used a sloppy quorum.
+    /// The time at which the write was acknowledged, or `NEVER`.
     acked: u64,
-    /// Whether the write was acknowledged on a retry.
-    retried: bool,
+    exceptions: Exceptions,
     /// The first acknowledged write that is guaranteed to have replaced this write's value.
     replaced_by: Option<AckedWrite>,
 }
@@ -151,6 +205,16 @@ struct Entry {
 impl Entry {
     fn summary(&self) -> AckedWrite {
         AckedWrite { value: self.write.value, began: self.write.began, acked: self.acked }
+    }
+
+    /// Returns the earliest time at which the write can be ordered.
+    fn start(&self) -> u64 {
+        self.exceptions.start(self.write.began)
+    }
+
+    /// Returns the latest time at which the write can be ordered.
+    fn end(&self) -> u64 {
+        self.acked.max(self.exceptions.ordered_until)
     }
 
     /// Returns the earlier writes that this write's causal context covers, as indexes into the item's history.
@@ -188,23 +252,38 @@ impl ItemHistory {
         if let Some(value) = write.value {
             assert!(self.index_by_value.insert(value, index).is_none(), "value {value} is written twice");
         }
-        self.entries.push(Entry { write, acked: NEVER, retried: false, replaced_by: None });
+        self.entries.push(Entry { write, acked: NEVER, exceptions: Exceptions::default(), replaced_by: None });
         WriteHandle(index)
     }
 
-    /// Records that a write was acknowledged at time `now`, and returns the context of the reply.
-    pub fn acknowledge(&mut self, WriteHandle(index): WriteHandle, now: u64) -> Context {
+    /// Records that a reply at time `now` listed a majority of the owners.
+    pub fn acknowledge(&mut self, WriteHandle(index): WriteHandle, now: u64) {
         let entry = &mut self.entries[index];
-        if entry.write.quorum == Quorum::Strict {
+        if !entry.exceptions.is_unacknowledged {
             entry.acked = entry.acked.min(now);
             self.mark_replaced(index);
         }
-        Context { writes: vec![index], read_at: NEVER }
     }
 
-    /// Records that a write was acknowledged on a retry, so earlier reads may have seen a different attempt of it.
-    pub fn mark_retried(&mut self, WriteHandle(index): WriteHandle) {
-        self.entries[index].retried = true;
+    /// Relaxes the rules for some writes, acknowledged or not. Returns whether any of the exceptions is new.
+    pub fn allow(&mut self, exceptions: impl IntoIterator<Item = (WriteHandle, Exception)>) -> bool {
+        let mut has_changed = false;
+        for (WriteHandle(index), exception) in exceptions {
+            let entry = &mut self.entries[index];
+            has_changed |= entry.exceptions.insert(exception);
+            if entry.exceptions.is_unacknowledged {
+                entry.acked = NEVER;
+            }
+        }
+        if has_changed {
+            self.entries.iter_mut().for_each(|entry| entry.replaced_by = None);
+            let mut acked: Vec<_> = (0..self.entries.len()).filter(|at| self.entries[*at].acked != NEVER).collect();
+            acked.sort_by_key(|at| self.entries[*at].acked);
+            for at in acked {
+                self.mark_replaced(at);
+            }
+        }
+        has_changed
     }
 
     /// Checks a read's result for consistency with the item's recorded writes, and returns the read's causal context.
@@ -248,19 +327,22 @@ impl ItemHistory {
         let mut overwritten_before = 0;
         for index in (0..=by).rev() {
             let entry = &self.entries[index];
-            let Some(read_at) = (entry.acked < overwritten_before).then_some(NEVER).or(covered[index]) else {
+            let Some(read_at) = (entry.end() < overwritten_before).then_some(NEVER).or(covered[index]) else {
                 continue;
             };
+            let is_unchecked = entry.exceptions.is_unchecked;
             // A sloppy last-writer-wins put may not find its client's previous write, and wins over it only while the
             // table keeps that policy.
             let must_replace = entry.write.quorum == Quorum::Strict || self.policy != Policy::Changing;
-            for &seen in entry.context().iter().filter(|_| must_replace) {
-                covered[seen] = covered[seen].max(entry.write.context.as_ref().map(|context| context.read_at));
+            if let Some(context) = entry.write.context.as_ref().filter(|_| must_replace) {
+                // A put replaces the other attempts of a write only if it has read the receipt.
+                let read_at = if is_unchecked { 0 } else { context.read_at };
+                context.writes.iter().for_each(|seen| covered[*seen] = covered[*seen].max(Some(read_at)));
             }
-            if self.replaces_current(entry) && entry.write.quorum == Quorum::Strict {
-                overwritten_before = overwritten_before.max(entry.write.began);
+            if self.policy == Policy::LastWriterWins || entry.write.context.is_none() && !is_unchecked {
+                overwritten_before = overwritten_before.max(entry.start());
             }
-            if entry.acked < summary.began && (!entry.retried || entry.acked < read_at) {
+            if entry.end() < summary.began && (!entry.exceptions.is_repeated || entry.acked < read_at) {
                 self.entries[index].replaced_by.get_or_insert(summary);
             }
         }
@@ -271,7 +353,8 @@ impl ItemHistory {
     ///
     /// A put may be missing only if it starts a chain of writes in which each may have replaced the previous one. The
     /// last write must either appear in the read or leave no visible value. Each write in the chain must have taken
-    /// effect before it or any later write in the chain was acknowledged.
+    /// effect before it or any later write in the chain was acknowledged. A repeated write can also take effect again
+    /// after it was replaced, until its own acknowledgment.
     fn find_lost(&self, read: &Read, shown: &[usize]) -> Option<&Entry> {
         // For each write in a chain, the latest time at which it can have taken effect.
         let mut deadlines = vec![None; self.entries.len()];
@@ -280,14 +363,10 @@ impl ItemHistory {
         }
         let mut overwritten_until = None;
         for (index, entry) in self.entries.iter().enumerate().rev() {
-            // A delayed attempt of a sloppy overwrite can replace a value and then be dropped as a duplicate.
-            let may_be_invisible = entry.write.value.is_none()
-                || entry.is_expired(*read.wall_clocks.end())
-                || entry.write.quorum == Quorum::Sloppy && entry.write.context.is_none();
-            if may_be_invisible {
+            if entry.write.value.is_none() || entry.is_expired(*read.wall_clocks.end()) {
                 deadlines[index] = Some(NEVER);
             }
-            let Some(deadline) = deadlines[index].map(|deadline| deadline.min(entry.acked)) else { continue };
+            let Some(deadline) = deadlines[index].map(|deadline| deadline.min(entry.end())) else { continue };
             for &seen in entry.context() {
                 deadlines[seen] = deadlines[seen].max(Some(deadline));
             }
@@ -297,10 +376,16 @@ impl ItemHistory {
                 overwritten_until = overwritten_until.max(Some(deadline));
             }
         }
+        for (entry, deadline) in self.entries.iter().zip(&deadlines) {
+            let is_chained = deadline.is_some() || Some(entry.start()) <= overwritten_until;
+            if is_chained && entry.exceptions.is_repeated && self.replaces_current(entry) {
+                overwritten_until = overwritten_until.max(Some(entry.end()));
+            }
+        }
         let unchained = self.entries.iter().zip(deadlines).filter(|(_, deadline)| deadline.is_none());
         unchained
             .map(|(entry, _)| entry)
-            .rfind(|entry| entry.acked < read.began && Some(entry.write.began) > overwritten_until)
+            .rfind(|entry| entry.acked < read.began && Some(entry.start()) > overwritten_until)
     }
 }
 

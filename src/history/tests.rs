@@ -21,7 +21,8 @@ fn read(began: u64, values: &[u64]) -> Read {
 fn complete(history: &mut ItemHistory, write: Write) -> Context {
     let acked = write.began + 5;
     let handle = history.begin_write(write);
-    history.acknowledge(handle, acked)
+    history.acknowledge(handle, acked);
+    handle.context()
 }
 
 fn completed(policy: Policy, writes: impl IntoIterator<Item = Write>) -> ItemHistory {
@@ -112,13 +113,57 @@ fn unacknowledged_delete_may_take_effect_late_or_never() {
 }
 
 #[test]
-fn sloppy_requests_may_be_stale_or_late() {
-    let sloppy_put = Write { quorum: Quorum::Sloppy, ..put(2, 20) };
-    let history = completed(Policy::Siblings, [put(1, 10), sloppy_put, delete(30)]);
-    assert_read!(history, 28, [1], Ok(_));
-    assert_read!(history, 40, [2], Ok(_));
-    assert_read!(history, 40, [1], Err(Resurrected { .. }));
-    assert!(history.check_read(&Read { quorum: Quorum::Sloppy, ..read(40, &[1]) }).is_ok());
+fn sloppy_read_may_be_stale() {
+    let history = completed(Policy::Siblings, [put(1, 10), Write { quorum: Quorum::Sloppy, ..put(2, 20) }]);
+    assert_read!(history, 30, [1], Err(Resurrected { .. }));
+    assert!(history.check_read(&Read { quorum: Quorum::Sloppy, ..read(30, &[1]) }).is_ok());
+}
+
+#[test]
+fn unchecked_overwrite_may_leave_a_sibling_but_cannot_return() {
+    let mut history = completed(Policy::Siblings, [put(1, 10), put(2, 20)]);
+    assert!(history.allow([(WriteHandle(1), Exception::Unchecked)]));
+    assert!(!history.allow([(WriteHandle(1), Exception::Unchecked)]));
+    assert_read!(history, 30, [1, 2], Ok(_));
+    assert_read!(history, 30, [1], Err(Lost(_)));
+    complete(&mut history, delete(30));
+    assert_read!(history, 40, [2], Err(Resurrected { .. }));
+}
+
+#[test]
+fn clocks_reorder_writes_only_within_their_exception() {
+    for (write, exception, may_win) in [
+        (0, Exception::OrderedUntil(19), false),
+        (0, Exception::OrderedUntil(20), true),
+        (1, Exception::OrderedFrom(16), false),
+        (1, Exception::OrderedFrom(15), true),
+        (0, Exception::Unacknowledged, true),
+    ] {
+        let mut history = completed(Policy::LastWriterWins, [put(1, 10), put(2, 20)]);
+        history.allow([(WriteHandle(write), exception)]);
+        assert_eq!(history.check_read(&read(30, &[1])).is_ok(), may_win, "{exception:?}");
+    }
+}
+
+#[test]
+fn repeated_overwrite_may_take_effect_again_until_its_acknowledgment() {
+    for (acked, may_replace) in [(35, true), (29, false)] {
+        let mut history = ItemHistory::new(Policy::Siblings);
+        let repeated = history.begin_write(put(1, 10));
+        complete(&mut history, delete(20));
+        complete(&mut history, put(2, 30));
+        history.acknowledge(repeated, acked);
+        assert_read!(history, 40, [], Err(Lost(_)));
+        history.allow([(repeated, Exception::Repeated)]);
+        assert_eq!(history.check_read(&read(40, &[])).is_ok(), may_replace);
+    }
+}
+
+#[test]
+fn repeated_overwrites_cannot_all_be_lost() {
+    let mut history = completed(Policy::Siblings, [put(1, 10), put(2, 11), put(3, 12)]);
+    history.allow([0, 1, 2].map(|write| (WriteHandle(write), Exception::Repeated)));
+    assert_read!(history, 20, [], Err(Lost(_)));
 }
 
 #[test]
@@ -161,7 +206,7 @@ fn context_must_cover_a_retried_write_only_if_read_strictly_after_its_acknowledg
         let mut history = ItemHistory::new(Policy::Siblings);
         let handle = history.begin_write(put(1, 10));
         if retried {
-            history.mark_retried(handle);
+            history.allow([(handle, Exception::Repeated)]);
         }
         history.acknowledge(handle, 15);
         let context = history.check_read(&Read { quorum, ..read(read_at, &[1]) }).unwrap();

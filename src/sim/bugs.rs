@@ -24,6 +24,9 @@ pub enum SimBug {
     ReuseActor,
     /// A retry uses a new write ID. Violates I3 (retries are idempotent).
     NewIdOnRetry,
+    /// A client marks its first attempts as repeats too, so their receipts evict those of retried writes. Violates I3
+    /// (retries are idempotent).
+    RepeatEveryWrite,
     /// A failed lookup reports the item as absent. Violates I4 (unknown is not absent).
     ErrorAsAbsent,
     /// A node that lost its disk counts toward R immediately. Violates I4 (unknown is not absent).
@@ -119,10 +122,11 @@ pub enum SimBug {
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 45] = [
+    const HARNESS_BUGS: [Self; 46] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
+        Self::RepeatEveryWrite,
         Self::ErrorAsAbsent,
         Self::TrustLostDisk,
         Self::AcceptUnknownEpochs,

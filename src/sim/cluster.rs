@@ -102,7 +102,7 @@ pub(crate) struct SimCluster {
     /// The incarnation number for the next process that starts on a copy of a node's disk. It exceeds the numbers of
     /// all earlier such processes, so that their pending events are discarded.
     pub(crate) clone_incarnation: u32,
-    /// The highest purge epoch and horizon that any node has reached.
+    /// The highest purge epoch, cut and horizon that any node has reached.
     pub(crate) purge: PurgeState,
     /// The timestamp below which everything must have been purged after the injected faults have ended.
     pub(crate) required_horizon: Hlc,

@@ -84,11 +84,13 @@ mod upgrades;
 mod workload;
 
 pub use bugs::SimBug;
+pub use checkers::excuses::Excuse;
 pub use checkers::violation::{Checker, Violation};
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
 pub use report::{RunReport, SimStats};
+pub use workload::http::{HttpOptions, IdStyle};
 pub use workload::models::options::{Model, ModelOptions};
 pub use workload::registers::options::RegisterOptions;
 

@@ -172,6 +172,7 @@ pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     });
     sim.record_coordinator(in_flight.to, &frame);
     let input = if in_flight.is_response {
+        sim.nodes[usize::from(in_flight.to)].last_response_at = sim.now;
         ShardInput::Response { peer: in_flight.from, frame }
     } else {
         let requester = Requester::Peer { node: in_flight.from, shard: in_flight.from_shard, epoch: in_flight.epoch };

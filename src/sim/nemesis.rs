@@ -19,6 +19,9 @@ use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::{addresses, cloned_node, degraded, links, lost_votes, process, purge, recheck_script, upgrades};
 
+/// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
+const RECONNECT_MS_MAX: u64 = 500;
+
 /// Injects one random fault and schedules the next.
 pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorkload) {
     if sim.phase != RunPhase::Load {
@@ -92,6 +95,9 @@ pub(crate) fn inject_fault(
         Fault::PowerLoss => lose_power(sim, node_idx, duration_ns),
         Fault::ClusterPowerLoss => (0..sim.options.nodes).for_each(|node_idx| lose_power(sim, node_idx, duration_ns)),
         Fault::Pause => sim.nodes[at].paused_until = sim.now + duration_ns,
+        Fault::Freeze => freeze(sim, node_idx, duration_ns),
+        Fault::Isolate => isolate(sim, node_idx, duration_ns),
+        Fault::Disconnect => disconnect(sim, node_idx, duration_ns),
         Fault::Slow if (duration_ns / MS).is_multiple_of(2) => {
             let period = sim.nemesis_rng.between(2, 200) * MS;
             stutter(sim, node_idx, period, sim.now + duration_ns);
@@ -157,12 +163,46 @@ pub(crate) fn inject_fault(
             sim.nodes[at].disk.slowdown = sim.nemesis_rng.between(2, 100);
             schedule_revert(sim, duration_ns, FaultRevert::SlowDisk(node_idx));
         }
-        Fault::ClockJump => {
-            let limit = sim.options.nemesis.clock_skew_ms_max;
-            let by = i64::try_from(sim.nemesis_rng.between(0, limit)).unwrap_or_default();
-            sim.nodes[at].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();
-            sim.exchange_clocks();
+        Fault::ClockJump => jump_clock(sim, node_idx),
+    }
+}
+
+fn jump_clock(sim: &mut SimCluster, node_idx: u16) {
+    let limit = sim.options.nemesis.clock_skew_ms_max;
+    let by = i64::try_from(sim.nemesis_rng.between(0, limit)).unwrap_or_default();
+    sim.nodes[usize::from(node_idx)].wall_offset_ms = by - i64::try_from(limit / 2).unwrap_or_default();
+    sim.exchange_clocks();
+}
+
+fn peers(sim: &SimCluster, node_idx: u16) -> impl Iterator<Item = u16> + use<> {
+    (0..sim.options.nodes).filter(move |peer| *peer != node_idx)
+}
+
+fn isolate(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    let cuts = peers(sim, node_idx).flat_map(|peer| [(node_idx, peer), (peer, node_idx)]).collect();
+    cut_for(sim, cuts, duration_ns);
+}
+
+/// Injects [`Fault::Disconnect`].
+fn disconnect(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    isolate(sim, node_idx, duration_ns);
+    let backoff = sim.nemesis_rng.between(0, RECONNECT_MS_MAX) * MS;
+    sim.nodes[usize::from(node_idx)].requests_held_until = sim.now + duration_ns + backoff;
+}
+
+/// Injects [`Fault::Freeze`].
+fn freeze(sim: &mut SimCluster, node_idx: u16, duration_ns: u64) {
+    let node = &mut sim.nodes[usize::from(node_idx)];
+    node.paused_until = node.paused_until.max(sim.now + duration_ns);
+    node.requests_held_until = node.paused_until;
+    for peer in peers(sim, node_idx) {
+        for route in LinkId::both(node_idx, peer).into_iter().chain(LinkId::both(peer, node_idx)) {
+            // The node may handle the requests before it notices that a connection is gone.
+            let notice_delay = sim.nemesis_rng.between(0, duration_ns + duration_ns / 4);
+            links::break_link(sim, route, notice_delay);
         }
+        let reconnect_delay = sim.nemesis_rng.between(0, RECONNECT_MS_MAX * MS) >> sim.nemesis_rng.below(4);
+        cut_for(sim, vec![(node_idx, peer), (peer, node_idx)], duration_ns + reconnect_delay);
     }
 }
 
@@ -280,6 +320,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
             }
         }
         node.paused_until = node.paused_until.min(now);
+        node.requests_held_until = 0;
         node.slowdown = 1;
         node.disk.slowdown = 1;
         node.disk.full = false;

@@ -66,6 +66,10 @@ pub(crate) struct SimNode {
     /// The time at which the node's last process stopped.
     pub(crate) stopped_at: u64,
     pub(crate) paused_until: u64,
+    /// The time until which the requests of clients wait in TCP. Their timeouts start only when they arrive.
+    pub(crate) requests_held_until: u64,
+    /// The time at which the latest response from a peer arrived.
+    pub(crate) last_response_at: u64,
     /// The factor by which the node's event-loop turns are slowed down.
     pub(crate) slowdown: u64,
     pub(crate) wall_offset_ms: i64,
@@ -126,6 +130,8 @@ impl SimNode {
             disk: SimDisk::new(),
             stopped_at: 0,
             paused_until: 0,
+            requests_held_until: 0,
+            last_response_at: 0,
             slowdown: 1,
             wall_offset_ms: offset,
             drift_ppm: if wall_ms_max == 0 { 0 } else { drift_ppm },

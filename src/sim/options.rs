@@ -15,6 +15,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
+use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
 
@@ -34,9 +35,9 @@ pub struct Overrides {
     pub registers: bool,
     /// Whether the run has clients of the data models.
     pub models: bool,
-    /// Whether those clients repeat a failed call with its write ID, as over HTTP. This exposes known defects.
-    pub retry_calls: bool,
-    /// Whether the checkers of the data models also report the known defects that they otherwise only count.
+    /// Whether the run has HTTP clients, and faults that delay or strand their attempts.
+    pub retries: bool,
+    /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
     pub bug: Option<SimBug>,
@@ -90,6 +91,8 @@ pub struct SimOptions {
     pub nemesis: NemesisOptions,
     /// The bug that is injected to prove that a checker detects it.
     pub bug: Option<SimBug>,
+    /// See [`Overrides::no_excuses`].
+    pub no_excuses: bool,
 }
 
 /// The parameters of the simulated client workload.
@@ -155,6 +158,8 @@ pub struct LoadOptions {
     pub ttl_ms_max: u64,
     /// The maximum number of independent requests that a simulated client sends concurrently as one batch.
     pub batch_max: u64,
+    /// The behavior of the clients, if they use HTTP instead of the native protocol.
+    pub http: Option<HttpOptions>,
     /// The clients of the linearizable table.
     pub registers: RegisterOptions,
     /// The clients of records, sets, rows, updates and locks.
@@ -338,11 +343,18 @@ pub enum Fault {
     LoseMajority,
     /// A process is killed, and its disk loses its latest batches without a trace. It excludes all other faults.
     ShortRollback,
+    /// A process is suspended until its connections to its peers have timed out. It then finds the requests of clients
+    /// in its socket buffers, and its connections return one by one.
+    Freeze,
+    /// A node is cut off from its peers, but not from clients.
+    Isolate,
+    /// A node is cut off from its peers and from clients, whose requests TCP delivers after the cut has ended.
+    Disconnect,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 37] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -377,6 +389,9 @@ impl Fault {
         Self::RollBack,
         Self::LoseMajority,
         Self::ShortRollback,
+        Self::Freeze,
+        Self::Isolate,
+        Self::Disconnect,
     ];
 }
 
@@ -480,13 +495,14 @@ impl SimOptions {
             },
             nemesis: random_nemesis(&mut rng, seed, durability),
             bug: overrides.bug,
+            no_excuses: overrides.no_excuses,
         };
-        // Injected bugs are detected without address changes and upgrades, unless their scenario adds them.
-        options
-            .nemesis
-            .kinds
-            .retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RollBack) || overrides.bug.is_none());
-        delayed_attempts::adjust_options(&mut options);
+        // Injected bugs are detected without these faults, unless their scenario adds them.
+        if overrides.bug.is_some() {
+            options.nemesis.kinds.retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RollBack));
+            options.nemesis.kinds.retain(|kind| !delayed_attempts::HTTP_FAULTS.contains(kind));
+        }
+        delayed_attempts::adjust_options(&mut options, overrides);
         if nodes <= OBJECT_NODES_MAX && options.bug.is_none() && SimRng::new(seed, "purging").chance(300_000) {
             options.purge_under_load();
         }
@@ -699,6 +715,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         expiring: SimRng::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
         ttl_ms_max: SimRng::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
         batch_max: SimRng::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
+        http: None,
         registers: RegisterOptions::default(),
         models: ModelOptions::default(),
     }
@@ -745,7 +762,9 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
     let mut later_rng = SimRng::new(seed, "later faults");
     let changes = SimRng::new(seed, "changes").chance(250_000);
     let tables = SimRng::new(seed, "changes of tables").chance(200_000);
+    let mut node_rng = SimRng::new(seed, "unreachable nodes");
     let is_enabled = |kind: &Fault| match kind {
+        Fault::Freeze | Fault::Isolate | Fault::Disconnect => node_rng.chance(chance / 2),
         Fault::CloneNode
         | Fault::CorruptHeader
         | Fault::CorruptState

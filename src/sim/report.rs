@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use crate::checkers::excuses::Excuse;
 use crate::checkers::violation::Violation;
 use crate::options::{Overrides, SimOptions};
 use crate::workload::models::options::Model;
@@ -56,8 +57,10 @@ pub struct SimStats {
     pub model_histories: u64,
     /// The number of those histories that end early, because the run exceeded the fault tolerance.
     pub model_histories_cut_short: u64,
-    /// The number of those histories that show a known defect.
-    pub model_histories_excused: u64,
+    /// The number of results that a checker accepted only because of a documented limit, for each of [`Excuse::ALL`].
+    pub excuses: [u64; Excuse::ALL.len()],
+    /// The number of writes of items by HTTP clients that were acknowledged on a retry.
+    pub http_retries: u64,
     /// The number of clients of the data models that crashed during a call.
     pub model_client_crashes: u64,
     /// The number of acknowledged writes in the mode of record updates.
@@ -159,7 +162,8 @@ impl SimStats {
         self.model_calls.iter_mut().zip(run.model_calls).for_each(|(total, calls)| *total += calls);
         self.model_histories += run.model_histories;
         self.model_histories_cut_short += run.model_histories_cut_short;
-        self.model_histories_excused += run.model_histories_excused;
+        self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
+        self.http_retries += run.http_retries;
         self.model_client_crashes += run.model_client_crashes;
         self.patches += run.patches;
         self.liveness_probes += run.liveness_probes;
@@ -227,7 +231,7 @@ impl RunReport {
             faults,
             registers,
             models,
-            retry_calls,
+            retries,
             no_excuses,
             bug,
             control,
@@ -241,7 +245,7 @@ impl RunReport {
         let flags = [
             (registers, " --registers"),
             (models, " --models"),
-            (retry_calls, " --retry-calls"),
+            (retries, " --retries"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),
             (no_faults, " --no-faults"),
@@ -274,6 +278,7 @@ impl RunReport {
             disk,
             nemesis,
             bug,
+            no_excuses: _,
         } = &self.options;
         let mut text = format!("options of seed {seed} (probabilities in parts per million)\n");
         let cluster = format!(

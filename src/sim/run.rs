@@ -23,7 +23,6 @@ use crate::workload::models::ModelWorkload;
 use crate::workload::objects::ObjectWorkload;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
-use crate::workload::sessions::SessionKind;
 use crate::workload::{layout_changes, objects, requests, responses};
 use crate::{addresses, gossip, links, nemesis, process, purge, upgrades};
 
@@ -152,7 +151,7 @@ impl Simulation {
             SimEvent::SessionStep { session } if sim.workload.sessions[session].kind.uses_objects() => {
                 self.object_workload.poll_session(sim, session);
             }
-            SimEvent::SessionStep { session } if sim.workload.sessions[session].kind == SessionKind::ModelClient => {
+            SimEvent::SessionStep { session } if sim.workload.sessions[session].kind.uses_models() => {
                 self.model_workload.step(sim, session);
             }
             SimEvent::SessionStep { session } => requests::step_session(sim, session),

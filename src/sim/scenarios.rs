@@ -9,7 +9,9 @@ use quorate_protocol::types::Durability;
 use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
+use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
+use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, add_clients};
 use crate::workload::registers;
 
@@ -35,25 +37,28 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (100, 2_000);
         }
         // Faults are rare, so that object GC can overtake a stalled writer.
-        SimBug::SkipRevisionBump | SimBug::ExpireAnyRevision | SimBug::NewCallerOnRetry => {
+        SimBug::SkipRevisionBump | SimBug::ExpireAnyRevision => {
             with_faults(options, &[Fault::Partition], options.durability);
             (options.n, options.r, options.w) = (3, 2, 2);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (4_000, 1_000);
             (options.load.object_clients, options.load.attempts_max, options.nemesis.clock_skew_ms_max) = (6, 1, 50);
             (options.load.operations, options.load.response_loss, options.load.sloppy) = (100, 0, 0);
         }
-        SimBug::PatchAsOverwrite => with_model(options, overrides, Model::Record),
-        SimBug::KeepRemovedValue => with_model(options, overrides, Model::Set),
-        SimBug::KeepDeletedCell => with_model(options, overrides, Model::Row),
-        SimBug::IgnoreExistingCells => with_model(options, overrides, Model::Column),
-        SimBug::NewCellOnRetry => {
-            with_model(options, overrides, Model::Column);
-            options.load.models.retry_calls = true;
-            options.load.attempts_max = 1;
-            options.nemesis.clock_skew_ms_max = 0;
+        // Sibling puts need no pre-read, so an isolated node stores them. Its isolation outlasts a burst of overwrites.
+        SimBug::RepeatEveryWrite => {
+            with_http_clients(options, &[Fault::Isolate], 3);
+            (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (3_000, 3_000);
+            (options.load.overwrite, options.load.operations) = (0, 1_000);
+            options.load.http.iter_mut().for_each(|http| http.bursts = 2);
         }
-        SimBug::UpdateAnyRevision => with_model(options, overrides, Model::Update),
-        SimBug::LockAnyRevision => with_model(options, overrides, Model::Lock),
+        SimBug::PatchAsOverwrite => with_model(options, Model::Record),
+        SimBug::KeepRemovedValue => with_model(options, Model::Set),
+        SimBug::KeepDeletedCell => with_model(options, Model::Row),
+        SimBug::IgnoreExistingCells => with_model(options, Model::Column),
+        SimBug::NewCellOnRetry => with_http_model(options, Model::Column),
+        SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
+        SimBug::UpdateAnyRevision => with_model(options, Model::Update),
+        SimBug::LockAnyRevision => with_model(options, Model::Lock),
         SimBug::AnnounceAddressOnce => with_faults(options, &[Fault::ChangeAddress], options.durability),
         SimBug::WriteNewFormatEarly | SimBug::EnableBeforeAllPrepared | SimBug::SkipFormatGate => {
             with_faults(options, &[Fault::RollBack, Fault::ChangeTable], options.durability);
@@ -156,6 +161,45 @@ fn shard_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
             (options.n, options.r, options.w, options.hint_bytes_max) = (2, 1, 1, 1_000_000);
             (options.nemesis.interval_ms, options.nemesis.duration_ms_max) = (200, 1_500);
             (options.load.keys, options.load.sloppy, options.load.think_us_max) = (1, 1_000_000, 300_000);
+        }
+        _ => retry_scenario(options, shard_bug),
+    }
+}
+
+/// Adjusts the simulation options so that a bug injected into the rules for late attempts is likely to be detected.
+fn retry_scenario(options: &mut SimOptions, shard_bug: InjectedBug) {
+    match shard_bug {
+        // Fallbacks answer the pre-read of a node that wakes up before its links to the other owners have returned.
+        InjectedBug::StampUncheckedAtArrival | InjectedBug::StampAboveItem | InjectedBug::UncheckedFollowsAll => {
+            with_http_clients(options, &[Fault::Freeze, Fault::Partition], 5);
+            options.load.sloppy = 1_000_000;
+        }
+        InjectedBug::StampCheckedWithIdTime => {
+            with_http_clients(options, &[Fault::Freeze], 3);
+            options.load.http.iter_mut().for_each(|http| http.clock_error_ms_max = 5_000);
+        }
+        InjectedBug::WriteAlone | InjectedBug::KeepReceiptsOpen => {
+            with_http_clients(options, &[Fault::Isolate], 3);
+            options.load.sloppy = 1_000_000;
+        }
+        InjectedBug::PatchClosesReceipts => with_http_model(options, Model::Record),
+        // Updates and replacements race at coordinators whose clocks differ.
+        InjectedBug::StampBelowPreRead => {
+            with_http_clients(options, &[], 3);
+            add_clients(options);
+            options.nemesis.clock_skew_ms_max = 5_000;
+            let models = &mut options.load.models;
+            (models.models, models.clients, models.removals) = (vec![Model::Record], 4, 700_000);
+        }
+        // Lost frames make clients run many overwrites of one item twice at the same time.
+        InjectedBug::DropEveryDuplicate => {
+            with_http_clients(options, &[], 3);
+            options.network.loss = 400_000;
+            let load = &mut options.load;
+            (load.keys, load.blind_writers, load.overwrite, load.sloppy) = (1, 3, 1_000_000, 0);
+            (load.deleters, load.chain_writers, load.rmw_writers, load.readers) = (0, 0, 0, 0);
+            (load.scanners, load.range_readers, load.budget_ms_min, load.budget_ms_max) = (0, 0, 5, 10);
+            load.http.iter_mut().for_each(|http| http.id_styles = vec![IdStyle::Random]);
         }
         _ => purge_scenario(options, shard_bug),
     }
@@ -381,9 +425,30 @@ fn with_faults(options: &mut SimOptions, kinds: &[Fault], durability: Durability
 }
 
 /// Gives a run strict clients of one data model.
-fn with_model(options: &mut SimOptions, overrides: &Overrides, model: Model) {
+fn with_model(options: &mut SimOptions, model: Model) {
     with_faults(options, &[Fault::Partition], options.durability);
-    add_clients(options, overrides);
+    add_clients(options);
     options.load.models.models = vec![model];
     options.load.models.sloppy = 0;
+}
+
+/// Configures a fast network and HTTP clients that mark their first attempts. All clocks are correct.
+fn with_http_clients(options: &mut SimOptions, kinds: &[Fault], nodes: u16) {
+    add_http_clients(options);
+    options.disable_faults();
+    (options.nodes, options.initial_nodes, options.shards) = (nodes, nodes, vec![1; nodes.into()]);
+    with_faults(options, kinds, Durability::Os);
+    (options.network.latency_us_min, options.network.latency_us_max, options.disk.read_us_max) = (100, 1_000, 200);
+    (options.nemesis.clock_skew_ms_max, options.purge_tick_ms, options.log_bytes_max) = (0, 5_000, 200);
+    let load = &mut options.load;
+    load.http = Some(HttpOptions { id_styles: vec![IdStyle::Marked], clock_error_ms_max: 0, bursts: 0 });
+    (load.late_retries, load.reused_ids, load.expiring) = (0, 0, 0);
+}
+
+/// Gives a run HTTP clients of one data model, whose attempts are delayed or lose their responses.
+fn with_http_model(options: &mut SimOptions, model: Model) {
+    with_http_clients(options, &[Fault::Freeze, Fault::Disconnect], 3);
+    add_clients(options);
+    options.load.models.models = vec![model];
+    options.load.response_loss = 100_000;
 }

@@ -5,8 +5,11 @@
 
 use quorate_protocol::replica::{ItemKey, KeyKind, Mutation};
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
+use quorate_protocol::types::Strictness;
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, Frame, Kind, MergeRequest, PrepareRequest, ReadRequest, Vote, decode_control};
+
+use crate::workload::sessions::OperationKind;
 
 /// Describes a disk write for the simulation log. Covers writes of items, hints and a partition's replica sets, and
 /// returns `None` for derived data.
@@ -32,6 +35,18 @@ pub(crate) fn format_write(Mutation { partition, key, value }: &Mutation) -> Opt
         _ => return None,
     };
     Some(format!("{partition} {description}"))
+}
+
+/// Describes an attempt of a client's operation, if that is a write.
+pub(crate) fn format_attempt(
+    id: u64,
+    attempt: u32,
+    node: u16,
+    strictness: Strictness,
+    operation: &OperationKind,
+) -> Option<String> {
+    let OperationKind::Put { mode, write_id, .. } = operation else { return None };
+    Some(format!("operation {id} sends attempt {attempt} to n{}: {strictness:?} {mode:?} {write_id}", node + 1))
 }
 
 /// Returns a one-line summary of a frame.
@@ -61,6 +76,9 @@ pub(crate) fn format_item(item: &Siblings) -> String {
             format!("ballot {:x}, promised {:x}", item.proposal_id().ballot.to_bits(), item.promised().to_bits());
         return versions.chain([ballots]).collect::<Vec<_>>().join(", ");
     }
-    let receipts = item.receipts().entries().iter().map(|it| format!("receipt {}", it.dot));
+    let receipts = item.receipts().entries().iter().map(|it| match it.covered_at {
+        Some(time) => format!("receipt {} closed at {}", it.dot, time.to_bits()),
+        None => format!("receipt {}", it.dot),
+    });
     versions.chain(receipts).chain([format!("version vector {:?}", item.vector())]).collect::<Vec<_>>().join(", ")
 }

@@ -1,21 +1,22 @@
-//! Checkers for the calls that applications make on one record, set, row, updated item or lock.
+//! Checkers for the calls that applications make on one record, set, row, object, updated item or lock.
 //!
 //! A call is one operation as the application sees it, however many requests and retries it takes. One call *precedes*
-//! another if it was strict and succeeded before the other began. A write that failed or was sloppy precedes nothing,
+//! another if it succeeded on a majority of the owners before the other began. Any other write precedes nothing,
 //! because it may take effect at any later time. All reads must be strict.
 //!
 //! Times come from one monotonic clock, in any unit. A check takes up to cubic time, so keep the histories short.
 
+mod object;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::{NEVER, Quorum};
+use crate::{Exceptions, NEVER, Quorum};
 
-/// The new values of some *fields*, or `None` to remove one. A field is an attribute of a record, a member of a set, or
-/// a column that keeps one version.
+/// The new values of some *fields*, or `None` to remove one. A field is an attribute of a record, a member of a set, a
+/// column that keeps one version, or the content of an object.
 pub type Changes = BTreeMap<usize, Option<usize>>;
 
 /// The arguments of a write, or the result of a read.
@@ -25,13 +26,15 @@ pub enum Action {
     Write(Changes),
     /// An update of a record, which writes back the attributes that it does not change.
     Patch(Changes),
-    /// A delete of the entire record, row or column.
+    /// A delete of the entire record, row, column or object.
     Delete,
     /// A read of all fields.
     ReadFields(BTreeMap<usize, usize>),
     /// A write that adds a unique value to a list: a cell to a column, or a number to an item through `update`.
     Append(usize),
-    /// An append that was reported as not applied.
+    /// A put of an object on the condition that there is none.
+    Create(usize),
+    /// An append that was reported as not applied, or a create whose condition failed.
     Refused(usize),
     /// A read of a list, oldest value first.
     ReadList(Vec<usize>),
@@ -49,23 +52,39 @@ pub enum Action {
 pub struct Call {
     /// The arguments or the result.
     pub action: Action,
-    /// The quorum of the call's requests.
+    /// The quorum that the call has reached. A sloppy write counts as strict if its reply lists a majority of owners.
     pub quorum: Quorum,
     /// A time before the first request.
     pub began: u64,
     /// A time after the last reply, if the call has succeeded.
     pub ended: Option<u64>,
+    /// The ways in which a write promises less.
+    pub exceptions: Exceptions,
 }
 
 impl Call {
+    /// Creates a call that has not ended.
+    #[must_use]
+    pub fn new(action: Action, quorum: Quorum, began: u64) -> Self {
+        Self { action, quorum, began, ended: None, exceptions: Exceptions::default() }
+    }
+
+    fn acknowledged_at(&self) -> Option<u64> {
+        self.ended.filter(|_| !self.exceptions.is_unacknowledged)
+    }
+
     /// Returns the time by which the call has taken effect.
     fn deadline(&self) -> u64 {
-        self.ended.filter(|_| self.quorum == Quorum::Strict).unwrap_or(NEVER)
+        self.acknowledged_at().filter(|_| self.quorum == Quorum::Strict).unwrap_or(NEVER)
     }
 
     /// Returns the time of the oldest state that the call can have read.
     fn oldest_read(&self) -> u64 {
-        if self.quorum == Quorum::Strict { self.began } else { 0 }
+        if self.quorum == Quorum::Strict && !self.exceptions.is_unchecked {
+            self.exceptions.start(self.began)
+        } else {
+            0
+        }
     }
 
     /// Returns whether this call has taken effect before `other` began.
@@ -134,7 +153,12 @@ impl ModelHistory {
     /// Returns whether the value that `write` gave to `field` may still be current when `read` begins.
     fn may_survive(&self, write: &Call, field: usize, read: &Call) -> bool {
         let replaced_at = |written_at: u64| {
-            let later = self.calls.iter().filter(|call| call.writes(field) && written_at < call.began);
+            // Only updates are ordered by timestamps. Any other write also removes the late attempts of `write`.
+            let is_later = |call: &&Call| match call.action {
+                Action::Patch(_) => written_at.max(write.exceptions.ordered_until) < call.oldest_read(),
+                _ => written_at < call.oldest_read(),
+            };
+            let later = self.calls.iter().filter(|call| call.writes(field)).filter(is_later);
             later.map(Call::deadline).min().unwrap_or(NEVER)
         };
         // A record that is deleted during an update survives as the update wrote it, with the values that it had read.
@@ -228,7 +252,8 @@ impl ModelHistory {
 
     /// Returns whether `read` must reflect `write`.
     fn is_visible(&self, write: &Call, read: &Call) -> bool {
-        write.precedes(read) || write.ended.is_some() && self.converged_at.is_some_and(|time| time <= read.began)
+        let has_converged = self.converged_at.is_some_and(|time| time <= read.began);
+        write.precedes(read) || write.acknowledged_at().is_some() && has_converged
     }
 
     fn deletes(&self) -> impl Iterator<Item = &Call> {

@@ -1,10 +1,12 @@
-use super::Action::{Append, Delete, Hold, Patch, ReadFields, ReadList, Refused};
+use super::Action::{Append, Create, Delete, Hold, Patch, ReadFields, ReadList, Refused};
 use super::*;
+use crate::Exception;
 
 /// Returns a history of strict calls, each of which succeeds before the next one begins.
 fn sequence(actions: &[Action]) -> ModelHistory {
     let calls = actions.iter().cloned().zip((10..).step_by(10));
-    let calls = calls.map(|(action, began)| Call { action, quorum: Quorum::Strict, began, ended: Some(began + 5) });
+    let calls =
+        calls.map(|(action, began)| Call { ended: Some(began + 5), ..Call::new(action, Quorum::Strict, began) });
     ModelHistory { calls: calls.collect(), converged_at: None }
 }
 
@@ -42,6 +44,17 @@ fn sloppy_write_may_be_missing_only_until_convergence() {
 }
 
 #[test]
+fn late_update_may_outrank_an_update_but_not_a_delete() {
+    for (last, may_win) in [(set(0, 2), true), (Delete, false)] {
+        let mut history = sequence(&[set(0, 1), last, ReadFields([(0, 1)].into())]);
+        history.calls[0].exceptions.insert(Exception::OrderedUntil(19));
+        assert!(history.check_fields().is_err());
+        history.calls[0].exceptions.insert(Exception::OrderedUntil(20));
+        assert_eq!(history.check_fields().is_ok(), may_win);
+    }
+}
+
+#[test]
 fn column_shows_its_newest_cells_once_and_in_order() {
     let check = |shown: &[usize]| {
         sequence(&[Append(0), Delete, Append(1), Append(2), Append(3), ReadList(shown.to_vec())]).check_column(2)
@@ -50,6 +63,21 @@ fn column_shows_its_newest_cells_once_and_in_order() {
     check(&[1, 2, 3]).unwrap();
     for wrong in [&[3][..], &[3, 2], &[2, 3, 3], &[0, 2, 3], &[2, 3, 4]] {
         assert!(check(wrong).is_err(), "{wrong:?}");
+    }
+}
+
+#[test]
+fn object_write_takes_effect_once_and_before_its_acknowledgment() {
+    let put = |value| Action::Write([(0, Some(value))].into());
+    let read = |value: Option<usize>| ReadFields(value.map(|value| (0, value)).into_iter().collect());
+    let mut history = sequence(&[Delete, Create(1), Refused(2), read(Some(1)), read(None), put(3), read(Some(3))]);
+    assert!(history.check_object().is_err());
+    history.calls[0].ended = None;
+    history.check_object().unwrap();
+    history.calls[6].action = read(None);
+    assert!(history.check_object().is_err());
+    for wrong in [[put(1), Create(2)], [Delete, Refused(1)], [Delete, read(Some(1))]] {
+        assert!(sequence(&wrong).check_object().is_err(), "{wrong:?}");
     }
 }
 

@@ -1,19 +1,23 @@
 //! Passes the requests and replies of the simulated clients to the black-box checker, `quorate_history`.
 //!
-//! Only [`is_within_tolerance`] and [`item_policy`] inspect the cluster. Context tokens are treated as opaque. In a
-//! violation message, a value is identified by the operation that wrote it, and times are virtual microseconds.
+//! Only [`is_within_tolerance`] and the [excuses](super::excuses) inspect the cluster. Context tokens are treated as
+//! opaque. In a violation message, a value is identified by the operation that wrote it, and times are virtual
+//! microseconds.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_history::{Context, ItemHistory, Policy, Quorum, Read, Write, WriteHandle};
+use quorate_history::{Anomaly, Context, ItemHistory, Policy, Quorum, Read, Write, WriteHandle};
+use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Strictness, WallTime};
 use quorate_protocol::version::{Version, checksum};
-use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply, WriteMode};
+use quorate_protocol::wire::{Frame, GetReply, Kind, PutReply, RangeReply};
 
+use super::excuses::{ClientWrite, Excuse, WriteKind};
 use super::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::options::SimOptions;
+use crate::workload::models::MODEL_TABLE;
 use crate::workload::range::is_skipped;
 use crate::workload::requests::with_sort_key;
 use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind, TABLES};
@@ -36,30 +40,35 @@ pub(crate) fn is_within_tolerance(sim: &SimCluster) -> bool {
         && sim.stats.accepted_losses == 0
 }
 
-/// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` if the item's
-/// table may use last-writer-wins and the simulation has clock skew, because such a history cannot be checked.
+/// Returns whether a reply lists enough owners for every later strict read to see the write.
+pub(crate) fn lists_majority(options: &SimOptions, reply: &PutReply) -> bool {
+    // A moving partition has several replica sets, so W owners in total need not be a quorum in each set.
+    reply.stored.primaries() >= usize::from(options.w) && (reply.stored.fallbacks() == 0 || !options.has_rebalancing())
+}
+
+/// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` for the items
+/// of the data models, whose checkers see whole calls instead of the requests of single attempts.
 fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
-    let table = TABLES.iter().position(|table| *table == address.table().as_str());
-    let policy = match table {
-        Some(0 | LWW_TABLE) if options.has_table_changes() => Policy::Changing,
-        Some(LWW_TABLE) => Policy::LastWriterWins,
-        _ => return Some(Policy::Siblings),
-    };
-    (options.nemesis.clock_skew_ms_max == 0).then_some(policy)
+    match TABLES.iter().position(|table| *table == address.table().as_str()) {
+        Some(0 | LWW_TABLE) if options.has_table_changes() => Some(Policy::Changing),
+        Some(LWW_TABLE) => Some(Policy::LastWriterWins),
+        _ => (address.table().as_str() != MODEL_TABLE).then_some(Policy::Siblings),
+    }
 }
 
 /// The requests and replies of all simulated clients, recorded to check consistency without inspecting the nodes.
 #[derive(Debug, Default)]
 pub(crate) struct ClientHistory {
     items: BTreeMap<Address, TrackedItem>,
-    /// The unacknowledged writes, by operation.
-    writes: BTreeMap<u64, WriteHandle>,
 }
 
 /// The client-visible history of one item, with indexes that map values and context tokens to its entries.
 #[derive(Debug)]
 struct TrackedItem {
+    policy: Policy,
     history: ItemHistory,
+    /// The writes, by operation.
+    writes: BTreeMap<u64, (WriteHandle, ClientWrite)>,
     /// The operation that first sent each write, by the checksum of its write ID and value.
     operations: BTreeMap<u64, u64>,
     /// The history checker's model of each causal context token, keyed by client session and token. If a client
@@ -67,11 +76,36 @@ struct TrackedItem {
     contexts: BTreeMap<(usize, Bytes), Context>,
 }
 
+impl TrackedItem {
+    /// Checks a read, with as many excuses as it needs. Returns its context and the last of those excuses.
+    fn check_read(&mut self, sim: &SimCluster, read: &Read) -> Result<(Context, Option<Excuse>), Anomaly> {
+        let mut result = self.history.check_read(read).map(|context| (context, None));
+        for &excuse in Excuse::allowed(sim) {
+            if result.is_ok() {
+                break;
+            }
+            let all: Vec<_> = self.writes.values().map(|(_, write)| *write).collect();
+            let exceptions = self.writes.values().flat_map(|(handle, write)| {
+                excuse.exceptions(sim, write, &all).into_iter().map(|exception| (*handle, exception))
+            });
+            if self.history.allow(exceptions) {
+                result = self.history.check_read(read).map(|context| (context, Some(excuse)));
+            }
+        }
+        result
+    }
+}
+
 impl ClientHistory {
     fn item(&mut self, options: &SimOptions, address: &Address) -> Option<&mut TrackedItem> {
-        let history = ItemHistory::new(item_policy(options, address)?);
-        let item = TrackedItem { history, operations: BTreeMap::new(), contexts: BTreeMap::new() };
-        Some(self.items.entry(address.clone()).or_insert(item))
+        let policy = item_policy(options, address)?;
+        Some(self.items.entry(address.clone()).or_insert_with(|| TrackedItem {
+            policy,
+            history: ItemHistory::new(policy),
+            writes: BTreeMap::new(),
+            operations: BTreeMap::new(),
+            contexts: BTreeMap::new(),
+        }))
     }
 }
 
@@ -98,18 +132,39 @@ pub(crate) fn record_request(sim: &mut SimCluster, id: u64) {
             .expect("every context token comes from an earlier reply")
             .clone(),
     });
-    // A delete that reuses the ID of an earlier one may be taken for its retry, so its acknowledgment promises nothing.
-    let is_new = *item.operations.entry(*checksum).or_insert(id) == id;
-    // The same goes for a patch, whatever its value. The checker of records treats its attempts as one call.
-    let is_new = is_new && (*mode != WriteMode::Patch || sim.oracle.writes[write_id].sent.len() == 1);
+    item.operations.entry(*checksum).or_insert(id);
     let handle = item.history.begin_write(Write {
         began,
-        quorum: if is_new { quorum(&sim.options, operation) } else { Quorum::Sloppy },
+        quorum: quorum(&sim.options, operation),
         value: (!mode.is_delete()).then_some(id),
         expires_at: expires_at.time().map(WallTime::as_millis),
         context,
     });
-    sim.client_history.writes.insert(id, handle);
+    let is_reused = sim.oracle.writes[write_id].sent.len() > 1;
+    if is_reused {
+        item.writes.values_mut().for_each(|(_, write)| write.is_reused |= write.write_id == *write_id);
+    }
+    let write = ClientWrite {
+        write_id: *write_id,
+        strictness: operation.strictness,
+        kind: if item.policy == Policy::Siblings { WriteKind::Replacement } else { WriteKind::LastWriterWins },
+        began,
+        acked: None,
+        is_repeated: false,
+        is_reused,
+    };
+    item.writes.insert(id, (handle, write));
+}
+
+/// Records that a client is about to send an attempt of operation `id`.
+pub(crate) fn record_attempt(sim: &mut SimCluster, id: u64) {
+    let operation = &sim.workload.operations[&id];
+    if let OperationKind::Put { item, .. } = operation.kind
+        && let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[item].address)
+        && let Some((_, write)) = item.writes.get_mut(&id)
+    {
+        write.is_repeated = operation.attempt > 1 || operation.first_attempt == Attempt::Repeat;
+    }
 }
 
 /// Records and checks the reply that a client accepts for operation `id`.
@@ -121,14 +176,14 @@ pub(crate) fn check_reply(sim: &mut SimCluster, id: u64, frame: &Frame) {
     match (&operation.kind, frame.kind()) {
         (OperationKind::Put { item, .. }, Some(Kind::PutReply)) => {
             let reply = PutReply::decode(body).expect("nodes send well-formed replies");
-            if let Some(handle) = sim.client_history.writes.remove(&id)
-                && let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[*item].address)
+            if let Some(item) = sim.client_history.items.get_mut(&sim.oracle.items[*item].address)
+                && let Some((handle, write)) = item.writes.get_mut(&id)
             {
-                if frame.header.is_repeat() {
-                    item.history.mark_retried(handle);
+                if operation.strictness == Strictness::Strict || lists_majority(&sim.options, &reply) {
+                    write.acked = Some(sim.now / 1_000);
+                    item.history.acknowledge(*handle, sim.now / 1_000);
                 }
-                let context = item.history.acknowledge(handle, sim.now / 1_000);
-                item.contexts.insert((operation.session, reply.token), context);
+                item.contexts.insert((operation.session, reply.token), handle.context());
             }
         }
         (OperationKind::Get { item, .. }, Some(Kind::GetReply)) => {
@@ -163,20 +218,30 @@ fn check_read(sim: &mut SimCluster, id: u64, address: &Address, reply: Option<&G
     let operation = &sim.workload.operations[&id];
     let began = operation.started_at / 1_000;
     let wall_clocks = operation.clock_range.earliest.as_millis()..=sim.clock_range().latest.as_millis();
-    let Some(item) = sim.client_history.item(&sim.options, address) else { return };
-    // Operations are numbered from one, so zero is reported as a value that was never written.
-    let writer = |version: &Version| {
-        item.operations.get(&checksum(address, version.write_id, false, &version.value)).copied().unwrap_or(0)
-    };
-    let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
-    let read = Read { began, quorum: quorum(&sim.options, operation), values, wall_clocks };
-    sim.stats.black_box_reads += u64::from(read.quorum == Quorum::Strict);
-    match item.history.check_read(&read) {
-        Ok(context) => item.contexts.extend(reply.map(|reply| ((operation.session, reply.token.clone()), context))),
-        Err(anomaly) => {
-            let message =
-                format!("operation {id} (began at {began}) read {:?} from {address:?}: {anomaly}", read.values);
-            sim.report_violation(Checker::BlackBox, message);
+    let mut history = std::mem::take(&mut sim.client_history);
+    let session = operation.session;
+    let quorum = quorum(&sim.options, operation);
+    if let Some(item) = history.item(&sim.options, address) {
+        // Operations are numbered from one, so zero is reported as a value that was never written.
+        let writer = |version: &Version| {
+            item.operations.get(&checksum(address, version.write_id, false, &version.value)).copied().unwrap_or(0)
+        };
+        let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
+        let read = Read { began, quorum, values, wall_clocks };
+        sim.stats.black_box_reads += u64::from(quorum == Quorum::Strict);
+        match item.check_read(sim, &read) {
+            Ok((context, excuse)) => {
+                if let Some(excuse) = excuse {
+                    sim.stats.excuses[excuse as usize] += 1;
+                }
+                item.contexts.extend(reply.map(|reply| ((session, reply.token.clone()), context)));
+            }
+            Err(anomaly) => {
+                let message =
+                    format!("operation {id} (began at {began}) read {:?} from {address:?}: {anomaly}", read.values);
+                sim.report_violation(Checker::BlackBox, message);
+            }
         }
     }
+    sim.client_history = history;
 }

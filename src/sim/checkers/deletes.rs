@@ -14,6 +14,7 @@ use quorate_protocol::replica::{ItemKey, Mutation, decode_verified};
 use quorate_protocol::types::Hlc;
 use quorate_protocol::version::Siblings;
 
+use super::attempts;
 use super::history::{ItemHistory, oldest_stamp};
 use super::oracle::CopyKind;
 use super::violation::{Checker, Violation};
@@ -37,6 +38,7 @@ pub(crate) fn check_commit(
     let (identity, node) = (sim.identity(node_idx), &sim.nodes[usize::from(node_idx)]);
     let is_fenced = is_fenced(sim, node);
     sim.oracle.clock_range = sim.clock_range();
+    let known_dots = sim.oracle.newest.len();
     if let Some(record) = &mutation.value {
         // A node that lost its disk acts as a fallback until it has learned which partitions it owns.
         let shard = shard_of(node, mutation.partition);
@@ -47,6 +49,11 @@ pub(crate) fn check_commit(
     }
     let Some(at) = sim.oracle.index_of(key) else { return Ok(()) };
     let after = mutation.value.as_ref().and_then(|record| Siblings::decode(record).ok()).unwrap_or_default();
+    let before = before.and_then(|record| decode_verified(&sim.oracle.items[at].address, &record).ok());
+    for version in sim.oracle.newest[known_dots..].iter().filter_map(|dot| after.version(*dot)) {
+        let known = before.clone().unwrap_or_default();
+        attempts::check_new_version(sim, node_idx, at, version, [&known, &after])?;
+    }
     let item = &mut sim.oracle.items[at];
     item.oldest_stamp = item.oldest_stamp.min(oldest_stamp(&after, sim.purge.horizon));
     if !is_fenced {
@@ -58,8 +65,7 @@ pub(crate) fn check_commit(
     check_hint_age(sim, at, hint.as_ref().map(|(hint, _)| hint.epoch), &after)?;
     let item = &mut sim.oracle.items[at];
     // A hint is removed when it has been delivered, and a corrupt record when it is repaired.
-    let before = before.filter(|_| hint.is_none());
-    let Some(before) = before.and_then(|record| decode_verified(&item.address, &record).ok()) else { return Ok(()) };
+    let Some(before) = before.filter(|_| hint.is_none()) else { return Ok(()) };
     if before.dots().any(|dot| !after.knows(dot)) {
         item.apply_horizon(&before, sim.purge.horizon, sim.now);
         // One commit can replace a version and prune the resulting vector entry, so that neither record shows it.
@@ -77,7 +83,7 @@ pub(crate) fn check_commit(
     sim.stats.purged += u64::from(after.is_empty());
     sim.stats.purged_under_load += u64::from(after.is_empty() && sim.phase == RunPhase::Load);
     sim.stats.pruned += u64::from(!after.is_empty() && after.vector().len() < before.vector().len());
-    sim.oracle.check_duplicates_replaced(at, &before, &after)
+    Ok(())
 }
 
 /// Records a node's new purge state, and checks the disks for deleted versions that could reappear. An item is checked
@@ -87,6 +93,7 @@ pub(crate) fn handle_purge_state(sim: &mut SimCluster, node_idx: u16, state: Pur
     let node = &mut sim.nodes[usize::from(node_idx)];
     let previous = std::mem::replace(&mut node.purge_epoch, state.epoch);
     sim.purge.epoch = sim.purge.epoch.max(state.epoch);
+    sim.purge.cut = sim.purge.cut.max(state.cut);
     let mut due = Vec::new();
     if state.horizon > sim.purge.horizon {
         sim.purge.horizon = state.horizon;

@@ -1,14 +1,17 @@
 //! The history of one item: its writes, their causal contexts, and checks that a state is consistent with them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::{ItemKey, decode_verified};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::{
-    CausalContext, ConflictPolicy, Dot, RequestFingerprint, Siblings, Version, VersionVector,
+    CausalContext, ConflictPolicy, Dot, Receipt, RequestFingerprint, Siblings, Version, VersionVector,
 };
+
+/// The write ID of a version whose write is not known yet. No client uses it.
+const UNKNOWN_WRITE: WriteId = WriteId::new(0);
 
 /// The earliest and latest wall-clock time among all simulated nodes, used to check TTL expiry under clock skew.
 ///
@@ -35,12 +38,21 @@ pub(crate) struct WriteContext {
 }
 
 impl WriteContext {
+    /// Returns the context of a write that has replaced everything that `state`, its first record, has replaced.
+    pub(crate) fn infer(state: &Siblings) -> Self {
+        Self {
+            context: CausalContext { vector: state.vector().clone(), ..CausalContext::default() },
+            concurrent: state.versions().iter().map(|version| version.dot).collect(),
+        }
+    }
+
     pub(crate) fn covers(&self, dot: Dot) -> bool {
         self.context.covers(dot) && !self.concurrent.contains(&dot)
     }
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about a version")]
 /// A version of an item that a simulated node has committed, with its causal relations to other versions, against which
 /// later commits and reads are checked.
 pub(crate) struct ObservedVersion {
@@ -51,6 +63,7 @@ pub(crate) struct ObservedVersion {
     pub(crate) tombstone: bool,
     /// Whether the version was written under the last-writer-wins policy.
     pub(crate) is_lww: bool,
+    pub(crate) replaceable: bool,
     pub(crate) expires_at: Expiry,
     pub(crate) fingerprint: RequestFingerprint,
     pub(crate) checksum: u64,
@@ -80,6 +93,12 @@ pub(crate) struct ItemHistory {
     pub(crate) policy_changes: bool,
     pub(crate) versions: Vec<ObservedVersion>,
     pub(crate) index_by_dot: BTreeMap<Dot, usize>,
+    /// The timestamps at which any copy has had a receipt closed.
+    pub(crate) closing_stamps: BTreeSet<Hlc>,
+    /// The receipts that have been open in any copy, by dot.
+    pub(crate) open_receipts: BTreeMap<Dot, Receipt>,
+    /// The writes whose receipt is or was closed in any copy.
+    pub(crate) closed_writes: BTreeSet<WriteId>,
     /// The writes that a strict read starting now must reflect.
     pub(crate) required: VersionVector,
     /// The writes that were acknowledged, including sloppy ones.
@@ -131,6 +150,7 @@ impl ItemHistory {
             precedence: version.precedence(),
             tombstone: is_delete(version),
             is_lww,
+            replaceable: version.replaceable,
             expires_at: version.expires_at,
             fingerprint: version.fingerprint(),
             checksum: version.checksum,
@@ -140,6 +160,49 @@ impl ItemHistory {
             end: end_of(version),
             extinct_at: None,
         });
+    }
+
+    /// Records the receipts of a copy.
+    pub(crate) fn record_receipts(&mut self, state: &Siblings, horizon: Hlc) {
+        for receipt in state.receipts().entries() {
+            if let Some(stamp) = receipt.covered_at {
+                self.closing_stamps.insert(stamp);
+                self.closed_writes.insert(receipt.write_id);
+            } else {
+                self.open_receipts.entry(receipt.dot).or_insert(*receipt);
+            }
+        }
+        // One commit can close an old receipt and purge it, so that no record shows it closed.
+        let may_be_closed = |dot: &Dot, receipt: &mut Receipt| {
+            receipt.stamp < horizon && state.has_replaced(*dot) && state.receipts().of(receipt.write_id).count() == 0
+        };
+        self.closed_writes.extend(self.open_receipts.extract_if(.., may_be_closed).map(|(_, it)| it.write_id));
+    }
+
+    /// Records a last-writer-wins version that lost to one in its coordinator's copy, `state`, and left only its dot.
+    pub(crate) fn record_outranked(&mut self, state: &Siblings) {
+        let is_lww = |version: &&Version| version.policy(self.initial_policy) == ConflictPolicy::LastWriterWins;
+        let Some(winner) = state.versions().iter().find(is_lww) else { return };
+        let Some(dot) = state.vector().iter().find(|dot| !self.index_by_dot.contains_key(dot)) else { return };
+        let version = Version {
+            dot,
+            hlc: Hlc::ZERO,
+            write_id: UNKNOWN_WRITE,
+            tombstone: false,
+            expires_at: Expiry::NEVER,
+            replaceable: false,
+            ..winner.clone()
+        };
+        self.record(&version, WriteContext::infer(state));
+    }
+
+    /// Names the write of a dot from [`Self::record_outranked`]. Does nothing for any other dot.
+    pub(crate) fn identify_outranked(&mut self, dot: Dot, write_id: WriteId, checksum: u64) {
+        let observed = self.index_by_dot.get(&dot).map(|index| &mut self.versions[*index]);
+        if let Some(observed) = observed.filter(|observed| observed.write_id == UNKNOWN_WRITE) {
+            observed.write_id = write_id;
+            observed.checksum = checksum;
+        }
     }
 
     /// Returns the dot of a write in `required` whose value every read must return, if there is one. The value must not
@@ -289,6 +352,15 @@ impl ItemHistory {
         Ok(())
     }
 
+    /// Checks that duplicates have not dropped each other in a cycle: only purging can leave a copy without a version.
+    pub(crate) fn check_survivor(&self, state: &Siblings, horizon: Hlc) -> Result<(), String> {
+        let may_be_empty = self.policy_changes || self.versions.iter().any(|observed| observed.end < horizon);
+        match state.versions().is_empty() && !state.vector().is_empty() && !may_be_empty {
+            true => Err(format!("{:?} without any version, although nothing can have been purged", self.address)),
+            false => Ok(()),
+        }
+    }
+
     /// Checks for false dominance: every dot that `vector` covers must be in `stored_dots`, replaced or purged.
     pub(crate) fn check_dominance(&self, vector: &VersionVector, stored_dots: &[Dot]) -> Result<(), String> {
         // The winner may have been purged since, or replaced by a sibling after a change of the table's policy.
@@ -303,15 +375,7 @@ impl ItemHistory {
         };
         for observed in self.versions.iter().filter(dropped) {
             let known = |by: &usize| vector.covers(self.versions[*by].dot) || self.is_forgotten(self.versions[*by].dot);
-            let is_replaced = |of: &ObservedVersion| of.replaced_by.iter().any(known);
-            let is_replaced_duplicate = |of: &ObservedVersion| {
-                let ended = is_replaced(of) || lost_to_lww(of);
-                of.write_id == observed.write_id && of.fingerprint == observed.fingerprint && ended
-            };
-            // In a table that has always been LWW, timestamps alone decide.
-            let allows_duplicates = !observed.is_lww || self.policy_changes;
-            let replaced =
-                is_replaced(observed) || allows_duplicates && self.versions.iter().any(is_replaced_duplicate);
+            let replaced = observed.replaced_by.iter().any(known) || self.closed_writes.contains(&observed.write_id);
             if !replaced && !lost_to_lww(observed) {
                 return Err(format!(
                     "{:?} without {} (write {}{}); the write was dropped: the version vector {vector:?} covers it, \

@@ -3,7 +3,9 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `black_box` | Checks of strict reads that use only the clients' requests and replies |
+//! | `excuses` | The documented limits for which the checks of client histories allow |
 //! | `oracle` | Validation of responses and committed records against the writes that clients sent |
+//! | `attempts` | Checks of the timestamp of each new version, and of the receipts that it closes |
 //! | `history` | The writes of one item and their causal dependencies |
 //! | `convergence` | Checks that replicas become identical and traffic stops after all faults are healed |
 //! | `deletes` | Checks of I8 (deletes are permanent) and I13 (pruning needs proof) |
@@ -12,10 +14,12 @@
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `violation` | The description of a failed check |
 
+mod attempts;
 pub(crate) mod black_box;
 pub(crate) mod convergence;
 pub(crate) mod deletes;
 pub(crate) mod disk_state;
+pub(crate) mod excuses;
 pub(crate) mod history;
 pub(crate) mod models;
 pub(crate) mod oracle;

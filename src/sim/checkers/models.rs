@@ -1,40 +1,34 @@
 //! Passes the calls on the data models to `quorate_history::models`. Times are virtual microseconds.
-//!
-//! # Excuses
-//!
-//! Concurrent writes of a column can choose the same timestamp, and one cell then replaces the other. This known defect
-//! needs no particular behavior of a client, so the workload cannot avoid it.
-//!
-//! A history that fails is therefore checked again, with an unknown outcome for just those writes. If it then passes,
-//! it is counted as *excused*. Only this step inspects the cluster, and `--no-excuses` skips it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use quorate_history::models::ModelHistory;
-use quorate_protocol::types::{Address, WriteId};
+use quorate_protocol::types::Address;
 
 use super::black_box::is_within_tolerance;
-use super::history::ObservedVersion;
+use super::excuses::{ClientWrite, Excuse};
 use crate::cluster::SimCluster;
 use crate::workload::models::options::Model;
 
 /// The number of versions that [`Model::Column`] keeps.
 pub(crate) const COLUMN_VERSIONS: u16 = 3;
 
-/// One record, set, row, updated item or lock, with the calls of all its clients.
+/// One record, set, row, object, updated item or lock, with the calls of all its clients.
 #[derive(Debug)]
 pub(crate) struct ModelKey {
     pub(crate) model: Model,
     pub(crate) address: Address,
     pub(crate) history: RefCell<ModelHistory>,
-    /// The index of the call that chose each write ID.
-    pub(crate) write_ids: RefCell<BTreeMap<WriteId, usize>>,
+    /// The writes that have a write ID, by the index of their call.
+    pub(crate) writes: RefCell<BTreeMap<usize, ClientWrite>>,
+    /// Whether clients leave the key alone, so that no write hides the effect of a late attempt.
+    pub(crate) is_retired: Cell<bool>,
 }
 
 impl ModelKey {
     pub(crate) fn new(model: Model, address: Address) -> Self {
-        Self { model, address, history: RefCell::default(), write_ids: RefCell::default() }
+        Self { model, address, history: RefCell::default(), writes: RefCell::default(), is_retired: Cell::new(false) }
     }
 
     pub(crate) fn call_count(&self) -> usize {
@@ -43,21 +37,23 @@ impl ModelKey {
 
     /// Checks the history, and logs all of it if it has a violation.
     pub(crate) fn check(&self, sim: &mut SimCluster) {
-        let history = self.history.borrow();
+        let mut history = self.history.borrow_mut();
         sim.stats.model_histories += 1;
         sim.stats.model_histories_cut_short += u64::from(!is_within_tolerance(sim));
         sim.stats.model_calls[self.model as usize] += history.calls.iter().filter_map(|it| it.ended).count() as u64;
         let Err(mut message) = self.verdict(&history) else { return };
-        if self.model == Model::Column && !sim.options.load.models.no_excuses {
-            let Err(unexcused) = self.verdict(&self.with_excuses(sim, &history)) else {
-                sim.stats.model_histories_excused += 1;
+        for &excuse in Excuse::allowed(sim) {
+            self.grant(sim, excuse, &mut history);
+            let Err(unexcused) = self.verdict(&history) else {
+                sim.stats.excuses[excuse as usize] += 1;
                 return;
             };
             message = unexcused;
         }
         if sim.violation.is_none() {
             for (index, call) in history.calls.iter().enumerate() {
-                sim.log(|| format!("call {index}: {call}"));
+                let write_id = self.writes.borrow().get(&index).map(|write| write.write_id.to_string());
+                sim.log(|| format!("call {index}: {call} {}", write_id.unwrap_or_default()));
             }
             sim.report_violation(self.model.checker(), format!("{:?}: {message}", self.address));
         }
@@ -69,25 +65,17 @@ impl ModelKey {
             Model::Column => history.check_column(COLUMN_VERSIONS.into()),
             Model::Update => history.check_updates(),
             Model::Lock => history.check_lock(),
+            Model::Object => history.check_object(),
         }
     }
 
-    /// Returns a history in which the concurrent cells that share an item are unacknowledged.
-    fn with_excuses(&self, sim: &SimCluster, history: &ModelHistory) -> ModelHistory {
-        let call_of = |version: &ObservedVersion| self.write_ids.borrow().get(&version.write_id).copied();
-        let is_seen = |first: usize, second: usize| history.calls[first].is_seen_by(&history.calls[second]);
-        let mut excused = history.clone();
-        for item in &sim.oracle.items {
-            for version in &item.versions {
-                let Some(call) = call_of(version) else { continue };
-                let collides = |other: &ObservedVersion| {
-                    call_of(other).is_some_and(|it| it != call && !is_seen(it, call) && !is_seen(call, it))
-                };
-                if item.versions.iter().any(collides) {
-                    excused.calls[call].ended = None;
-                }
+    fn grant(&self, sim: &SimCluster, excuse: Excuse, history: &mut ModelHistory) {
+        let writes = self.writes.borrow();
+        let all: Vec<_> = writes.values().copied().collect();
+        for (call, write) in writes.iter() {
+            for exception in excuse.exceptions(sim, write, &all) {
+                history.calls[*call].exceptions.insert(exception);
             }
         }
-        excused
     }
 }

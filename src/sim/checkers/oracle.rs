@@ -18,10 +18,8 @@
 //!
 //! A check takes time linear in the item's history, which the workload bounds by switching to new keys.
 //!
-//! A write that two owners coordinated has duplicate dots, and replacing either replaces both. Any node may therefore
-//! drop a dot whose duplicate was replaced. The oracle requires this only of a coordinator that held both dots when its
-//! write replaced one. Whether an owner that received them at different times recognizes them as duplicates depends on
-//! its recent-writes log, which the oracle cannot see.
+//! A write that two owners coordinated has duplicate dots. Any node may drop a dot once a receipt with its write ID has
+//! been closed.
 //!
 //! # Limitations
 //!
@@ -30,7 +28,8 @@
 //!
 //! In a last-writer-wins table, a dot may also lose to one with a later timestamp. If the table's policy changes, it
 //! may lose to a dot that has since been replaced, because the replica that dropped it may never have received the
-//! replacement.
+//! replacement. A version that loses on its own coordinator is never stored, so the oracle learns of its write only
+//! from an acknowledgment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,30 +39,23 @@ use quorate_protocol::ring::{KeyHash, Layout, partition_of};
 use quorate_protocol::types::limits::{MERGED_VERSIONS_MAX, VECTOR_ENTRIES_MAX};
 use quorate_protocol::types::{Address, Expiry, Hlc, PartitionId, WriteId};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, VersionVector};
+use quorate_protocol::wire::WriteMode;
 
 use super::history::{ClockRange, ItemHistory, ObservedVersion, WriteContext, is_delete};
 use super::violation::{Checker, Violation};
 use crate::node::owners_of;
 
-/// The origin of a write's causal context, which determines the versions that the write replaces.
-#[derive(Debug, Clone)]
-pub(crate) enum ContextSource {
-    /// The context that the client sent with the write.
-    Client(CausalContext),
-    /// The versions that the coordinator found in its quorum read before the write.
-    Coordinator,
-}
-
 /// A write as a simulated client sent it, kept to check the versions that nodes store for it.
 #[derive(Debug)]
 pub(crate) struct SentWrite {
     pub(crate) item: usize,
-    pub(crate) tombstone: bool,
+    pub(crate) mode: WriteMode,
     pub(crate) checksum: u64,
-    /// A short hash of the causal context that the client sent with the write.
-    pub(crate) context_fingerprint: u16,
     pub(crate) expires_at: Expiry,
-    pub(crate) context: ContextSource,
+    pub(crate) context: CausalContext,
+    pub(crate) sent_at: u64,
+    /// The range of the nodes' wall clocks at `sent_at`.
+    pub(crate) clock_range: ClockRange,
     /// The writes that were visible to strict reads when this write was sent. A pre-read that reaches a quorum of
     /// owners must find them all.
     pub(crate) visible: VersionVector,
@@ -75,14 +67,14 @@ pub(crate) struct SentWrite {
 /// and acknowledgments.
 #[derive(Debug)]
 pub(crate) struct WriteHistory {
-    /// The item of the latest request. A retried write of a cell can choose another one.
+    /// The item of the latest request or acknowledgment. A cell whose ID has no time can choose another one.
     pub(crate) item: usize,
     /// The requests sent with this write ID. There is more than one if a call was retried or reused the ID.
     pub(crate) sent: Vec<SentWrite>,
     /// The nodes that received the write as coordinators, from a client or a peer. No other node may issue a dot for
     /// it: I3 (retries are idempotent).
     pub(crate) coordinators: Vec<u16>,
-    /// The acknowledgments that the client received, each with its dot and its copies as `(node, fsynced)`.
+    /// The acknowledgments for `item` that the client received, each with its dot and its copies as `(node, fsynced)`.
     pub(crate) acked: Vec<(Dot, Vec<(u16, bool)>)>,
     /// Two counts taken when this write was last acknowledged: the coordinators that had received it, and the versions
     /// in the item's history. They determine which versions a delayed retry may have raced with.
@@ -163,6 +155,9 @@ impl Oracle {
             policy_changes: self.policy_changes,
             versions: Vec::new(),
             index_by_dot: BTreeMap::new(),
+            closing_stamps: BTreeSet::new(),
+            open_receipts: BTreeMap::new(),
+            closed_writes: BTreeSet::new(),
             required: VersionVector::new(),
             acked: VersionVector::new(),
             scanned_hashes: BTreeMap::new(),
@@ -229,7 +224,9 @@ impl Oracle {
         for version in state.versions() {
             self.observe_version(node_idx, at, version, &state)?;
         }
-        let item = &self.items[at];
+        let item = &mut self.items[at];
+        item.record_receipts(&state, horizon);
+        item.record_outranked(&state);
         if let Some(unknown_dot) = state.vector().iter().find(|dot| !item.index_by_dot.contains_key(dot)) {
             let message =
                 format!("{node} stored {:?} with the unknown dot {unknown_dot} in its version vector", item.address);
@@ -241,43 +238,9 @@ impl Oracle {
         let is_purgeable = |version: &&Version| version.expires_at.time().is_some_and(|end| Hlc::at(end) < horizon);
         let current: Vec<Dot> = state.versions().iter().filter(|it| !is_purgeable(it)).map(|it| it.dot).collect();
         item.check_concurrency(&current)
+            .and_then(|()| item.check_survivor(&state, horizon))
             .and_then(|()| item.check_dominance(&state.context(), &stored_dots))
             .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
-    }
-
-    /// Checks that a put which replaces a version also removes its duplicates. A duplicate is the same write stored
-    /// under another dot because of a retry.
-    ///
-    /// `before` and `after` are the coordinator's copies of the item. The check applies only if the put is the sole
-    /// change between them, so that the coordinator could recognize the duplicate from its own copy.
-    pub(crate) fn check_duplicates_replaced(
-        &self,
-        at: usize,
-        before: &Siblings,
-        after: &Siblings,
-    ) -> Result<(), Violation> {
-        let item = &self.items[at];
-        let vector = before.context();
-        let was_stored = |version: &Version| before.versions().iter().any(|was_stored| was_stored.dot == version.dot);
-        for by in after.versions().iter().filter(|version| self.newest.contains(&version.dot) && !was_stored(version)) {
-            let Some(ContextSource::Client(client_context)) = self.sent_write(by).map(|sent| &sent.context) else {
-                continue;
-            };
-            let others = after.versions().iter().filter(|version| version.dot != by.dot);
-            let is_local_write =
-                vector.descends(after.vector()) && others.clone().all(was_stored) && before.knows_all(client_context);
-            for of in before.versions().iter().filter(|of| is_local_write && client_context.covers(of.dot)) {
-                if let Some(duplicate) = others.clone().find(|version| version.is_duplicate_of(of)) {
-                    let message = format!(
-                        "{:?} kept {} (write {}) as a sibling of {}, which replaced the duplicate dot {} in the \
-                         same record",
-                        item.address, duplicate.dot, duplicate.write_id, by.dot, of.dot
-                    );
-                    return Err(siblings_violation(&message));
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Checks the reply to a read. The reply must reflect the writes in `required`, and contain no version that had to
@@ -418,11 +381,6 @@ impl Oracle {
         })
     }
 
-    /// Returns the client request that produced `version`.
-    fn sent_write(&self, version: &Version) -> Option<&SentWrite> {
-        self.writes.get(&version.write_id)?.find_sent(version)
-    }
-
     /// Records that a client is sending a strict overwrite, which must replace every write that a strict read would now
     /// have to reflect.
     pub(crate) fn record_overwrite(&mut self, write_id: WriteId) {
@@ -432,7 +390,14 @@ impl Oracle {
     }
 
     /// Checks that the dot in an acknowledgment identifies the value that the client wrote.
-    pub(crate) fn check_acked_dot(&self, at: usize, dot: Dot, checksum: u64) -> Result<(), Violation> {
+    pub(crate) fn check_acked_dot(
+        &mut self,
+        at: usize,
+        dot: Dot,
+        write_id: WriteId,
+        checksum: u64,
+    ) -> Result<(), Violation> {
+        self.items[at].identify_outranked(dot, write_id, checksum);
         match self.items[at].version(dot) {
             Some(observed) if observed.checksum != checksum => {
                 let message = format!(
@@ -535,11 +500,15 @@ impl Oracle {
             );
             return Err(siblings_violation(&message));
         }
+        if sent.mode == WriteMode::Patch {
+            check_update(item, version, state)
+                .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
+        }
         if version.replaceable {
             // Requests that reuse an ID can be indistinguishable, so only the first gives a lower bound.
             let first = write.sent.iter().find(|sent| sent.item == at);
             let first = first.filter(|_| !self.unsafe_partitions.contains(&item.partition));
-            check_replaceable(item, version, state, &sent.context, first.map(|first| &first.visible))
+            check_replaceable(item, version, state, sent.mode, first.map(|first| &first.visible))
                 .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
         }
         if let Some(w) = self.remembered_quorum.filter(|_| sent.is_strict_overwrite) {
@@ -562,12 +531,9 @@ impl Oracle {
                     .map_err(|message| siblings_violation(&format!("{node} stored {message}")))?;
             }
         }
-        let write_context = match &sent.context {
-            ContextSource::Client(context) => WriteContext { context: context.clone(), concurrent: Vec::new() },
-            ContextSource::Coordinator => WriteContext {
-                context: CausalContext { vector: state.vector().clone(), ..CausalContext::default() },
-                concurrent: state.versions().iter().map(|stored_dots| stored_dots.dot).collect(),
-            },
+        let write_context = match sent.mode.reads_first() {
+            true => WriteContext::infer(state),
+            false => WriteContext { context: sent.context.clone(), concurrent: Vec::new() },
         };
         item.record(version, write_context);
         self.newest.push(version.dot);
@@ -577,21 +543,34 @@ impl Oracle {
 }
 
 impl WriteHistory {
+    /// Records that an attempt has been sent to `item` or acknowledged for it.
+    pub(crate) fn set_item(&mut self, item: usize) {
+        if std::mem::replace(&mut self.item, item) != item {
+            self.acked.clear();
+        }
+    }
+
     /// Returns the client request that produced `version`, among those sent with its write ID.
     ///
     /// If the ID was reused, two deletes can match: one with an empty causal context, and one that deletes whatever a
     /// quorum read finds. The second is preferred. The checker then infers the context from the stored item, which is
     /// correct for either request.
     fn find_sent(&self, version: &Version) -> Option<&SentWrite> {
-        let of = |sent: &&SentWrite| {
-            let (of, is) = (
-                (sent.tombstone, sent.checksum, sent.context_fingerprint),
-                (is_delete(version), version.checksum, version.context_hash),
-            );
-            of == is && sent.expires_at == version.expires_at
-        };
-        let uses_coordinator_context = |sent: &&SentWrite| matches!(sent.context, ContextSource::Coordinator);
-        self.sent.iter().filter(of).find(uses_coordinator_context).or_else(|| self.sent.iter().find(of))
+        self.matching(version).find(|sent| sent.mode.reads_first()).or_else(|| self.matching(version).next())
+    }
+
+    /// Returns the first request that can have produced `version`, unless another one with a different mode can have.
+    pub(super) fn find_unique(&self, version: &Version) -> Option<&SentWrite> {
+        self.matching(version).next().filter(|first| self.matching(version).all(|sent| sent.mode == first.mode))
+    }
+
+    fn matching(&self, version: &Version) -> impl Iterator<Item = &SentWrite> {
+        self.sent.iter().filter(|sent| {
+            sent.mode.is_delete() == is_delete(version)
+                && sent.checksum == version.checksum
+                && sent.context.fingerprint() == version.context_hash
+                && sent.expires_at == version.expires_at
+        })
     }
 }
 
@@ -601,12 +580,12 @@ fn check_replaceable(
     item: &ItemHistory,
     version: &Version,
     state: &Siblings,
-    context: &ContextSource,
+    mode: WriteMode,
     visible: Option<&VersionVector>,
 ) -> Result<(), String> {
     let keeps_siblings = version.policy(item.initial_policy) == ConflictPolicy::Siblings;
     let is_missed = |dot: &Dot| state.counter(dot.actor()) < dot.counter() && !item.is_forgotten(*dot);
-    let reason = if keeps_siblings && matches!(context, ContextSource::Client(_)) {
+    let reason = if keeps_siblings && !mode.reads_first() {
         "has a context".to_owned()
     } else if let Some(missed) = visible.and_then(|visible| visible.iter().find(is_missed)) {
         format!("did not read {missed}, which was visible before it was sent")
@@ -617,6 +596,18 @@ fn check_replaceable(
         "{:?} with {} marked as replaceable, but write {} {reason}",
         item.address, version.dot, version.write_id
     ))
+}
+
+/// Checks that `state`, the first record with a record update, has no closed receipt that was open in all copies.
+fn check_update(item: &ItemHistory, version: &Version, state: &Siblings) -> Result<(), String> {
+    let mut closed = state.receipts().entries().iter().filter(|receipt| receipt.covered_at.is_some());
+    match closed.find(|receipt| !item.closed_writes.contains(&receipt.write_id)) {
+        Some(receipt) => Err(format!(
+            "{:?} with the update {}, which closed the receipt of {}",
+            item.address, version.dot, receipt.dot
+        )),
+        None => Ok(()),
+    }
 }
 
 fn siblings_violation(message: &str) -> Violation {

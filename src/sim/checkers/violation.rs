@@ -78,6 +78,8 @@ pub enum Checker {
     ///
     /// Scope: the end of a run with majority quorums, while a minority of the nodes is impaired.
     Liveness,
+    /// Checker 22: an object is linearizable, however often its requests are retried.
+    Objects,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -127,6 +129,7 @@ impl Checker {
             Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",
+            Self::Objects => "an object is linearizable, however often its requests are retried",
         }
     }
 }

@@ -79,11 +79,11 @@ struct SimArgs {
     /// Add clients of records, sets, rows, updates and locks [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
     models: bool,
-    /// Make those clients repeat a failed call with its write ID, as over HTTP. Known defects then fail some seeds.
-    #[arg(long, requires = "models")]
-    retry_calls: bool,
-    /// Fail if concurrent cells with equal timestamps replace each other. This known defect is otherwise only counted.
-    #[arg(long, requires = "models")]
+    /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
+    #[arg(long, conflicts_with_all = ["detector", "registers"])]
+    retries: bool,
+    /// Also fail on results that a documented limit explains. They are otherwise only counted.
+    #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
     /// Inject a deliberate bug that the checkers should detect. The names are listed in src/sim/bugs.rs.
     #[arg(long = "inject-bug", value_name = "NAME", value_parser = parse_bug)]
@@ -123,26 +123,15 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         faults,
         registers,
         models,
-        retry_calls,
+        retries,
         no_excuses,
         bug,
         control,
         trace,
         ..
     } = *args;
-    let overrides = Overrides {
-        nodes,
-        operations,
-        no_faults,
-        faults,
-        registers,
-        models,
-        retry_calls,
-        no_excuses,
-        bug,
-        control,
-        trace,
-    };
+    let overrides =
+        Overrides { nodes, operations, no_faults, faults, registers, models, retries, no_excuses, bug, control, trace };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }

@@ -13,7 +13,7 @@ use std::{fmt, process, thread};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_protocol::types::plural;
-use quorate_sim::{Model, Overrides, RunReport, SimStats, run as run_seed};
+use quorate_sim::{Excuse, Model, Overrides, RunReport, SimStats, run as run_seed};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{COMMIT, output};
@@ -121,9 +121,11 @@ impl fmt::Display for SwarmSummary {
         let calls = Model::ALL.map(|model| format!("{model:?} {}", stats.model_calls[model as usize])).join(", ");
         writeln!(
             f,
-            "data model checkers: histories {} ({} cut short, {} excused by known defects), calls: {calls}",
-            stats.model_histories, stats.model_histories_cut_short, stats.model_histories_excused
+            "data model checkers: histories {} ({} cut short), calls: {calls}",
+            stats.model_histories, stats.model_histories_cut_short
         )?;
+        let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
+        writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {
             writeln!(f, "failed: seed {seed}")?;
         }

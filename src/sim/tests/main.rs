@@ -19,7 +19,7 @@ use std::{fs, thread};
 use quorate_protocol::purge::PurgeBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth};
-use quorate_sim::{Checker, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, SimStats, run};
+use quorate_sim::{Checker, Excuse, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, SimStats, run};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The commit under test. A seed replays only on the commit that ran it.
@@ -89,7 +89,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x4ebb_c135_184e_d669;
+const OPTIONS_HASH: u64 = 0x1f73_fa2c_9266_a650;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -310,6 +310,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
     reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
+    reached("retries over HTTP", count(&|report| report.stats.http_retries > 5));
     reached("scans", count(&|report| report.stats.scans > 5));
     reached("ranges", count(&|report| report.stats.ranges > 5));
     reached("batches", count(&|report| report.stats.batches > 3));
@@ -409,35 +410,39 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
     assert!(stats.model_calls.iter().all(|calls| *calls > 50), "{stats:?}");
     assert!(stats.patches > 100 && stats.model_client_crashes > 10, "{stats:?}");
     assert!(stats.model_histories_cut_short * 4 < stats.model_histories, "{stats:?}");
-    assert!(stats.model_histories_excused * 10 < stats.model_histories, "{stats:?}");
+    assert!(stats.excuses.iter().sum::<u64>() * 10 < stats.model_histories, "{stats:?}");
+}
+
+#[test]
+fn i3_late_attempts_of_http_clients_undo_no_write() {
+    let mut stats = SimStats::default();
+    for models in [false, true] {
+        let overrides = Overrides { retries: true, models, ..Overrides::default() };
+        for report in parallel_map(&(0..50).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+            assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+            stats.add(&report.stats);
+        }
+    }
+    assert!(stats.http_retries > 500 && stats.model_calls.iter().all(|calls| *calls > 50), "{stats:?}");
+    assert!(stats.excuses.iter().sum::<u64>() * 20 < stats.http_retries, "{stats:?}");
+}
+
+/// An excuse is granted only to a history that would otherwise fail.
+#[test]
+fn excused_seed_fails_without_excuses() {
+    let overrides = Overrides { retries: true, ..Overrides::default() };
+    let is_excused = |seed: &u64| run(*seed, &overrides).stats.excuses.iter().any(|count| *count > 0);
+    let seed = (0..200).find(is_excused).expect("some seed needs an excuse");
+    assert!(run(seed, &Overrides { no_excuses: true, ..overrides }).violation.is_some(), "seed {seed}");
 }
 
 /// Concurrent writers of a column all chose the microsecond after its newest cell.
 #[test]
 fn concurrent_cells_are_all_kept() {
     for seed in [38, 150, 189] {
-        let report = run(seed, &Overrides { models: true, no_excuses: true, ..Overrides::default() });
+        let report = run(seed, &Overrides { models: true, ..Overrides::default() });
         assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-    }
-}
-
-/// Shows the defects that `src/docs/testing.md` lists. When one is fixed, make its option the default. If a pinned seed
-/// misses its defect, the test searches for another one and prints it.
-#[test]
-fn known_defects_of_records_and_rows_are_detected() {
-    let models = Overrides { models: true, ..Overrides::default() };
-    let faults = Some(FaultSet::of(&[Fault::Partition, Fault::Pause]));
-    let retries = Overrides { retry_calls: true, nodes: Some(3), faults, ..models };
-    let defects = [
-        (retries, 218, Checker::Records, "after Delete"),
-        (Overrides { no_excuses: true, ..models }, 214, Checker::Rows, "lacks"),
-    ];
-    for (overrides, pinned, checker, symptom) in defects {
-        let shows_defect = |seed: &u64| {
-            run(*seed, &overrides).violation.is_some_and(|it| it.checker == checker && it.message.contains(symptom))
-        };
-        let seed = [pinned].into_iter().chain(0..1_000).find(shows_defect);
-        println!("{checker:?}, {symptom}: seed {}", seed.expect("a seed shows the defect"));
+        assert_eq!(report.stats.excuses[Excuse::CellCollision as usize], 0, "seed {seed}");
     }
 }
 
@@ -505,7 +510,6 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::ExpireAnyRevision, &[Checker::AckedWrites], 0, 60),
-    (SimBug::NewCallerOnRetry, &[Checker::AckedWrites], 0, 60),
     (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 7, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
@@ -524,6 +528,18 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::OmitReceipts), &[Checker::BlackBox], 0, 200),
     (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::BlackBox], 0, 200),
     (SimBug::Shard(InjectedBug::KeepContextStamps), &[Checker::Deletes], 2, 200),
+    // The rules for late attempts.
+    (SimBug::RepeatEveryWrite, &[Checker::BlackBox], 0, 200),
+    (SimBug::Shard(InjectedBug::StampUncheckedAtArrival), &[Checker::Siblings], 1, 60),
+    (SimBug::Shard(InjectedBug::StampCheckedWithIdTime), &[Checker::Siblings], 1, 60),
+    (SimBug::Shard(InjectedBug::StampAboveItem), &[Checker::Siblings], 3, 200),
+    (SimBug::Shard(InjectedBug::UncheckedFollowsAll), &[Checker::Siblings], 3, 200),
+    (SimBug::Shard(InjectedBug::WriteAlone), &[Checker::Siblings], 1, 60),
+    (SimBug::Shard(InjectedBug::KeepReceiptsOpen), &[Checker::Siblings], 1, 60),
+    (SimBug::Shard(InjectedBug::PatchClosesReceipts), &[Checker::Siblings], 1, 60),
+    (SimBug::Shard(InjectedBug::DropEveryDuplicate), &[Checker::Siblings], 60, 400),
+    (SimBug::Shard(InjectedBug::StampBelowPreRead), &[Checker::Records], 6, 200),
+    (SimBug::NewCallerOnRetry, &[Checker::Objects], 0, 60),
     // The eight rules of the purge horizon.
     (SimBug::Shard(InjectedBug::StampBelowCut), &[Checker::Deletes], 0, 200),
     (SimBug::Shard(InjectedBug::ReportUnrepaired), &[Checker::Deletes], 0, 200),
@@ -606,24 +622,6 @@ const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
 /// Injected bugs that no checker has detected, each with the unit test that covers it and the reason.
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
-    (
-        SimBug::Shard(InjectedBug::StampUncheckedAtArrival),
-        "`unchecked_attempt_does_not_outrank_a_write_that_it_has_missed`",
-    ),
-    (
-        SimBug::Shard(InjectedBug::StampCheckedWithIdTime),
-        "`checked_attempt_is_stamped_at_arrival_whatever_the_clients_clock`",
-    ),
-    (
-        SimBug::Shard(InjectedBug::StampBelowPreRead),
-        "`overwrite_is_stamped_above_a_found_version_that_an_update_replaces_first`",
-    ),
-    (SimBug::Shard(InjectedBug::StampAboveItem), "`unchecked_attempt_spares_a_newer_version_of_its_coordinator`"),
-    (SimBug::Shard(InjectedBug::UncheckedFollowsAll), "`unchecked_attempt_spares_a_newer_version_of_its_coordinator`"),
-    (SimBug::Shard(InjectedBug::WriteAlone), "`coordinator_that_is_cut_off_stores_nothing`"),
-    (SimBug::Shard(InjectedBug::KeepReceiptsOpen), "`delete_drops_a_stranded_update_with_other_bytes`"),
-    (SimBug::Shard(InjectedBug::PatchClosesReceipts), "`update_keeps_a_duplicate_that_holds_another_change`"),
-    (SimBug::Shard(InjectedBug::DropEveryDuplicate), "`overwrites_whose_attempts_replace_each_other_are_not_all_lost`"),
     (
         SimBug::AcceptUnknownEpochs,
         "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \

@@ -5,6 +5,7 @@
 //! | `sessions` | Client sessions and their state |
 //! | `requests` | Selection and sending of a session's next request, which is reported to the oracle |
 //! | `responses` | Checking of responses, handling of timeouts, and retries of failed writes |
+//! | `http` | The write IDs, clocks and retries of HTTP clients |
 //! | `range` | Range reads and partition listings, and checks of their pages |
 //! | `registers` | Clients of a linearizable table, and their histories |
 //! | `item_store` | The `ItemStore` on which the production code of the data models runs |
@@ -13,6 +14,7 @@
 //! | `liveness` | Probes of a healthy majority next to an impaired minority |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
+pub(crate) mod http;
 pub(crate) mod item_store;
 pub(crate) mod layout_changes;
 pub(crate) mod liveness;

@@ -27,9 +27,9 @@ use quorate_model::objects::{
     BucketName, Expiration, Invocation, LifecycleCursor, LifecycleRule, ObjectCondition, ObjectError, ObjectLabels,
     ObjectName, ObjectStore, PartSelection, first_manifest_address,
 };
-use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{Address, Instant, WallTime, WriteId};
+use quorate_protocol::types::{Address, Instant, WallTime};
 use quorate_protocol::wire::RangeRequest;
 
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore, item_index};
@@ -290,11 +290,6 @@ fn adjust_request(sim: &SimCluster, session_kind: SessionKind, request: &mut Ite
                 if update.change == Change::Delete && update.address.sort().starts_with(EXPIRING.as_bytes()) =>
             {
                 update.condition = Condition::Present;
-            }
-            Some(SimBug::NewCallerOnRetry) if update.receipt_key == ReceiptKey::Caller => {
-                let sequence = update.write_id.sequence();
-                update.write_id = WriteId::of_caller(update.write_id.caller() ^ sequence.to_bits(), sequence);
-                update.checksum = update.expected_checksum();
             }
             _ => {}
         },

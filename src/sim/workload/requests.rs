@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::merkle::index_order;
-use quorate_protocol::purge::QUIET_EPOCHS;
+use quorate_protocol::purge::{PurgeEpoch, QUIET_EPOCHS};
 use quorate_protocol::ring::{KeyHash, partition_of};
 use quorate_protocol::types::{
     Address, Consistency, Expiry, Grouping, Instant, PartitionId, Strictness, WallTime, WriteId,
@@ -11,18 +11,20 @@ use quorate_protocol::types::{
 use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, checksum};
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
+use super::http::{BURST_WRITES, FOLLOW_UP_CHANCE};
 use super::sessions::{
     ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, TABLES, WRITES_PER_KEY_MAX,
 };
 use crate::bugs::SimBug;
 use crate::checkers::black_box;
 use crate::checkers::history::ItemHistory;
-use crate::checkers::oracle::{ContextSource, SentWrite, WriteHistory};
+use crate::checkers::oracle::{SentWrite, WriteHistory};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
 use crate::rng::SimRng;
+use crate::trace;
 
 /// The time that a client keeps waiting for a response after the request's time budget has run out.
 pub(super) const TIMEOUT_SLACK_NS: u64 = 200 * MS;
@@ -46,7 +48,13 @@ pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
     if sim.workload.sessions[session_idx].kind == SessionKind::Auditor {
         return next_audit(sim, session_idx);
     }
-    if sim.phase != RunPhase::Load || sim.workload.has_started(sim.options.load.operations) {
+    if sim.phase != RunPhase::Load {
+        return;
+    }
+    if let Some((item, count)) = sim.workload.sessions[session_idx].follow_ups.take() {
+        return follow_up(sim, session_idx, item, count);
+    }
+    if sim.workload.has_started(sim.options.load.operations) {
         return;
     }
     let op_kind = match sim.workload.sessions[session_idx].next_write.take() {
@@ -59,6 +67,40 @@ pub(crate) fn step_session(sim: &mut SimCluster, session_idx: usize) {
     if is_batch && sim.options.load.batch_max > 1 {
         fill_batch(sim, session_idx, node);
     }
+}
+
+/// Lets an HTTP client decide whether it replaces the item of a write that was acknowledged on a retry.
+pub(super) fn plan_follow_ups(sim: &mut SimCluster, operation: &Operation, item: usize) {
+    let node = sim.identity(operation.node);
+    sim.stats.http_retries +=
+        u64::from(operation.attempt > 1 && sim.workload.sessions[operation.session].http.is_some());
+    let workload = &mut sim.workload;
+    let session = &mut workload.sessions[operation.session];
+    // Overwrites would void the bound on the number of siblings.
+    let may_overwrite = session.http.is_some() && sim.oracle.items[item].rmw_sessions.is_none();
+    if operation.attempt > 1
+        && may_overwrite
+        && session.follow_ups.is_none()
+        && node < sim.options.nodes
+        && workload.rng.chance(FOLLOW_UP_CHANCE)
+    {
+        let is_burst = workload.bursts_left > 0 && workload.rng.chance(300_000);
+        workload.bursts_left -= u32::from(is_burst);
+        session.follow_ups = Some((item, if is_burst { BURST_WRITES } else { 1 }));
+        session.preferred_node = node;
+        workload.retired_items.extend(workload.rng.chance(500_000).then_some(item));
+    }
+}
+
+/// Starts the first of `count` overwrites of an item. The last one may be a delete.
+fn follow_up(sim: &mut SimCluster, session_idx: usize, item: usize, count: usize) {
+    let is_delete = count == 1 && sim.workload.rng.chance(500_000);
+    let op_kind =
+        new_put(sim, session_idx, item, if is_delete { WriteMode::DeleteCurrent } else { WriteMode::Replace });
+    let session = &mut sim.workload.sessions[session_idx];
+    session.follow_ups = (count > 1).then_some((item, count - 1));
+    let node = session.preferred_node;
+    start_operation(sim, session_idx, op_kind, node);
 }
 
 /// Adds random reads and writes to the request batch that a simulated client has just started. Several requests may
@@ -80,7 +122,7 @@ fn fill_batch(sim: &mut SimCluster, session_idx: usize, coordinator: u16) {
 
 pub(crate) fn choose_node(sim: &mut SimCluster, session_idx: usize) -> u16 {
     let preferred_node = sim.workload.sessions[session_idx].preferred_node;
-    if sim.workload.rng.chance(700_000) {
+    if sim.workload.sessions[session_idx].kind == SessionKind::Gateway || sim.workload.rng.chance(700_000) {
         return preferred_node;
     }
     u16::try_from(sim.workload.rng.below(u64::from(sim.options.nodes))).expect("a simulation has at most 50 nodes")
@@ -119,6 +161,7 @@ fn next_operation(sim: &mut SimCluster, session_idx: usize, session_kind: Sessio
         | SessionKind::RangeReader
         | SessionKind::Auditor
         | SessionKind::ModelClient
+        | SessionKind::Gateway
         | SessionKind::ObjectClient
         | SessionKind::ObjectGc => OperationKind::Get { item, r: 0 },
     }
@@ -137,6 +180,10 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
     let policy = if table == LWW_TABLE { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
     let layout = &sim.nodes[0].view.layout;
     let item = sim.oracle.get_or_insert_item(&address, layout, policy);
+    if sim.workload.retired_items.remove(&item) {
+        sim.workload.rotate_key(table, key_idx);
+        return choose_item(sim, session_kind);
+    }
     // A write based on a stale read creates a sibling, so the sibling count is bounded only if R + W > N.
     let bounded = sim.options.reads_see_writes() && sim.options.load.sloppy == 0;
     if table == RMW_TABLE && bounded && sim.stats.clones == 0 {
@@ -177,25 +224,21 @@ pub(crate) fn new_write(
     expires_at: Expiry,
 ) -> OperationKind {
     let address = &sim.oracle.items[item].address;
-    let tombstone = mode.is_delete();
-    let sum = checksum(address, write_id, tombstone, &value);
+    let sum = checksum(address, write_id, mode.is_delete(), &value);
     let context = decode_token(sim, item, &token);
-    let context_fingerprint = context.fingerprint();
-    let context_source = match mode {
-        WriteMode::DeleteCurrent | WriteMode::Replace => ContextSource::Coordinator,
-        WriteMode::Put | WriteMode::Patch | WriteMode::Delete => ContextSource::Client(context),
-    };
+    let clock_range = sim.clock_range();
     let write =
         || WriteHistory { item, sent: Vec::new(), coordinators: Vec::new(), acked: Vec::new(), acked_after: (0, 0) };
     let write = sim.oracle.writes.entry(write_id).or_insert_with(write);
-    write.item = item;
+    write.set_item(item);
     write.sent.push(SentWrite {
         item,
-        tombstone,
+        mode,
         checksum: sum,
-        context_fingerprint,
         expires_at,
-        context: context_source,
+        context,
+        sent_at: sim.now,
+        clock_range,
         visible: sim.oracle.items[item].required.clone(),
         is_strict_overwrite: false,
     });
@@ -207,14 +250,20 @@ pub(crate) fn new_write(
 fn choose_write_id(sim: &mut SimCluster, session_idx: usize, item: usize) -> WriteId {
     let last = sim.workload.sessions[session_idx].last_write.filter(|(of, _)| *of == item);
     let reused = last.filter(|_| sim.workload.rng.chance(sim.options.load.reused_ids));
-    let write_id = reused.map_or_else(|| new_write_id(sim), |(_, write_id)| write_id);
+    let write_id = reused.map_or_else(|| new_write_id(sim, session_idx), |(_, write_id)| write_id);
     sim.workload.sessions[session_idx].last_write = Some((item, write_id));
     write_id
 }
 
-/// Returns an unused write ID. Coordinators treat the repeats of generated and supplied IDs differently, so runs in
-/// which no caller supplies an ID use the generated form.
-fn new_write_id(sim: &mut SimCluster) -> WriteId {
+/// Returns an unused write ID. Coordinators treat IDs with and without a time differently, so runs in which no caller
+/// supplies an ID use the generated form.
+fn new_write_id(sim: &mut SimCluster, session_idx: usize) -> WriteId {
+    let session = &sim.workload.sessions[session_idx];
+    if let Some(client) = session.http {
+        let node_time = sim.nodes[usize::from(session.preferred_node)].clocks(sim.now).wall_time;
+        let write_id = client.new_write_id(WallTime::from_millis(sim.wall_clock()), &mut sim.workload.rng);
+        return write_id.unwrap_or_else(|| WriteId::generate(node_time, sim.workload.rng.next_u64()));
+    }
     let (high, low) = (sim.workload.rng.next_u64(), sim.workload.rng.next_u64());
     match sim.options.load.late_retries {
         0 => WriteId::generate(WallTime::from_millis(sim.wall_clock()), low),
@@ -261,9 +310,13 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
     {
         sim.oracle.record_overwrite(*write_id);
     }
-    let has_supplied_id = match store_request {
-        Some(request) => request.attempt == Attempt::Repeat,
-        None => matches!(op_kind, OperationKind::Put { .. }) && sim.workload.rng.chance(sim.options.load.late_retries),
+    let is_put = matches!(op_kind, OperationKind::Put { .. });
+    let is_resent = is_put && store_request.is_none() && sim.workload.rng.chance(sim.options.load.late_retries);
+    let first_attempt = match (store_request, sim.workload.sessions[session_idx].http) {
+        (Some(request), _) => request.attempt,
+        (None, _) if is_resent && !sim.options.load.retries_need_log => Attempt::Repeat,
+        (None, Some(client)) if is_put => client.first_attempt(),
+        (None, _) => Attempt::First,
     };
     sim.workload.start_epochs.insert(id, store_request.and_then(|it| it.call_epoch).unwrap_or(sim.purge.epoch));
     let operation = Operation {
@@ -275,7 +328,8 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         strictness,
         required,
         started_at: sim.now,
-        has_supplied_id,
+        first_attempt,
+        is_resent,
         clock_range: sim.clock_range(),
     };
     sim.workload.operations.insert(id, operation);
@@ -293,8 +347,11 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     if sim.options.bug == Some(SimBug::CountHintsAsOwners) {
         strictness = Strictness::Sloppy;
     }
-    let is_repeat = attempt > 1 || operation.has_supplied_id && !sim.options.load.retries_need_log;
+    let repeats_all = sim.options.bug == Some(SimBug::RepeatEveryWrite);
+    let is_repeat = attempt > 1 || operation.first_attempt == Attempt::Repeat || repeats_all;
     let op_kind = operation.kind.clone();
+    black_box::record_attempt(sim, id);
+    sim.trace(|| trace::format_attempt(id, attempt, node, strictness, &op_kind));
     let (kind, body) = encode_request(sim, &op_kind, attempt, strictness);
     let header = Header::new(kind, id, budget, sim.nodes[0].view.layout.id());
     let header = if is_repeat { header.as_repeat() } else { header };
@@ -352,9 +409,8 @@ fn encode_request(sim: &SimCluster, op_kind: &OperationKind, attempt: u32, stric
 }
 
 /// Schedules a write to be sent again after it has completed or been abandoned, as a stalled job queue might do.
-/// Applies only to writes with a caller-supplied ID.
 pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
-    if !operation.has_supplied_id {
+    if !operation.is_resent {
         return;
     }
     let (kind, body) = encode_request(sim, &operation.kind, 1, operation.strictness);
@@ -366,12 +422,21 @@ pub(crate) fn retry_late(sim: &mut SimCluster, id: u64, operation: &Operation) {
     sim.events.push(sim.now + after, SimEvent::Request { node, operation: id, attempt: LATE_ATTEMPT, bytes });
 }
 
+/// Returns whether the attempts of a write that began in the purge epoch `start` must no longer be delivered.
+pub(super) fn is_too_old(sim: &SimCluster, start: PurgeEpoch) -> bool {
+    sim.purge.epoch.as_u32() - start.as_u32() >= RETRY_EPOCHS_MAX
+}
+
 /// Delivers a client request to one of a node's shards, unless the request is too old or the node is down.
 pub(crate) fn deliver_request(sim: &mut SimCluster, node: u16, operation: u64, attempt: u32, bytes: &Bytes) {
     // A request for a linearizable item has no start epoch, because it is safe at any age.
-    let age = sim.workload.start_epochs.get(&operation).map_or(0, |start| sim.purge.epoch.as_u32() - start.as_u32());
-    if age >= RETRY_EPOCHS_MAX || attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
+    let start = sim.workload.start_epochs.get(&operation);
+    if start.is_some_and(|start| is_too_old(sim, *start)) || attempt == LATE_ATTEMPT && sim.phase != RunPhase::Load {
         return;
+    }
+    let held_until = sim.nodes.get(usize::from(node)).map_or(0, |node| node.requests_held_until);
+    if sim.now < held_until {
+        return sim.events.push(held_until, SimEvent::Request { node, operation, attempt, bytes: bytes.clone() });
     }
     if !sim.nodes.get(usize::from(node)).is_some_and(|node| node.running) {
         // The connection is refused, so the client sees the failure after one round trip.
@@ -412,7 +477,8 @@ pub(crate) fn schedule_next_step(sim: &mut SimCluster, session_idx: usize) {
     }
     sim.workload.sessions[session_idx].busy = false;
     let limit = match sim.workload.sessions[session_idx].kind {
-        SessionKind::Auditor | SessionKind::ObjectClient | SessionKind::ObjectGc | SessionKind::ModelClient => 1,
+        SessionKind::Auditor | SessionKind::ObjectClient | SessionKind::ObjectGc => 1,
+        kind if kind.uses_models() || sim.workload.sessions[session_idx].follow_ups.is_some() => 1,
         _ => sim.options.load.think_us_max,
     };
     let pause = sim.workload.rng.between(1, limit.max(1)) * 1_000;

@@ -86,12 +86,13 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
     let Some(operation) = sim.workload.operations.remove(&id) else { return };
     let OperationKind::Put { item, mode, write_id, checksum, .. } = operation.kind else { return };
     requests::retry_late(sim, id, &operation);
+    requests::plan_follow_ups(sim, &operation, item);
     // A patch is identified by its write ID alone, so the reply may name an attempt with another value.
     let attempt =
         sim.oracle.items[item].version(reply.dot).filter(|it| mode == WriteMode::Patch && it.write_id == write_id);
     let checksum = attempt.map_or(checksum, |attempt| attempt.checksum);
     sim.stats.patches += u64::from(mode == WriteMode::Patch);
-    if let Err(violation) = sim.oracle.check_acked_dot(item, reply.dot, checksum) {
+    if let Err(violation) = sim.oracle.check_acked_dot(item, reply.dot, write_id, checksum) {
         sim.violation.get_or_insert(violation);
     }
     let address = sim.oracle.items[item].address.clone();
@@ -113,6 +114,7 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
     let index_of = |id: quorate_protocol::types::NodeId| sim.nodes[0].view.peer_of(id).map(PeerIndex::as_u16);
     let copies = reply.stored.copies.iter().filter_map(|copy| Some((index_of(copy.node)?, copy.fsynced))).collect();
     if let Some(write) = sim.oracle.writes.get_mut(&write_id) {
+        write.set_item(item);
         write.acked.push((reply.dot, copies));
         write.acked_after = (write.coordinators.len(), sim.oracle.items[item].write_count());
     }
@@ -217,8 +219,10 @@ pub(crate) fn handle_timeout(sim: &mut SimCluster, id: u64, attempt: u32) {
 
 fn retry(sim: &mut SimCluster, id: u64, failure: &Failure) {
     let Some(operation) = sim.workload.operations.get(&id) else { return };
+    let session = &sim.workload.sessions[operation.session];
+    let attempts_max = if session.kind == SessionKind::Gateway { 1 } else { sim.options.load.attempts_max };
     let max_attempts = match &operation.kind {
-        OperationKind::Put { .. } => sim.options.load.attempts_max,
+        OperationKind::Put { .. } => session.http.map_or(attempts_max, |client| client.attempts(attempts_max)),
         OperationKind::Get { .. } | OperationKind::Scan { .. } | OperationKind::Range { .. } => 1,
     };
     if operation.attempt >= max_attempts {

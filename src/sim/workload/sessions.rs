@@ -4,15 +4,17 @@
 //! unacknowledged write is *indeterminate*: it may or may not take effect. Like a real client that has timed out, a
 //! session ignores late responses to earlier attempts.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use quorate_model::item_store::Attempt;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::types::{Expiry, PartitionId, Strictness, WriteId};
 use quorate_protocol::version::VersionVector;
 use quorate_protocol::wire::{RangeRequest, WriteMode};
 
+use super::http::HttpClient;
 use super::item_store::{ItemResponse, StoreRequest};
 use crate::checkers::history::ClockRange;
 use crate::options::LoadOptions;
@@ -43,6 +45,8 @@ pub(crate) enum SessionKind {
     ObjectGc,
     /// A simulated client of records, sets, rows, updates or locks.
     ModelClient,
+    /// A node's HTTP or S3 API, which runs one attempt of a call and sends all its requests to that node.
+    Gateway,
     /// A simulated client that reads every item through several nodes as the simulation's final check.
     Auditor,
 }
@@ -61,6 +65,10 @@ pub(crate) struct WorkloadSession {
     pub(crate) next_write: Option<(usize, WriteMode)>,
     /// The target item and write ID of the simulated client's latest write.
     pub(crate) last_write: Option<(usize, WriteId)>,
+    /// The client's ID style and clock, if it uses HTTP.
+    pub(crate) http: Option<HttpClient>,
+    /// An item whose write the client has retried, and the number of times that it is going to replace that item.
+    pub(crate) follow_ups: Option<(usize, usize)>,
     /// The request in flight, if a task has sent it through its item store.
     pub(crate) store_request: Option<StoreRequest>,
     pub(crate) busy: bool,
@@ -70,6 +78,11 @@ impl SessionKind {
     /// Returns whether this kind of simulated client uses the S3-style object store.
     pub(crate) const fn uses_objects(self) -> bool {
         matches!(self, Self::ObjectClient | Self::ObjectGc)
+    }
+
+    /// Returns whether the model workload runs sessions of this kind.
+    pub(crate) const fn uses_models(self) -> bool {
+        matches!(self, Self::ModelClient | Self::Gateway)
     }
 }
 
@@ -81,6 +94,8 @@ impl WorkloadSession {
             tokens: BTreeMap::new(),
             next_write: None,
             last_write: None,
+            http: None,
+            follow_ups: None,
             store_request: None,
             busy: false,
         }
@@ -135,9 +150,10 @@ pub(crate) struct Operation {
     pub(crate) required: VersionVector,
     /// The time of the first attempt.
     pub(crate) started_at: u64,
-    /// Whether the caller supplied the write ID, and will send it again later. Every attempt is then flagged as a
-    /// possible retry.
-    pub(crate) has_supplied_id: bool,
+    /// The kind of the first attempt, which is a repeat if the caller may have sent the write ID before.
+    pub(crate) first_attempt: Attempt,
+    /// Whether the caller sends the write again after it has completed or been abandoned.
+    pub(crate) is_resent: bool,
     /// The range of the nodes' wall clocks when the operation started.
     pub(crate) clock_range: ClockRange,
 }
@@ -154,6 +170,10 @@ pub(crate) struct Workload {
     pub(crate) started_by_stores: u64,
     /// The remaining reads of the final audit, as `(item, node, failed attempts)`.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
+    /// The items that clients leave alone after their follow-ups, so that no write hides the effect of a late attempt.
+    pub(crate) retired_items: BTreeSet<usize>,
+    /// The number of bursts of overwrites that HTTP clients may still start.
+    pub(crate) bursts_left: u32,
     /// The number of times that the workload has replaced each key with a fresh one to keep item histories short, by
     /// table index and key index.
     generations: BTreeMap<(u8, u64), u64>,
@@ -199,7 +219,9 @@ impl Workload {
             for _ in 0..count {
                 let preferred_node =
                     u16::try_from(rng.below(u64::from(nodes))).expect("a simulation has at most 50 nodes");
-                sessions.push(WorkloadSession::new(kind, preferred_node));
+                let http = load.http.as_ref().filter(|_| !kind.uses_objects());
+                let http = http.map(|http| HttpClient::new(http, &mut rng));
+                sessions.push(WorkloadSession { http, ..WorkloadSession::new(kind, preferred_node) });
             }
         }
         Self {
@@ -209,6 +231,8 @@ impl Workload {
             start_epochs: BTreeMap::new(),
             started_by_stores: 0,
             audits: VecDeque::new(),
+            retired_items: BTreeSet::new(),
+            bursts_left: load.http.as_ref().map_or(0, |http| http.bursts),
             generations: BTreeMap::new(),
             rng,
         }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientError};
-use quorate_history::{ItemHistory, Policy, Quorum, Read, Write};
+use quorate_history::{Exception, ItemHistory, Policy, Quorum, Read, Write};
 use quorate_protocol::types::Address;
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -107,9 +107,9 @@ impl StrictWorkload {
         }
         let write = Write { began: self.now(), quorum: Quorum::Strict, value, expires_at: None, context };
         let handle = self.with_item(key, |item| item.begin_write(write));
+        // The client library does not report whether it retried, so assume that it does.
+        self.with_item(key, |item| item.allow([(handle, Exception::Repeated)]));
         if request.strict().send().await.is_ok() {
-            // The client library does not report whether it retried, so assume that it did.
-            self.with_item(key, |item| item.mark_retried(handle));
             self.with_item(key, |item| item.acknowledge(handle, self.now()));
             self.acked_writes.fetch_add(1, Ordering::Relaxed);
         }

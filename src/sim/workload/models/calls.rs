@@ -10,32 +10,53 @@ use futures_util::future::join_all;
 use quorate_history::Quorum;
 use quorate_history::models::{Action, Call, Changes};
 use quorate_model::item_store::{Attempt, ItemStore as _, QuorumOptions};
+use quorate_model::objects::Invocation;
 use quorate_model::records::{AttributeValue, Attributes, RecordUpdate};
 use quorate_model::registers::{Edit, Lock, LockError, WriteError, update};
 use quorate_model::row::{Cell, CellSelection, CellWrite, ColumnFamily, RowBuilder, RowStore};
 use quorate_model::set::{self, SetWrite};
-use quorate_protocol::types::{Expiry, Strictness, WriteId};
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{Expiry, Strictness, WallTime, WriteId};
 use quorate_protocol::wire::{FailureCode, WriteMode};
 
-use super::options::{Model, ModelOptions};
+use super::gateway::{HttpSender, WriteReply, WriteResult};
+use super::objects::SimObject;
+use super::options::Model;
+use crate::checkers::black_box::lists_majority;
+use crate::checkers::excuses::{ClientWrite, WriteKind};
 use crate::checkers::models::{COLUMN_VERSIONS, ModelKey};
+use crate::node::WALL_START_MS;
+use crate::options::SimOptions;
 use crate::rng::SimRng;
+use crate::workload::http::{FOLLOW_UP_CHANCE, IdStyle};
 use crate::workload::item_store::{RequestFailed, SimItemStore};
 
 /// The number of attributes of a record, values of a set, and columns of a row.
 const FIELDS: usize = 4;
 /// The timeout of an update, and the longest wait for a lock.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of times that an application that retries its calls tries one.
-const TRIES_MAX: usize = 3;
+/// The number of attempts of a write with an ID that an HTTP client makes.
+const ATTEMPTS_MAX: u32 = 4;
 /// The interval at which the holder of a lock checks its lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The state of an application during one call.
+/// One attempt of a write, as an HTTP client sends it.
+#[derive(Debug, Clone)]
+pub(super) struct WriteAttempt {
+    /// The index of the call in the key's history.
+    call: usize,
+    action: Action,
+    strictness: Strictness,
+    write_id: Option<WriteId>,
+    attempt: Attempt,
+}
+
+/// The state of an application during one call, or of a gateway during one attempt.
 pub(super) struct Application {
     pub(super) store: SimItemStore,
+    pub(super) http: Option<HttpSender>,
     pub(super) key: Rc<ModelKey>,
-    pub(super) options: ModelOptions,
+    pub(super) options: Rc<SimOptions>,
     pub(super) rng: SimRng,
     pub(super) strictness: Strictness,
 }
@@ -48,7 +69,7 @@ impl Application {
             _ if self.rng.chance(400_000) => self.read().await,
             // Concurrent calls through one store share a write.
             Model::Update => join_all((0..self.rng.between(1, 3)).map(|_| self.append())).await.into_iter().collect(),
-            Model::Record | Model::Set | Model::Row | Model::Column => self.write().await,
+            Model::Record | Model::Set | Model::Row | Model::Column | Model::Object => self.write().await,
         }
     }
 
@@ -72,6 +93,10 @@ impl Application {
                 Action::ReadList(self.read_row(page_size).await?.iter().rev().map(|cell| parse(&cell.value)).collect())
             }
             Model::Update => parse_list(update(&self.store, address, TIMEOUT, |_| Edit::Keep).await?.new),
+            Model::Object => {
+                let etag = SimObject::new(&self.store, &address, None).read().await?;
+                Action::ReadFields(etag.iter().map(|etag| (0, parse(etag))).collect())
+            }
             Model::Lock => return self.hold_lock(TIMEOUT).await,
         };
         self.end(self.begin(action, began));
@@ -103,46 +128,100 @@ impl Application {
     }
 
     async fn write(mut self) -> Result<(), RequestFailed> {
-        if self.rng.chance(self.options.sloppy) {
-            self.strictness = Strictness::Sloppy;
+        let field = self.rng.index(FIELDS);
+        let action = self.choose_write(field, self.options.load.models.removals);
+        if self.write_with_retries(action).await? && self.rng.chance(FOLLOW_UP_CHANCE) {
+            self.key.is_retired.set(self.key.is_retired.get() || self.rng.chance(500_000));
+            let is_delete = self.key.model != Model::Set && self.rng.chance(400_000);
+            let action = if is_delete { Action::Delete } else { self.choose_write(field, 500_000) };
+            self.write_with_retries(action).await?;
         }
-        let action = self.choose_write();
-        let call = self.begin(action.clone(), self.now());
-        let mut write_id = self.store.new_write_id();
-        self.key.write_ids.borrow_mut().insert(write_id, call);
-        // A delete of cells has no write ID of its own, so a second try would be another call.
+        Ok(())
+    }
+
+    /// Makes one call, and returns whether it was acknowledged on a retry.
+    async fn write_with_retries(&mut self, action: Action) -> Result<bool, RequestFailed> {
+        let is_sloppy = self.key.model != Model::Object && self.rng.chance(self.options.load.models.sloppy);
+        self.strictness = if is_sloppy { Strictness::Sloppy } else { Strictness::Strict };
+        // A delete of cells has no write ID of its own, so a second attempt would be another call.
         let has_id = match &action {
             Action::Write(changes) if self.key.model == Model::Row => changes.values().all(Option::is_some),
-            Action::Delete => self.key.model == Model::Record,
+            Action::Delete => matches!(self.key.model, Model::Record | Model::Object),
             _ => true,
         };
-        let tries = if self.options.retry_calls && has_id { TRIES_MAX } else { 1 };
-        self.store.state().supplied_id = (tries > 1).then_some(write_id);
-        let mut attempt = Attempt::First;
-        let mut failures = 0;
-        while failures < tries {
-            match self.try_write(&action, write_id, attempt).await {
-                Ok(None) => {
-                    self.end(call);
-                    return Ok(());
+        let call = self.begin(action.clone(), self.now());
+        let mut write =
+            WriteAttempt { call, action, strictness: self.strictness, write_id: None, attempt: Attempt::First };
+        let Some(http) = self.http.clone() else {
+            self.acknowledge(call, &self.try_write(write).await?);
+            return Ok(false);
+        };
+        if has_id {
+            let now = WallTime::from_millis(WALL_START_MS.cast_unsigned() + self.now() / 1_000);
+            write.write_id = http.client.new_write_id(now, &mut self.rng);
+            write.attempt = http.client.first_attempt();
+        }
+        let may_retry = has_id && (self.key.model != Model::Column || self.has_time_ordered_ids(&http));
+        let mut attempts_left = http.client.attempts(if may_retry { ATTEMPTS_MAX } else { 1 });
+        let mut is_retry = false;
+        while attempts_left > 0 {
+            match http.send(&self.store, write.clone()).await {
+                Ok(WriteReply::NewerCell(write_id)) => {
+                    write.write_id = Some(write_id);
+                    self.replace_write_id(call, write_id);
                 }
-                Ok(Some(next_write_id)) => {
-                    write_id = next_write_id;
-                    self.key.write_ids.borrow_mut().insert(write_id, call);
+                Ok(reply) => {
+                    self.acknowledge(call, &reply);
+                    return Ok(is_retry);
                 }
-                Err(_) => failures += 1,
+                Err(_) => {
+                    attempts_left -= 1;
+                    is_retry = true;
+                }
             }
-            attempt = Attempt::Repeat;
+            write.attempt = Attempt::Repeat;
         }
         Err(RequestFailed(FailureCode::OutcomeUnknown))
     }
 
-    fn choose_write(&mut self) -> Action {
+    /// Returns whether every gateway finds a time in every ID. Otherwise the retry of a cell is not recognized.
+    fn has_time_ordered_ids(&self, http: &HttpSender) -> bool {
+        let client_error = self.options.load.http.as_ref().map_or(0, |options| options.clock_error_ms_max);
+        let error = Duration::from_millis(client_error + self.options.nemesis.clock_skew_ms_max);
+        http.client.id_style == IdStyle::Marked && error < HLC_AHEAD_MAX
+    }
+
+    fn replace_write_id(&self, call: usize, write_id: WriteId) {
+        self.key.writes.borrow_mut().entry(call).and_modify(|write| write.write_id = write_id);
+    }
+
+    /// Ends a write call.
+    fn acknowledge(&self, call: usize, reply: &WriteReply) {
+        self.end(call);
+        if matches!(reply, WriteReply::ConditionFailed) {
+            self.key.history.borrow_mut().calls[call].action = Action::Refused(call);
+        }
+        let is_on_majority = matches!(reply, WriteReply::Put(reply) if lists_majority(&self.options, reply));
+        if self.strictness == Strictness::Strict || is_on_majority {
+            self.key.history.borrow_mut().calls[call].quorum = Quorum::Strict;
+            self.key.writes.borrow_mut().entry(call).and_modify(|write| write.acked = Some(self.now()));
+        }
+    }
+
+    /// Runs an attempt at a gateway.
+    pub(super) async fn execute(mut self, write: WriteAttempt) -> WriteResult {
+        self.strictness = write.strictness;
+        self.try_write(write).await
+    }
+
+    fn choose_write(&mut self, field: usize, removals: u32) -> Action {
         let unique = self.key.call_count();
-        let field = self.rng.index(FIELDS);
-        let value = (!self.rng.chance(self.options.removals)).then_some(unique);
+        let value = (!self.rng.chance(removals)).then_some(unique);
         match self.key.model {
             Model::Set => Action::Write([(field, value.and(Some(0)))].into()),
+            Model::Object if value.is_none() => Action::Delete,
+            Model::Object if self.rng.chance(200_000) => Action::Create(unique),
+            Model::Object => Action::Write([(0, value)].into()),
             _ if value.is_none() && self.rng.chance(300_000) => Action::Delete,
             Model::Record if value.is_none() && self.rng.chance(300_000) => {
                 Action::Write((0..FIELDS).map(|it| (it, (it == field).then_some(unique))).collect())
@@ -156,66 +235,82 @@ impl Application {
         }
     }
 
-    /// Makes one attempt. Returns another write ID if the write has to start again.
-    async fn try_write(
-        &self,
-        action: &Action,
-        write_id: WriteId,
-        attempt: Attempt,
-    ) -> Result<Option<WriteId>, RequestFailed> {
+    async fn try_write(&self, write: WriteAttempt) -> WriteResult {
+        let WriteAttempt { call, action, strictness, write_id, attempt } = write;
+        let began = self.key.history.borrow().calls[call].began;
+        let supplied = write_id.and(Some(attempt));
+        let write_id = write_id.unwrap_or_else(|| self.store.new_write_id());
+        let kind = match action {
+            Action::Patch(_) => WriteKind::RecordUpdate,
+            Action::Write(_) if self.key.model == Model::Record => WriteKind::RecordReplacement,
+            Action::Append(_) => WriteKind::Cell,
+            _ => WriteKind::Replacement,
+        };
+        let is_repeated = attempt == Attempt::Repeat;
+        let write = ClientWrite { write_id, strictness, kind, began, acked: None, is_repeated, is_reused: false };
+        self.key.writes.borrow_mut().entry(call).or_insert(write).is_repeated |= is_repeated;
+        self.store.state().supplied_id = is_repeated.then_some(write_id);
         let address = self.key.address.clone();
         let quorum = self.quorum();
-        match (self.key.model, action) {
+        match (self.key.model, &action) {
             (Model::Record, Action::Patch(changes) | Action::Write(changes)) => {
                 let mut update = record_update(changes);
                 update.replace = matches!(action, Action::Write(_));
-                let supplied = self.options.retry_calls.then_some(Attempt::Repeat);
-                update.write(&self.store, (address, write_id), supplied, quorum, None, TIMEOUT).await?;
+                update
+                    .write(&self.store, (address, write_id), supplied, quorum, None, TIMEOUT)
+                    .await
+                    .map(WriteReply::Put)
             }
             (Model::Record, Action::Delete) => {
                 let empty = (Bytes::new(), Expiry::NEVER);
-                self.store.put(quorum.put((address, write_id), WriteMode::DeleteCurrent, empty, Bytes::new())).await?;
+                let request = quorum.put((address, write_id), WriteMode::DeleteCurrent, empty, Bytes::new());
+                self.store.put(request).await.map(WriteReply::Put)
             }
             (Model::Set, Action::Write(changes)) => {
-                for (field, value) in changes {
-                    // One value is too long for a sort key.
-                    let member = if *field == 0 { "0".repeat(1_100) } else { field.to_string() };
-                    let write = if value.is_some() { SetWrite::add } else { SetWrite::remove };
-                    self.store.put(write(&address, member.into()).into_request(quorum, write_id)).await?;
-                }
+                let (field, value) = changes.first_key_value().expect("a write changes one value");
+                // One value is too long for a sort key.
+                let member = if *field == 0 { "0".repeat(1_100) } else { field.to_string() };
+                let write = if value.is_some() { SetWrite::add } else { SetWrite::remove };
+                self.store.put(write(&address, member.into()).into_request(quorum, write_id)).await.map(WriteReply::Put)
             }
             (Model::Row, Action::Write(changes)) => {
-                for (field, value) in changes {
-                    self.write_cell(1, *field, *value, write_id, attempt).await?;
-                }
+                let (field, value) = changes.first_key_value().expect("a write changes one column");
+                self.write_cell(call, *field, *value, supplied).await
             }
-            (Model::Column, Action::Append(value)) => {
-                return self.write_cell(COLUMN_VERSIONS, 0, Some(*value), write_id, attempt).await;
-            }
+            (Model::Column, Action::Append(value)) => self.write_cell(call, 0, Some(*value), supplied).await,
             (Model::Row | Model::Column, Action::Delete) => {
-                self.row().delete(&CellSelection::Row).await?;
+                self.row().delete(&CellSelection::Row).await.map(|_| WriteReply::Done)
+            }
+            (Model::Object, _) => {
+                let invocation = supplied.map(|it| Invocation::new("key", &write_id.as_u128().to_be_bytes(), it));
+                SimObject::new(&self.store, &address, invocation).write(&action).await
             }
             other => unreachable!("no application chooses {other:?}"),
         }
-        Ok(None)
     }
 
-    /// Writes a cell, or deletes the column if there is no value.
+    /// Writes a cell, or deletes the column if there is no value. `supplied` is `None` if the ID is this process's own.
     async fn write_cell(
         &self,
-        versions: u16,
+        call: usize,
         column: usize,
         value: Option<usize>,
-        write_id: WriteId,
-        attempt: Attempt,
-    ) -> Result<Option<WriteId>, RequestFailed> {
-        let family = ColumnFamily::new("family", versions)?;
+        supplied: Option<Attempt>,
+    ) -> WriteResult {
+        let family = ColumnFamily::new("family", if self.key.model == Model::Column { COLUMN_VERSIONS } else { 1 })?;
         let column = Bytes::from(column.to_string());
         let Some(value) = value else {
-            return self.row().delete(&CellSelection::Column(family.column(column))).await.map(|_| None);
+            return self.row().delete(&CellSelection::Column(family.column(column))).await.map(|_| WriteReply::Done);
         };
-        let cell = CellWrite { family: &family, column, time: None, value: value.to_string().into() };
-        Ok(self.row().put_attempt(cell, write_id, attempt).await?.err().map(|newer| newer.next_write_id))
+        let new_cell = CellWrite { family: &family, column, time: None, value: value.to_string().into() };
+        let mut write_id = self.key.writes.borrow()[&call].write_id;
+        let Some(attempt) = supplied else {
+            let result = self.row().put(new_cell, &mut write_id).await;
+            self.replace_write_id(call, write_id);
+            return result.map(WriteReply::Put);
+        };
+        let result = self.row().put_attempt(new_cell, write_id, attempt).await?;
+        Ok(result.map_or_else(|newer| WriteReply::NewerCell(newer.next_write_id), WriteReply::Put))
     }
 
     async fn append(&self) -> Result<(), RequestFailed> {
@@ -255,7 +350,7 @@ impl Application {
     /// Adds a call to the history, and returns its index.
     fn begin(&self, action: Action, began: u64) -> usize {
         let quorum = if self.strictness == Strictness::Strict { Quorum::Strict } else { Quorum::Sloppy };
-        self.key.history.borrow_mut().calls.push(Call { action, quorum, began, ended: None });
+        self.key.history.borrow_mut().calls.push(Call::new(action, quorum, began));
         self.key.call_count() - 1
     }
 

@@ -1,10 +1,14 @@
-//! The clients of records, sets, rows, updates and locks, whose histories `checkers::models` tests.
+//! The clients of records, sets, rows, objects, updates and locks, whose histories `checkers::models` tests.
 //!
 //! The clients of a model compete for one key in bursts, and move to a new key when its history is full. Each is a
 //! process with its own wall clock, which can crash or be suspended in the middle of a call. After the faults have
 //! ended, every key must be readable and every lock must be granted.
+//!
+//! A native client runs the code of the models itself. An HTTP client has its writes run by a [`gateway`].
 
 mod calls;
+mod gateway;
+mod objects;
 pub(crate) mod options;
 
 use std::collections::BTreeMap;
@@ -13,20 +17,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use quorate_model::item_store::Attempt;
-use quorate_protocol::register::Condition;
-use quorate_protocol::types::{Address, Instant, Strictness, WallTime};
+use quorate_protocol::register::{Condition, ReceiptKey};
+use quorate_protocol::types::{Address, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::WriteMode;
 
 use self::calls::Application;
+use self::gateway::{Gateway, HttpRequest, HttpSender};
 use self::options::Model;
+use super::http::HttpClient;
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore};
 use super::registers::attempts::random_member;
+use super::requests;
 use super::sessions::SessionKind;
 use crate::bugs::SimBug;
 use crate::checkers::black_box::is_within_tolerance;
@@ -34,9 +42,12 @@ use crate::checkers::models::ModelKey;
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
+use crate::network::CLIENT_LATENCY_NS_MAX;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 
+/// The table of the data models that use ordinary items.
+pub(crate) const MODEL_TABLE: &str = "models";
 /// The number of calls after which the clients move to a new key. Every write of unknown outcome weakens the checks.
 const CALLS_PER_KEY_MAX: usize = 40;
 /// The longest suspension of a client. It outlasts the lease of a lock.
@@ -44,8 +55,10 @@ const SUSPENSION_MS_MAX: u64 = 2_000;
 /// The number of failures to read one key after which the final audit reports a violation.
 const AUDIT_FAILURES_MAX: u32 = 8;
 
-/// A client process, which is the executor of its call and of the background tasks of its store.
+/// A client process or an attempt at a gateway. It runs its call and the background tasks of its store.
 struct Client {
+    http: Option<HttpSender>,
+    gateway: Option<Gateway>,
     key: Rc<ModelKey>,
     store: SimItemStore,
     call: Option<LocalBoxFuture<'static, Result<(), RequestFailed>>>,
@@ -84,6 +97,20 @@ impl Client {
             }
         }
         result
+    }
+
+    /// Schedules a step for the next timer, and sends the next request. Returns whether there was one.
+    fn send_request(&mut self, sim: &mut SimCluster, session: usize) -> bool {
+        if let Some(timer) = self.store.next_timer()
+            && self.timer.replace(timer) != Some(timer)
+        {
+            sim.events.push(timer.as_nanos(), SimEvent::SessionStep { session });
+        }
+        let next = if sim.workload.sessions[session].busy { None } else { self.store.state().waiting.pop_front() };
+        let Some((id, mut request)) = next else { return false };
+        inject_bug(sim.options.bug, &mut request);
+        self.store.send(sim, session, id, request);
+        true
     }
 }
 
@@ -145,12 +172,54 @@ impl ModelWorkload {
         if !is_within_tolerance(sim) {
             self.check_histories(sim);
         }
-        if self.is_busy(sim)
-            && let Some(client) = self.clients.remove(&session)
-            && let Some(client) = self.run_client(sim, session, client)
-        {
-            self.clients.insert(session, client);
+        let is_busy = self.is_busy(sim);
+        let Some(client) = self.clients.remove(&session) else { return };
+        let client = match client.gateway {
+            Some(gateway) => Self::run_gateway(sim, session, client, gateway),
+            None if is_busy => self.run_client(sim, session, client),
+            None => None,
+        };
+        self.clients.extend(client.map(|client| (session, client)));
+    }
+
+    /// Returns the attempt, unless it has ended.
+    fn run_gateway(sim: &mut SimCluster, session: usize, mut attempt: Client, gateway: Gateway) -> Option<Client> {
+        let node = &sim.nodes[usize::from(gateway.node)];
+        let is_too_old = attempt.store.state().call_epoch.is_some_and(|epoch| requests::is_too_old(sim, epoch));
+        if !node.running || node.incarnation != gateway.incarnation || is_too_old {
+            return None;
         }
+        let resumes_at = node.paused_until.max(node.requests_held_until);
+        if sim.now < resumes_at {
+            sim.events.push(resumes_at, SimEvent::SessionStep { session });
+            return Some(attempt);
+        }
+        attempt.store.set_time(Instant::from_nanos(sim.now), node.clocks(sim.now).wall_time);
+        if attempt.poll().is_some() {
+            sim.events.push(sim.now + CLIENT_LATENCY_NS_MAX, SimEvent::SessionStep { session: gateway.caller });
+            return None;
+        }
+        attempt.send_request(sim, session);
+        Some(attempt)
+    }
+
+    /// Starts an attempt of the HTTP client in session `caller` at a random node.
+    fn start_attempt(&mut self, sim: &mut SimCluster, caller: usize, client: &Client, request: HttpRequest) {
+        let node = random_member(sim);
+        let session = sim.workload.add_session(SessionKind::Gateway, node);
+        let gateway = Gateway { node, incarnation: sim.nodes[usize::from(node)].incarnation, caller };
+        let mut attempt = Client { http: None, gateway: Some(gateway), ..self.new_client(sim, client.key.clone()) };
+        attempt.store.state().call_epoch = client.store.state().call_epoch;
+        let application = self.application(sim, &attempt);
+        let is_response_lost = self.rng.chance(sim.options.load.response_loss);
+        let call = async move {
+            let result = application.execute(request.attempt).await;
+            request.response.set(Some(result).filter(|_| !is_response_lost));
+            Ok(())
+        };
+        attempt.call = Some(call.boxed_local());
+        self.clients.insert(session, attempt);
+        sim.events.push(sim.now + CLIENT_LATENCY_NS_MAX, SimEvent::SessionStep { session });
     }
 
     /// Returns the client, its successor if it has crashed, or `None` if it has finished its audit.
@@ -182,19 +251,12 @@ impl ModelWorkload {
             Some(_) => self.pause(sim, session, &mut client),
             None => {}
         }
-        if let Some(timer) = client.store.next_timer()
-            && client.timer.replace(timer) != Some(timer)
-        {
-            sim.events.push(timer.as_nanos(), SimEvent::SessionStep { session });
+        for request in client.http.iter().flat_map(HttpSender::take_requests) {
+            self.start_attempt(sim, session, &client, request);
         }
-        let next = if sim.workload.sessions[session].busy { None } else { client.store.state().waiting.pop_front() };
-        if let Some((id, mut request)) = next {
-            inject_bug(sim.options.bug, &mut request);
-            client.store.send(sim, session, id, request);
-            if self.rng.chance(faults) {
-                sim.stats.model_client_crashes += 1;
-                return Some(self.new_client(sim, client.key));
-            }
+        if client.send_request(sim, session) && self.rng.chance(faults) {
+            sim.stats.model_client_crashes += 1;
+            return Some(self.new_client(sim, client.key));
         }
         Some(client)
     }
@@ -205,15 +267,20 @@ impl ModelWorkload {
             client.key = self.current_key(client.key.model);
         }
         client.store.state().call_epoch = is_loading.then_some(sim.purge.epoch);
-        let application = Application {
-            store: client.store.clone(),
-            key: client.key.clone(),
-            options: sim.options.load.models.clone(),
-            rng: SimRng::new(self.rng.next_u64(), "call"),
-            strictness: Strictness::Strict,
-        };
+        let application = self.application(sim, client);
         client.call =
             Some(if is_loading { application.call().boxed_local() } else { application.read().boxed_local() });
+    }
+
+    fn application(&mut self, sim: &SimCluster, client: &Client) -> Application {
+        Application {
+            store: client.store.clone(),
+            http: client.http.clone(),
+            key: client.key.clone(),
+            options: Rc::new(sim.options.clone()),
+            rng: SimRng::new(self.rng.next_u64(), "call"),
+            strictness: Strictness::Strict,
+        }
     }
 
     /// Schedules a client's next call, in this burst or the next.
@@ -227,10 +294,11 @@ impl ModelWorkload {
     }
 
     fn current_key(&mut self, model: Model) -> Rc<ModelKey> {
-        if let Some(key) = self.keys.iter().rfind(|key| key.model == model && key.call_count() < CALLS_PER_KEY_MAX) {
+        let is_open = |key: &&Rc<ModelKey>| key.call_count() < CALLS_PER_KEY_MAX && !key.is_retired.get();
+        if let Some(key) = self.keys.iter().filter(is_open).rfind(|key| key.model == model) {
             return key.clone();
         }
-        let table = if model.is_linearizable() { "models.cas" } else { "models" };
+        let table = if model.is_linearizable() { "models.cas" } else { MODEL_TABLE };
         let address = Address::new(table.into(), format!("{model:?}-{}", self.keys.len()).into(), Bytes::new());
         let key = Rc::new(ModelKey::new(model, address.expect("the generated key is valid")));
         self.keys.push(key.clone());
@@ -247,7 +315,11 @@ impl ModelWorkload {
 
     fn new_client(&mut self, sim: &SimCluster, key: Rc<ModelKey>) -> Client {
         let skew = if sim.phase == RunPhase::Load { sim.options.nemesis.clock_skew_ms_max } else { 0 };
+        let http = sim.options.load.http.as_ref().map(|options| HttpClient::new(options, &mut self.rng));
+        let timeout = Duration::from_millis(sim.options.load.models.attempt_timeout_ms);
         Client {
+            http: http.map(|client| HttpSender::new(client, timeout)),
+            gateway: None,
             key,
             store: SimItemStore::new(self.rng.next_u64(), sim.options.n),
             call: None,
@@ -283,6 +355,13 @@ fn inject_bug(bug: Option<SimBug>, request: &mut ItemRequest) {
             let address = Address::new(put.address.table().as_bytes().clone(), put.address.key().clone(), sort.into());
             put.address = address.expect("the sort key has kept its length");
             put.checksum = checksum(&put.address, put.write_id, put.mode.is_delete(), &put.value);
+        }
+        (Some(SimBug::NewCallerOnRetry), ItemRequest::Update(update, _))
+            if update.receipt_key == ReceiptKey::Caller =>
+        {
+            let sequence = update.write_id.sequence();
+            update.write_id = WriteId::of_caller(update.write_id.caller() ^ sequence.to_bits(), sequence);
+            update.checksum = update.expected_checksum();
         }
         (Some(SimBug::UpdateAnyRevision | SimBug::LockAnyRevision), ItemRequest::Update(update, _)) => {
             update.condition = Condition::None;

@@ -1,6 +1,7 @@
 //! The options of the data model workload.
 
 use crate::checkers::violation::Checker;
+use crate::delayed_attempts;
 use crate::options::{Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::workload::registers::options::RegisterOptions;
@@ -20,11 +21,14 @@ pub enum Model {
     Update,
     /// A lock with shared and exclusive holders.
     Lock,
+    /// A small object of the S3 API.
+    Object,
 }
 
 impl Model {
     /// All models, in the order of their discriminants.
-    pub const ALL: [Self; 6] = [Self::Record, Self::Set, Self::Row, Self::Column, Self::Update, Self::Lock];
+    pub const ALL: [Self; 7] =
+        [Self::Record, Self::Set, Self::Row, Self::Column, Self::Update, Self::Lock, Self::Object];
 
     pub(crate) const fn checker(self) -> Checker {
         match self {
@@ -33,11 +37,12 @@ impl Model {
             Self::Row | Self::Column => Checker::Rows,
             Self::Update => Checker::Updates,
             Self::Lock => Checker::Locks,
+            Self::Object => Checker::Objects,
         }
     }
 
     pub(super) const fn is_linearizable(self) -> bool {
-        matches!(self, Self::Update | Self::Lock)
+        matches!(self, Self::Update | Self::Lock | Self::Object)
     }
 }
 
@@ -58,10 +63,8 @@ pub struct ModelOptions {
     pub sloppy: u32,
     /// The probability that a client crashes after a request, and also that it is suspended before its next step.
     pub client_faults: u32,
-    /// See [`Overrides::retry_calls`].
-    pub retry_calls: bool,
-    /// See [`Overrides::no_excuses`].
-    pub no_excuses: bool,
+    /// The time after which an HTTP client gives up on an attempt, in milliseconds.
+    pub attempt_timeout_ms: u64,
 }
 
 /// Adds clients of the data models to some seeds.
@@ -69,12 +72,16 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let is_plain = options.bug.is_none() && options.load.object_clients == 0 && options.load.registers.clients == 0;
     // These residues include no older regression seed, so those runs are unchanged.
     if overrides.models || is_plain && matches!(options.seed % 14, 8 | 9) {
-        add_clients(options, overrides);
+        let may_add_faults = options.bug.is_none() && overrides.faults.is_none() && options.load.http.is_none();
+        if may_add_faults && SimRng::new(options.seed, "HTTP models").chance(300_000) {
+            delayed_attempts::add_http_clients(options);
+        }
+        add_clients(options);
     }
 }
 
 /// Replaces most of a run's load with clients of the data models.
-pub(crate) fn add_clients(options: &mut SimOptions, overrides: &Overrides) {
+pub(crate) fn add_clients(options: &mut SimOptions) {
     let mut rng = SimRng::new(options.seed, "model options");
     // The guarantees of the data models need monotonic reads, also while partitions move.
     options.r = options.n / 2 + 1;
@@ -90,9 +97,13 @@ pub(crate) fn add_clients(options: &mut SimOptions, overrides: &Overrides) {
         removals: rng.pick(&[0, 100_000, 400_000]),
         sloppy: rng.pick(&[0, load.sloppy]),
         client_faults: rng.pick(&[0, 2_000, 20_000]),
-        retry_calls: overrides.retry_calls,
-        no_excuses: overrides.no_excuses,
+        attempt_timeout_ms: rng.pick(&[100, 400]),
     };
+    if load.http.is_some() {
+        // Few calls meet a fault, and a client that has met one waits for its timeout.
+        load.models.burst_interval_ms = load.models.burst_interval_ms.min(200);
+        load.models.sloppy = load.sloppy;
+    }
     load.operations = 1 + load.operations / 8;
     load.object_clients = 0;
     load.registers = RegisterOptions { stalled: rng.pick(&[0, 20_000, 200_000]), ..RegisterOptions::default() };

@@ -35,7 +35,9 @@ pub struct RegisterOptions {
 pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let mut rng = SimRng::new(options.seed, "register seeds");
     let (is_selected, is_exclusive, keeps_faults) = (rng.chance(SHARE), rng.chance(500_000), rng.chance(200_000));
-    if !(overrides.registers || is_selected && options.bug.is_none() && options.load.object_clients == 0) {
+    if !(overrides.registers
+        || is_selected && !overrides.retries && options.bug.is_none() && options.load.object_clients == 0)
+    {
         return;
     }
     add_clients(options);
