@@ -2,6 +2,7 @@
 
 mod bucket_config;
 mod default_settings;
+mod frozen_node;
 mod transfers;
 
 use std::fs;
@@ -77,8 +78,13 @@ impl S3Cluster {
 
     /// Runs a Python script from this directory and asserts that it prints `done`.
     fn run_script(&self, script: &str) {
+        self.run_script_with("", script);
+    }
+
+    /// Like [`Self::run_script`], with assignments of environment variables.
+    fn run_script_with(&self, variables: &str, script: &str) {
         let script = format!("{}/tests/it/s3/{script}", env!("CARGO_MANIFEST_DIR"));
-        let line = format!("python-aws {script} {} {} {}", self.endpoints(), self.id, self.secret);
+        let line = format!("{variables} python-aws {script} {} {} {}", self.endpoints(), self.id, self.secret);
         let output = self.run(&line);
         assert!(output.stdout == b"done\n" && output.code == Some(0), "{output}\n{}", self.cluster.nodes[0].log());
     }
