@@ -37,7 +37,7 @@ pub(crate) fn add_http_clients(options: &mut SimOptions) {
     load.overwrite = rng.pick(&[500_000, 1_000_000]);
     load.sloppy = rng.pick(&[0, 500_000, 1_000_000, 1_000_000]);
     load.keys = load.keys.clamp(10, 40);
-    (load.think_us_max, load.batch_max) = (30_000, 1);
+    (load.think_us_max, load.batch_max) = (30_000, load.batch_max.min(8));
     (load.budget_ms_min, load.budget_ms_max) = rng.pick(&[(50, 200), (200, 400)]);
     load.attempts_max = 4;
     let nemesis = &mut options.nemesis;

@@ -442,7 +442,7 @@ fn with_http_clients(options: &mut SimOptions, kinds: &[Fault], nodes: u16) {
     (options.nemesis.clock_skew_ms_max, options.purge_tick_ms, options.log_bytes_max) = (0, 5_000, 200);
     let load = &mut options.load;
     load.http = Some(HttpOptions { id_styles: vec![IdStyle::Marked], clock_error_ms_max: 0, bursts: 0 });
-    (load.late_retries, load.reused_ids, load.expiring) = (0, 0, 0);
+    (load.late_retries, load.reused_ids, load.expiring, load.batch_max) = (0, 0, 0, 1);
 }
 
 /// Gives a run HTTP clients of one data model, whose attempts are delayed or lose their responses.

@@ -29,6 +29,8 @@ pub enum Excuse {
     FarAheadClock,
     /// A duplicate stayed as a sibling, because it had itself closed a receipt and its timestamp was ahead.
     ClosingDuplicate,
+    /// A cell was deleted before its retry left a receipt. Later deletes of the row do not list it, or close it.
+    UnlistedCell,
     /// The item has had more repeats than it keeps receipts.
     EvictedReceipt,
     /// A client used one write ID for different writes.
@@ -70,19 +72,22 @@ pub(crate) enum WriteKind {
     RecordUpdate,
     /// It replaces a record. Its timestamp removes the older attributes that a concurrent update carries.
     RecordReplacement,
+    /// It replaces the cell of a column with one version.
+    OnlyCell,
     /// It adds a cell to a column with several versions, at the time in its ID.
     Cell,
 }
 
 impl Excuse {
     /// All excuses, in the order of their discriminants. They are tried in this order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::RepeatedEffect,
         Self::UncheckedWrite,
         Self::NodeClock,
         Self::ClientClock,
         Self::FarAheadClock,
         Self::ClosingDuplicate,
+        Self::UnlistedCell,
         Self::EvictedReceipt,
         Self::ReusedId,
         Self::CellCollision,
@@ -143,6 +148,16 @@ impl Excuse {
                         && item.closing_stamps.contains(&version.hlc)
                 };
                 vec![(has_duplicates && versions().any(stays)).then_some(Exception::Unacknowledged)]
+            }
+            Self::UnlistedCell => {
+                let was_deleted =
+                    |version: &ObservedVersion| version.replaced_by.iter().any(|by| item.versions[*by].tombstone);
+                let is_cell = matches!(write.kind, WriteKind::Cell | WriteKind::OnlyCell);
+                let is_open = !item.closed_writes.contains(&write.write_id);
+                vec![
+                    (is_cell && has_duplicates && is_open && versions().any(was_deleted))
+                        .then_some(Exception::Unacknowledged),
+                ]
             }
             Self::EvictedReceipt => {
                 let is_repeated = |it: &&ClientWrite| it.is_repeated || was_forwarded(sim, it.write_id);

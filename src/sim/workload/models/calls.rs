@@ -243,6 +243,7 @@ impl Application {
         let kind = match action {
             Action::Patch(_) => WriteKind::RecordUpdate,
             Action::Write(_) if self.key.model == Model::Record => WriteKind::RecordReplacement,
+            Action::Write(_) if self.key.model == Model::Row => WriteKind::OnlyCell,
             Action::Append(_) => WriteKind::Cell,
             _ => WriteKind::Replacement,
         };

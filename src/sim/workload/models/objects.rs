@@ -66,6 +66,6 @@ impl SimObject {
 }
 
 fn failure(error: &ObjectError<RequestFailed>) -> RequestFailed {
-    assert!(!matches!(error, ObjectError::Incomplete { .. } | ObjectError::Record(_)), "an object is damaged: {error}");
+    assert!(!matches!(error, ObjectError::Incomplete { .. } | ObjectError::Record(_)), "an object is corrupt: {error}");
     RequestFailed(FailureCode::OutcomeUnknown)
 }
