@@ -29,6 +29,8 @@
 //! The client's clock orders an unchecked attempt, and the coordinator's clock a checked one. In a last-writer-wins
 //! table or a record, a late attempt can win by as much as that clock is ahead.
 
+use core::time::Duration;
+
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{ConflictPolicy, Hlc, WallTime, WriteId};
 use quorate_protocol::version::{Receipt, Siblings, Version, VersionVector};
@@ -39,6 +41,10 @@ use super::operation::PutState;
 use super::write::above_cut;
 use crate::env::{InjectedBug, ShardEnv};
 use crate::local::ShardContext;
+
+/// The age beyond which the time in a write ID does not count. The cut is usually much later, but it is zero in a new
+/// cluster, where one random ID in 160 would pass for a time.
+const ID_AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The position of one attempt among the other writes of its item.
 pub(super) struct WriteOrder<'a> {
@@ -152,9 +158,10 @@ pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt) 
     }
 }
 
-/// Returns the time in a write ID, unless it is before the cut or too far ahead to be a time.
+/// Returns the time in a write ID, unless it is before the cut or too far from the present.
 pub(super) fn id_time(cx: &ShardContext<'_>, write_id: WriteId) -> Option<WallTime> {
     let now = above_cut(cx, cx.env().corrected_wall_time(cx.now()));
     let time = write_id.time();
-    (time >= cx.env().purge.cut.wall_time() && Hlc::at(time).ahead_of(now) <= HLC_AHEAD_MAX).then_some(time)
+    let is_recent = Hlc::at(time).ahead_of(now) <= HLC_AHEAD_MAX && Hlc::at(now).ahead_of(time) <= ID_AGE_MAX;
+    (is_recent && time >= cx.env().purge.cut.wall_time()).then_some(time)
 }

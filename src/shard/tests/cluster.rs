@@ -90,6 +90,8 @@ pub(crate) struct TestCluster {
     boots: u16,
 }
 
+/// The initial wall-clock time. It is so early that the small write IDs of the tests count as having a time.
+const START_TIME: WallTime = WallTime::from_millis(12 * 3_600_000);
 const CLIENT_ID_BASE: u64 = 1 << 32;
 /// The value size limit of test shards. It exceeds the size up to which replicas always send a full item instead of its
 /// header.
@@ -121,7 +123,7 @@ impl TestCluster {
             views: (0..nodes).map(view).collect(),
             network: VecDeque::new(),
             responses: BTreeMap::new(),
-            now: Now { instant: Instant::from_nanos(1), wall_time: WallTime::from_millis(1_700_000_000_000) },
+            now: Now { instant: Instant::from_nanos(1), wall_time: START_TIME },
             drop_filter: Box::new(|_| false),
             budget_ms: 500,
             accept_loss: false,

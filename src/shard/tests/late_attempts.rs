@@ -186,6 +186,17 @@ fn hint_does_not_end_the_pre_read_of_a_blind_delete() {
     assert_eq!(cluster.wait_response(request).unwrap_put().versions, 0);
 }
 
+/// The cut of a new cluster is zero, so it does not rule out a random ID that reads as a time long ago.
+#[test]
+fn id_older_than_a_day_has_no_time() {
+    let mut cluster = three_nodes(Durability::Os);
+    let put = lone_overwrite(&mut cluster, &table_address("latest", "k"), "v");
+    cluster.jump_time(Duration::from_secs(25 * 3_600));
+    isolate(&mut cluster, 2);
+    let failure = cluster.put(2, &put).unwrap_failure();
+    assert!(failure.message.contains("does not begin with the current time"), "{failure}");
+}
+
 #[test]
 fn delete_drops_a_stranded_update_with_other_bytes() {
     for bug in [None, Some(InjectedBug::KeepReceiptsOpen)] {
