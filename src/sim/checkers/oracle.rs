@@ -44,6 +44,7 @@ use quorate_protocol::wire::WriteMode;
 use super::history::{ClockRange, ItemHistory, ObservedVersion, WriteContext, is_delete};
 use super::violation::{Checker, Violation};
 use crate::node::owners_of;
+use crate::workload::models::MODEL_TABLE;
 
 /// A write as a simulated client sent it, kept to check the versions that nodes store for it.
 #[derive(Debug)]
@@ -237,10 +238,22 @@ impl Oracle {
         // it as replaced, while a replica with a slower clock still stores it. No read may return it.
         let is_purgeable = |version: &&Version| version.expires_at.time().is_some_and(|end| Hlc::at(end) < horizon);
         let current: Vec<Dot> = state.versions().iter().filter(|it| !is_purgeable(it)).map(|it| it.dot).collect();
+        let item = &self.items[at];
         item.check_concurrency(&current)
-            .and_then(|()| item.check_survivor(&state, horizon))
+            .and_then(|()| item.check_survivor(&state, horizon).or_else(|message| self.excuse_reused_id(item, message)))
             .and_then(|()| item.check_dominance(&state.context(), &stored_dots))
             .map_err(|message| siblings_violation(&format!("{node} stored {message}")))
+    }
+
+    /// Accepts the loss of an item's versions if a faulty client has stored two writes under one ID. The second can be
+    /// dropped as a duplicate after it has replaced all others. The data models retry whole calls, but reuse no IDs.
+    fn excuse_reused_id(&self, item: &ItemHistory, message: String) -> Result<(), String> {
+        let is_reused = |version: &ObservedVersion| {
+            item.versions.iter().any(|other| other.write_id == version.write_id && other.checksum != version.checksum)
+                && self.writes[&version.write_id].sent.len() > 1
+        };
+        let is_excused = item.address.table().as_str() != MODEL_TABLE && item.versions.iter().any(is_reused);
+        if is_excused { Ok(()) } else { Err(message) }
     }
 
     /// Checks the reply to a read. The reply must reflect the writes in `required`, and contain no version that had to
