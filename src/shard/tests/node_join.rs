@@ -287,6 +287,20 @@ fn fallback_write_after_move_does_not_cover_its_earlier_write() {
     assert_eq!(values(&cluster.get(3, &k, 2).unwrap_get()), ["first", "third"]);
 }
 
+#[test]
+fn owner_uses_a_new_actor_after_a_move() {
+    for bug in [None, Some(InjectedBug::KeepActorOnMove)] {
+        let mut cluster = three_owners_of(4);
+        let k = address("k");
+        cluster.inject_bug(bug);
+        let first = cluster.put(0, &put_request(&k, 1, "first", &Bytes::new())).unwrap_put();
+        change_layout(&mut cluster, &[0, 1, 3]);
+        finish_rebalance(&mut cluster);
+        let second = cluster.put(0, &put_request(&k, 2, "second", &first.token)).unwrap_put();
+        assert_eq!(first.dot.actor() == second.dot.actor(), bug.is_some());
+    }
+}
+
 /// A value that a strict read returns during a move must still exist after the pending replica set is promoted.
 #[test]
 fn strict_read_during_move_waits_for_write_back_to_pending_set() {

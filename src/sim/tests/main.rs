@@ -568,7 +568,6 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
         47,
         400,
     ),
-    (SimBug::Shard(InjectedBug::KeepActorOnMove), &[Checker::Siblings, Checker::AckedWrites], 1_925, 4_000),
     // Liveness.
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),
@@ -622,6 +621,11 @@ const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
 /// Injected bugs that no checker has detected, each with the unit test that covers it and the reason.
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
+    (
+        SimBug::Shard(InjectedBug::KeepActorOnMove),
+        "`owner_uses_a_new_actor_after_a_move`: \
+         a fallback must write one item for two owners in turn, which none of 4,000 seeds does",
+    ),
     (
         SimBug::AcceptUnknownEpochs,
         "`rollback_is_detected_after_any_number_of_isolated_restarts`: a lost disk is detected by its missing state \
