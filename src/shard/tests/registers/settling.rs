@@ -54,7 +54,7 @@ fn i24_write_that_a_read_has_missed_never_applies() {
 
 /// Node 0 loses its own proposal with its power, so it cannot know that node 2 has it.
 #[test]
-fn i24_restarted_proposer_does_not_vouch_for_its_old_ballot() {
+fn i24_restarted_proposer_does_not_confirm_its_old_ballot() {
     for read in READS {
         check(&[InjectedBug::ReadWithoutProposer], [Some(1); 2], |s| {
             s.cluster.deliver_all();
