@@ -28,7 +28,7 @@
 use quorate_protocol::types::{Consistency, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, decode_control, encode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, ReplicaConfigReply, decode_control, encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
@@ -237,7 +237,10 @@ impl Forwarder {
         }
         forward.unanswered.retain(|owner| *owner != peer);
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
-            forward.stale_owners = true;
+            // With equal configurations, the peer is a future owner, and waiting would not help.
+            let is_ours = |reply: ReplicaConfigReply| reply.config == *cx.env().replica_config(forward.partition);
+            let is_future_owner = !cx.env().coordinators(forward.partition).any(|owner| owner == peer);
+            forward.stale_owners |= !(is_future_owner && ReplicaConfigReply::decode(frame.body).is_ok_and(is_ours));
             forward.record_refusal(peer);
             return self.try_next_owner(replicator, cx, id);
         }
@@ -382,11 +385,21 @@ pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) 
     forward
 }
 
-/// Returns the other owners in the partition's current replica set, with the most responsive one last, so that `pop`
-/// yields the best candidate.
+/// Returns the nodes that may be able to coordinate a request, with the best one last, so that `pop` yields it.
+///
+/// These are the other owners in the partition's current replica set. Owners announce a move only to each other, so a
+/// node without a copy can have an outdated set. Its last resort are the owners that the layout assigns.
 pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
     candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant));
+    if !cx.env().owns(partition) {
+        let view = &cx.env().view;
+        for peer in view.layout.owners(partition).filter_map(|node| view.peer_of(node)) {
+            if peer != view.my_index() && !candidates.contains(&peer) {
+                candidates.push(peer);
+            }
+        }
+    }
     candidates.reverse();
     candidates
 }

@@ -16,7 +16,7 @@ use quorate_protocol::wire::{
 use super::anti_entropy::{locate, run_exchanges};
 use super::cluster::{Response, TestCluster, put_request, table_address, values};
 use super::purge::ranked_owners;
-use super::rebalance::three_owners_of;
+use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
 use crate::{DiskLevel, DiskSpace, InjectedBug};
 
 const TABLES: [&str; 2] = ["t", "t.cas"];
@@ -176,4 +176,20 @@ fn write_that_may_apply_is_not_reported_as_refused_by_later_owners() {
         let failure = s.write(at, Expiry::NEVER).unwrap_failure();
         assert!(failure.code.may_have_applied(), "{table} through node {at}: {failure}");
     }
+}
+
+/// Regression test for seed 1798547958606. The owners announce a move only to each other, so the fourth node kept
+/// forwarding to the one owner that it knew.
+#[test]
+fn i23_forwarder_finds_the_owners_after_a_move_that_it_has_missed() {
+    let mut cluster = three_owners_of(4);
+    for owners in [&[0][..], &[0, 1, 2]] {
+        change_layout(&mut cluster, owners);
+        finish_rebalance(&mut cluster);
+        // A former owner would correct this node, but the only remaining one serves its requests.
+        cluster.get(OUTSIDER, &table_address("t", "k"), 0).unwrap_get();
+    }
+    let mut s = Scenario { cluster, k: table_address("t", "k"), owners: Vec::new(), writes: 0 };
+    s.cut(0, &[1, 2, OUTSIDER]);
+    assert_eq!(s.failures(OUTSIDER), [None; 4]);
 }
