@@ -72,10 +72,8 @@ pub(crate) struct ShardDriver<'db> {
     turns: TurnStats,
     /// The time at which the shard last published a status report.
     published_at: Instant,
-    /// Whether the shard's last status report listed a partition that may lack acknowledged writes. When this flag
-    /// changes, the shard publishes a new report immediately, because the reports are used to plan the removal of
-    /// members.
-    /// The conditions in the last report whose changes are published at once.
+    /// Whether the last report listed partitions that are unverified, await their vote check, or have lost a majority.
+    /// A change is published at once, because readiness and the plans for removing members depend on it.
     published_conditions: [bool; 3],
     /// Whether the shard has done any work since its last published report.
     report_stale: bool,

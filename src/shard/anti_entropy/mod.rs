@@ -719,7 +719,7 @@ impl AntiEntropy {
         if cx.vote_check_awaits(pair) {
             match outcome {
                 ExchangeOutcome::Completed { .. } => cx.pass_vote_check(pair),
-                ExchangeOutcome::Failed => cx.fail_vote_check(pair),
+                ExchangeOutcome::Failed => cx.fail_vote_check(pair, running.peer_lags),
             }
         }
         let agrees = !running.is_one_way && matches!(outcome, ExchangeOutcome::Completed { unreadable: 0, .. });

@@ -22,6 +22,9 @@ use crate::env::InjectedBug;
 /// Time for which an owner must be down, or its exchanges must fail, before it is skipped. The check of the disk epochs
 /// waits as long for a peer to connect.
 const SKIP_AFTER: Duration = Duration::from_secs(2);
+/// The same for an owner that answers, but is not ready to compare. It may be rebuilding a large Merkle tree, and have
+/// the only copy of a vote. It may also be unable to read its disk, so the wait must end.
+const SKIP_UNREADY_AFTER: Duration = Duration::from_mins(2);
 
 /// The progress of the partitions that are [`VoteState::Unchecked`].
 #[derive(Debug, Default)]
@@ -45,10 +48,11 @@ impl ShardContext<'_> {
     }
 
     /// Records a failed exchange, and skips the peer if its exchanges keep failing.
-    pub(crate) fn fail_vote_check(&mut self, pair: ExchangePair) {
+    pub(crate) fn fail_vote_check(&mut self, pair: ExchangePair, is_peer_unready: bool) {
+        let limit = if is_peer_unready { SKIP_UNREADY_AFTER } else { SKIP_AFTER };
         let now = self.now.instant;
         let check = &mut self.local.vote_check;
-        if now.since(*check.failing_since.entry(pair).or_insert(now)) >= SKIP_AFTER {
+        if now.since(*check.failing_since.entry(pair).or_insert(now)) >= limit {
             check.finished.insert(pair);
         }
     }

@@ -90,7 +90,8 @@ impl AntiEntropyServer {
         }
         let incarnation = cx.local().incarnation(request.partition);
         let in_bulk_repair = cx.env().bulk_repairs.is_active(cx.now().instant, request.partition);
-        let differing_tree = cx.local().trees().get(request.partition).filter(|tree| tree.root() != request.root);
+        let differing_tree =
+            cx.local().trees().get(request.partition).filter(|tree| tree.is_ready() && tree.root() != request.root);
         let reply = CompareReply {
             has_no_registers: differing_tree.is_some_and(|tree| tree.usage().has_no_registers()),
             ready: sums.is_some(),

@@ -8,7 +8,7 @@ use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::types::Durability;
-use quorate_protocol::wire::{Body as _, Kind, RangeRequest, ScanRequest};
+use quorate_protocol::wire::{Body as _, CompareReply, Kind, RangeRequest, ScanRequest};
 
 use super::{ALL, Scenario, check_on, number};
 use crate::tests::anti_entropy::{corrupt_record, heal_network, locate, run_exchanges, shard, three_nodes};
@@ -202,7 +202,8 @@ fn i17_short_rollback_is_repaired_before_the_next_vote() {
             // Node 0 is connected, but slow.
             isolate(&mut s.cluster, 0);
             (0..30).for_each(|_| s.cluster.jump_time(Duration::from_millis(100)));
-            let (early, lists) = (number(s.read(2, &[1, 2])), s.can_list(2, &[1, 2]));
+            let early = number(s.read(2, &[1, 2]));
+            let lists = s.can_list(2, &[1, 2]);
             heal_network(&mut s.cluster);
             assert!(s.wait_for_votes(1));
             s.cluster.crash(0);
@@ -225,6 +226,32 @@ fn unclean_start_skips_an_owner_that_is_down_or_completes_no_exchange() {
             number(s.read(2, &[1, 2]))
         });
     }
+}
+
+/// Regression test: an owner that was rebuilding its Merkle tree was skipped, although it had the only copy of a vote.
+#[test]
+fn unclean_start_waits_longer_for_an_owner_that_is_not_ready_to_compare() {
+    let mut s = Scenario::new(three_owners());
+    s.add(0, &ALL);
+    s.cluster.nodes[1].disk = s.add_on(&[0, 1]).swap_remove(1);
+    s.start_unclean(1);
+    let mut votes_within = |time: Duration| {
+        for _ in 0..time.as_millis() / 100 {
+            s.cluster.advance(Duration::from_millis(100));
+            while let Some(mut packet) = s.cluster.network.pop_front() {
+                if packet.from == 0 && packet.frame.kind() == Some(Kind::CompareReply) {
+                    let reply = CompareReply::decode(packet.frame.body).unwrap();
+                    packet.frame.body = CompareReply { ready: false, sums: Vec::new(), ..reply }.to_body();
+                }
+                if packet.from != 0 || packet.frame.kind() != Some(Kind::Compare) {
+                    s.cluster.deliver(packet);
+                }
+            }
+        }
+        shard(&s.cluster, 1).partitions_without_vote() == 0
+    };
+    assert!(!votes_within(Duration::from_secs(30)));
+    assert!(votes_within(Duration::from_mins(3)), "a peer whose disk is unreadable is never ready");
 }
 
 #[test]
