@@ -14,8 +14,13 @@ pub fn evaluate(
     is_repeat: bool,
     now: WallTime,
 ) -> Result<UpdateReply, FailureCode> {
-    let clock =
-        RegisterClock { now, cut: Hlc::ZERO, receipt_window: Duration::from_mins(5), default_expiry: Expiry::NEVER };
+    let clock = RegisterClock {
+        now,
+        lead: Duration::ZERO,
+        cut: Hlc::ZERO,
+        receipt_window: Duration::from_mins(5),
+        default_expiry: Expiry::NEVER,
+    };
     let mut register = RegisterState::of(item, Hlc::ZERO);
     let evaluation = register.apply(request, is_repeat, &clock);
     let CallerReceipt { outcome, revision, write_id, .. } = match evaluation {

@@ -5,7 +5,7 @@
 //! proposed state: a coordinator that completes another one's proposal carries them along.
 //!
 //! Evicting a receipt rejects every write at or below its sequence number, which comes from a client's clock. A receipt
-//! that is ahead of the coordinator's clock must therefore never be evicted, or it would lock out the clients whose
+//! that is ahead of most members' clocks must therefore never be evicted, or it would lock out the clients whose
 //! clocks are right. Such receipts get only a part of the list, and a write that needs more room has to wait.
 
 use std::time::Duration;

@@ -15,6 +15,8 @@ use crate::wire::{GetReply, UpdateRequest};
 pub struct RegisterClock {
     /// The wall-clock time, from which TTLs are counted.
     pub now: WallTime,
+    /// The time by which `now` is ahead of most members' clocks.
+    pub lead: Duration,
     /// The cut of the purge epoch, which is a lower bound for new revisions.
     pub cut: Hlc,
     /// The time for which a receipt is kept, and by which a write ID may be ahead.
@@ -26,6 +28,13 @@ pub struct RegisterClock {
 impl RegisterClock {
     fn timestamp(&self) -> Hlc {
         Hlc::at(self.now).max(self.cut)
+    }
+
+    /// Returns the time with which sequence numbers are compared. By a clock that is ahead, the item would evict
+    /// receipts from the future, and then reject the clients whose clocks are right.
+    fn receipt_time(&self) -> WallTime {
+        let lead = u64::try_from(self.lead.as_millis()).unwrap_or(u64::MAX);
+        WallTime::from_millis(self.now.as_millis().saturating_sub(lead)).max(self.cut.wall_time())
     }
 
     /// Returns the write time of a value whose revision is too far in the future to serve as one. An import or a
@@ -137,12 +146,13 @@ impl RegisterState {
         let (sequence, needs_receipt) = (write_id.sequence(), is_repeat || is_resolve);
         // A write that is recognized by its caller cannot take another one, so it must exceed that caller's receipt.
         let floor = shared.map_or(Hlc::ZERO, |receipt| receipt.write_id.sequence()).max(self.receipts.horizon());
-        let in_range = floor.tick(clock.timestamp().wall_time());
+        let now = clock.receipt_time();
+        let in_range = floor.tick(now);
         let is_forgotten = sequence <= self.receipts.horizon() || latest.is_some_and(|it| it.write_id > write_id);
         // A first attempt can still get a new ID. Its receipt would be evicted too early for its retries.
-        let is_behind = !needs_receipt && clock.timestamp().ahead_of(sequence.wall_time()) > clock.receipt_window / 2;
+        let is_behind = !needs_receipt && Hlc::at(now).ahead_of(sequence.wall_time()) > clock.receipt_window / 2;
         // The limit does not follow the receipt horizon, or evictions could push both ever further into the future.
-        let is_ahead = sequence > in_range && sequence.ahead_of(clock.timestamp().wall_time()) > clock.receipt_window;
+        let is_ahead = sequence > in_range && sequence.ahead_of(now) > clock.receipt_window;
         if is_forgotten || is_behind || is_ahead {
             return Evaluation::OutOfRange(in_range);
         }
@@ -212,7 +222,7 @@ impl RegisterState {
     fn mark_changed(&mut self, clock: &RegisterClock) {
         if !std::mem::replace(&mut self.is_changed, true) {
             let window = u64::try_from(clock.receipt_window.as_millis()).unwrap_or(u64::MAX);
-            let oldest = clock.timestamp().wall_time().as_millis().saturating_sub(window);
+            let oldest = clock.receipt_time().as_millis().saturating_sub(window);
             self.receipts.evict_up_to(Hlc::at(WallTime::from_millis(oldest)));
         }
     }

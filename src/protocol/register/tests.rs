@@ -14,7 +14,7 @@ const NOW: u64 = 1_000_000;
 
 fn clock(now: u64) -> RegisterClock {
     let (now, receipt_window) = (WallTime::from_millis(now), Duration::from_secs(300));
-    RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
+    RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER }
 }
 
 fn address(table: &'static str) -> Address {
@@ -168,6 +168,20 @@ fn client_with_a_fast_clock_does_not_lock_out_the_others() {
         assert_eq!(apply(1_099, NOW + lead, true, NOW), Evaluation::Deferred);
         assert!(matches!(apply(1_099, NOW + lead, true, NOW + lead), Evaluation::Executed(_)));
     }
+}
+
+#[test]
+fn fast_clock_of_both_client_and_coordinator_does_not_lock_out_the_others() {
+    let add = |caller, millis| request(caller, millis, Condition::None, Change::add(1));
+    let fast = RegisterClock { lead: Duration::from_mins(1), ..clock(NOW + 60_000) };
+    let mut state = absent();
+    for caller in 0..1_100 {
+        state.apply(&add(caller, NOW + 60_000), true, &fast);
+    }
+    assert_eq!(state.apply(&add(1_100, NOW + 60_000), false, &fast), Evaluation::OutOfRange(Hlc::at(clock(NOW).now)));
+    let item = state.into_proposal(&address("t.cas"), ProposalId { ballot: ballot(1), counter: 1 }, &fast);
+    let evaluation = RegisterState::of(&item, Hlc::ZERO).apply(&add(2_000, NOW), true, &clock(NOW));
+    assert!(matches!(evaluation, Evaluation::Executed(_)), "{evaluation:?}");
 }
 
 #[test]

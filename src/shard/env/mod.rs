@@ -246,6 +246,11 @@ impl ShardEnv {
         WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(error))
     }
 
+    /// Returns the time by which `now` is ahead of most members' clocks, however small.
+    pub(crate) fn clock_lead(&self, now: Now) -> Duration {
+        Duration::from_millis(u64::try_from(self.clock_bounds.error(now.instant, now.wall_time)).unwrap_or(0))
+    }
+
     /// Returns whether this node's wall clock is known to agree with other members' clocks, within the tolerated skew.
     /// Always `true` in a single-node cluster.
     pub(crate) fn is_clock_trusted(&self, now: Now) -> bool {

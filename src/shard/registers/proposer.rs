@@ -28,7 +28,7 @@ use super::acceptor::{check_may_vote, confirms_read};
 use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::anti_entropy::ExchangePair;
-use crate::env::{Correlation, InjectedBug, ShardEnv, Ticket, remaining_ms};
+use crate::env::{Correlation, InjectedBug, Now, ShardEnv, Ticket, remaining_ms};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
 use crate::quorum::QuorumStatus;
 use crate::requests::{RequestMonitor, Verb, clock_skew_error};
@@ -366,7 +366,8 @@ impl Proposer {
             TableOwner::ObjectStore => env.config.receipt_window * OBJECT_RECEIPT_FACTOR,
             _ => env.config.receipt_window,
         };
-        RegisterClock { now, cut: env.purge.cut, receipt_window, default_expiry }
+        let lead = env.clock_lead(Now { wall_time: now, ..cx.now() });
+        RegisterClock { now, lead, cut: env.purge.cut, receipt_window, default_expiry }
     }
 
     fn header(&self, cx: &ShardContext<'_>, kind: Kind) -> Header {

@@ -172,7 +172,9 @@ impl VoteCollector {
     /// Describes the missing votes for an error message.
     pub(super) fn describe_missing(&self, env: &ShardEnv) -> String {
         let (missing, reason) = match self.status() {
-            QuorumStatus::Failed => (self.unavailable, ": unreachable, unreadable, unverified or out of disk space"),
+            QuorumStatus::Failed => {
+                (self.unavailable, ": unreachable, unreadable, unverified or out of disk space; see `quorate status`")
+            }
             _ => (self.quorum.slots().difference(self.granted), " did not vote in time"),
         };
         let names: Vec<String> = missing.iter().map(|slot| env.view.name_of(self.owners.peer(slot))).collect();

@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::register::{Ballot, Evaluation, ProposalId, RegisterClock, RegisterState};
+use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
@@ -146,7 +146,8 @@ impl MemoryState {
         self.next_id += 1;
         // Write IDs never get too old, so only its condition can stop a delayed write.
         let (now, receipt_window) = (WallTime::from_millis(self.now), Duration::MAX);
-        let clock = RegisterClock { now, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
+        let clock =
+            RegisterClock { now, lead: Duration::ZERO, cut: Hlc::ZERO, receipt_window, default_expiry: Expiry::NEVER };
         let mut state = RegisterState::of(&self.items.get(&request.address).cloned().unwrap_or_default(), Hlc::ZERO);
         let evaluation = state.apply(request, false, &clock);
         let (Evaluation::Executed(receipt) | Evaluation::Replayed(receipt)) = evaluation else { panic!("{request:?}") };
@@ -156,8 +157,8 @@ impl MemoryState {
         if state.is_changed() {
             self.items.insert(request.address.clone(), state.into_proposal(&request.address, id, &clock));
         }
-        let (outcome, revision, write_id, dot) = (receipt.outcome, receipt.revision, receipt.write_id, id.dot());
-        Decision { outcome, revision, write_id, dot, replayed, contended: false, voters: Vec::new(), current }
+        let CallerReceipt { outcome, revision, write_id, .. } = receipt;
+        Decision { outcome, revision, write_id, dot: id.dot(), replayed, contended: false, voters: Vec::new(), current }
     }
 }
 
