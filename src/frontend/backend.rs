@@ -37,9 +37,6 @@ pub trait Backend: Debug + Send + Sync {
     /// Like [`Self::submit`], but waits in the client's admission queue while the node is overloaded.
     fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>>;
 
-    /// Returns whether the node knows that it cannot reach a majority of the owners for `request`.
-    fn lacks_majority(&self, request: &ShardRequest<'_>) -> bool;
-
     /// Returns the node's ID.
     fn node(&self) -> NodeId;
 

@@ -71,7 +71,6 @@ struct State {
     minted: u64,
     queued: usize,
     is_revoked: bool,
-    lacks_majority: bool,
     audit_events: Vec<AuditEvent>,
     time: Option<WallTime>,
 }
@@ -160,10 +159,6 @@ impl FakeBackend {
     /// Returns the number of requests that were willing to wait for admission.
     pub fn queued(&self) -> usize {
         self.state.lock().unwrap().queued
-    }
-
-    pub fn lose_majority(&self) {
-        self.state.lock().unwrap().lacks_majority = true;
     }
 
     pub fn revoke_grants(&self) {
@@ -355,10 +350,6 @@ impl Backend for FakeBackend {
     fn submit_queued<'a>(&'a self, request: &'a ShardRequest<'_>) -> BoxFuture<'a, Result<PendingReply, Failure>> {
         self.state.lock().unwrap().queued += 1;
         Box::pin(async { self.submit(request) })
-    }
-
-    fn lacks_majority(&self, _: &ShardRequest<'_>) -> bool {
-        self.state.lock().unwrap().lacks_majority
     }
 
     fn node(&self) -> NodeId {

@@ -42,6 +42,8 @@ pub struct NodeItemStore {
     timeout: Duration,
     /// The deadline of all requests together.
     deadline: Option<Instant>,
+    /// The start of the operation, if its age limits the time of its linearizable requests.
+    started: Option<Instant>,
     accounting: Option<Arc<dyn StoreAccounting>>,
 }
 
@@ -50,9 +52,13 @@ impl NodeItemStore {
     /// requests, as in the Rust client.
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
+    /// The least time limit under [`Self::with_growing_timeout`]. It leaves room for one retry after the time that the
+    /// HTTP API allows by default.
+    pub const INITIAL_TIMEOUT: Duration = Duration::from_secs(3);
+
     /// Creates a store whose requests count against the quota of `client`, and may each take `timeout`.
     pub const fn new(shards: Arc<ShardClient>, client: ClientIdentity, timeout: Duration) -> Self {
-        Self { shards, client, timeout, deadline: None, accounting: None }
+        Self { shards, client, timeout, deadline: None, started: None, accounting: None }
     }
 
     /// Creates a store for the node's own background tasks.
@@ -67,14 +73,27 @@ impl NodeItemStore {
         Self { deadline: Some(self.instant().after(self.timeout)), ..self }
     }
 
+    /// Lets a linearizable request take only as long as the operation has taken so far, starting now.
+    ///
+    /// A short operation then fails quickly without a majority, whatever the reason, and its client can try another
+    /// node. A long one, which is costly to start again, outlasts an outage.
+    #[must_use]
+    pub fn with_growing_timeout(self) -> Self {
+        Self { started: Some(self.instant()), ..self }
+    }
+
     /// Reports the store's use of memory to `accounting`.
     #[must_use]
     pub fn with_accounting(self, accounting: Arc<dyn StoreAccounting>) -> Self {
         Self { accounting: Some(accounting), ..self }
     }
 
-    fn next_timeout(&self) -> Duration {
-        self.deadline.map_or(self.timeout, |deadline| deadline.since(self.instant()).min(self.timeout))
+    /// Returns the time limit of the next request for `address`.
+    fn next_timeout(&self, address: &Address) -> Duration {
+        let remaining = self.deadline.map(|deadline| deadline.since(self.instant()));
+        let started = self.started.filter(|_| address.table().is_linearizable());
+        let earned = started.map(|started| self.instant().since(started).max(Self::INITIAL_TIMEOUT));
+        remaining.into_iter().chain(earned).fold(self.timeout, Duration::min)
     }
 
     fn charge_reply(&self, reply: &GetReply) -> Result<(), Failure> {
@@ -88,7 +107,7 @@ impl ItemStore for NodeItemStore {
     const HAS_NODE_CLOCK: bool = true;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
-        let reply = self.shards.get(&self.client, &request, self.next_timeout()).await?;
+        let reply = self.shards.get(&self.client, &request, self.next_timeout(&request.address)).await?;
         self.charge_reply(&reply)?;
         Ok(reply)
     }
@@ -98,7 +117,7 @@ impl ItemStore for NodeItemStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
-        let reply = self.shards.range(&self.client, &request, self.next_timeout()).await?;
+        let reply = self.shards.range(&self.client, &request, self.next_timeout(&request.first)).await?;
         reply.items.iter().filter_map(|(_, item)| item.as_ref()).try_for_each(|item| self.charge_reply(item))?;
         Ok(reply)
     }
@@ -133,7 +152,7 @@ impl ItemStore for NodeItemStore {
 
 impl RegisterStore for NodeItemStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
-        self.shards.update(&self.client, request, attempt, self.next_timeout()).await
+        self.shards.update(&self.client, request, attempt, self.next_timeout(&request.address)).await
     }
 
     fn session(&self) -> &RegisterSession {
@@ -155,7 +174,8 @@ impl TimedItemStore for NodeItemStore {
     }
 
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, Failure> {
-        self.shards.put(&self.client, request, attempt, self.next_timeout()).await
+        let timeout = self.next_timeout(&request.address);
+        self.shards.put(&self.client, request, attempt, timeout).await
     }
 
     fn failure_code(failure: &Failure) -> Option<FailureCode> {

@@ -31,9 +31,6 @@ const PERSISTENT_DELAY_MIN: Duration = Duration::from_millis(50);
 const PERSISTENT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Time limit of one such attempt, so that a request to a failed owner can be retried on the other owners.
 const PERSISTENT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which such a request waits for a majority that is known to be unreachable. It equals the HTTP API's
-/// default timeout, and covers a link that reconnects.
-const PERSISTENT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Persistent requests above this size, mainly object chunks, queue for admission instead of being rejected under load.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 /// Maximum number of requests in flight for all anonymous clients. Their client quota alone would let them queue
@@ -51,7 +48,6 @@ pub enum RetryPolicy {
     /// learn their outcome, and even those fail at once on a full disk or an overloaded node.
     FailFast,
     /// Retries every retryable failure, for operations that consist of many requests and are costly to start again.
-    /// Gives up early if a majority of the owners is unreachable, so that the client can try another node.
     Persistent,
 }
 
@@ -219,8 +215,7 @@ impl ShardClient {
     ) -> Result<T, Failure> {
         let ShardRequest { client, kind, timeout, .. } = request;
         let _slot = self.anonymous_slot(client).await?;
-        let started = Instant::now();
-        let mut deadline = started + timeout;
+        let mut deadline = Instant::now() + timeout;
         let mut remaining = timeout;
         let mut retries = 0;
         loop {
@@ -244,9 +239,7 @@ impl ShardClient {
             {
                 attempts.record_failure(failure.code);
             }
-            let is_outage = self.retries == RetryPolicy::Persistent && self.backend.lacks_majority(&request);
-            let give_up_at = if is_outage { deadline.min(started + PERSISTENT_OUTAGE_TIMEOUT) } else { deadline };
-            match self.retries.delay(&failure, retries, give_up_at.saturating_duration_since(Instant::now())) {
+            match self.retries.delay(&failure, retries, deadline.saturating_duration_since(Instant::now())) {
                 Some(delay) if self.retries.should_retry(kind, failure.code, attempts.as_deref()) => {
                     tokio::time::sleep(delay).await;
                 }

@@ -50,7 +50,8 @@ impl S3Shared {
 
     /// Returns an item store whose requests count against the quotas of `client`.
     pub(crate) fn store(self: &Arc<Self>, client: ClientIdentity) -> NodeItemStore {
-        NodeItemStore::new(self.shards.clone(), client, NodeItemStore::DEFAULT_TIMEOUT).with_accounting(self.clone())
+        let store = NodeItemStore::new(self.shards.clone(), client, NodeItemStore::DEFAULT_TIMEOUT);
+        store.with_growing_timeout().with_accounting(self.clone())
     }
 
     /// Returns an item store for work that belongs to no client.

@@ -42,7 +42,9 @@ async fn send_with_headers(
 ) -> Response<String> {
     let expires = wall_clock().as_millis() / 1_000 + 3_600;
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, SECRET.as_bytes());
-    let signature = STANDARD.encode(hmac::sign(&key, format!("{method}\n\n\n{expires}\n{path}").as_bytes()));
+    let signed = headers.iter().filter(|(name, _)| name.starts_with("x-amz-"));
+    let signed = signed.map(|(name, value)| format!("{name}:{value}\n")).collect::<Vec<_>>().concat();
+    let signature = STANDARD.encode(hmac::sign(&key, format!("{method}\n\n\n{expires}\n{signed}{path}").as_bytes()));
     let request = headers
         .iter()
         .fold(Request::builder(), |request, (name, value)| request.header(*name, *value))
@@ -84,6 +86,32 @@ async fn late_attempt_of_an_sdk_request_spares_a_newer_object() {
         assert!(attempt("ttl=20261229T100000Z; attempt=12; max=20").await.contains(body));
         send(&s3, "PUT", "/photos/cat", "new").await;
         assert_eq!(attempt("attempt=1").await, "new", "{method}");
+    }
+}
+
+#[tokio::test]
+async fn late_copy_changes_nothing_after_its_source_was_not_found() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    let copy = async |retry| {
+        let headers =
+            [("amz-sdk-invocation-id", "b1946ac9"), ("amz-sdk-request", retry), ("x-amz-copy-source", "/photos/dog")];
+        send_with_headers(&s3, "PUT", "/photos/cat", "", &headers).await.status()
+    };
+    assert_eq!(copy("attempt=2").await, 404);
+    send(&s3, "PUT", "/photos/dog", "source").await;
+    send(&s3, "PUT", "/photos/cat", "new").await;
+    assert_eq!(copy("attempt=1").await, 200);
+    assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), "new");
+}
+
+#[tokio::test]
+async fn different_put_with_a_used_invocation_id_is_applied() {
+    let (_, s3) = open();
+    send(&s3, "PUT", "/photos", "").await;
+    for body in ["one", "two"] {
+        send_with_headers(&s3, "PUT", "/photos/cat", body, &[("amz-sdk-invocation-id", "b1946ac9")]).await;
+        assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), body);
     }
 }
 

@@ -70,18 +70,14 @@ async fn persistent_limits_each_attempt_and_gives_up_at_the_timeout() {
     assert!(node.submitted() <= 1 + 3);
 }
 
-/// Congested links fail quorums too, but are worth waiting for.
 #[tokio::test]
-async fn persistent_gives_up_early_only_without_a_reachable_majority() {
-    let gives_up = async |is_outage| {
-        let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);
-        node.script(ScriptedReply::Unavailable(FailureCode::QuorumNotMet));
-        if is_outage {
-            node.lose_majority();
-        }
-        tokio::time::timeout(2 * PERSISTENT_OUTAGE_TIMEOUT, put(&store, "t", "x".into())).await.is_ok()
-    };
-    assert_eq!(tokio::join!(gives_up(true), gives_up(false)), (true, false));
+async fn growing_timeout_applies_only_to_linearizable_requests() {
+    let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);
+    let store = store.with_growing_timeout();
+    store.get(QUORUM.get(address("t.cas"))).await.unwrap();
+    assert_eq!(node.last_request().timeout, NodeItemStore::INITIAL_TIMEOUT);
+    put(&store, "t", "x".into()).await.unwrap();
+    assert_eq!(node.last_request().timeout, PERSISTENT_ATTEMPT_TIMEOUT);
 }
 
 #[tokio::test]

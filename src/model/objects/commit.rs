@@ -98,6 +98,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(outcome? != CommitOutcome::AlreadyAbsent)
     }
 
+    /// Ends a request that has failed before it could change an object, so that no late attempt changes it.
+    pub async fn cancel(&self, bucket: &BucketName, name: &ObjectName) -> Result<(), StoreError<I>> {
+        self.target(manifest_address(bucket, name)).resolve().await.map(drop)
+    }
+
     /// Replaces an object's manifest with `new`, or deletes it, if `condition` holds.
     ///
     /// Fails with `NoSuchUpload` if the upload of `new` was abandoned or is already committed.
@@ -108,7 +113,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        let mut target = self.target(manifest_address(bucket, name));
+        let mut target = self.target(manifest_address(bucket, name)).for_content(new.map_or("", |new| &new.etag));
         let result = self.try_commit(&mut target, (bucket, name), condition, new, preserved_time).await;
         let ends_without_write = match &result {
             Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),

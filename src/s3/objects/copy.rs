@@ -55,7 +55,11 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
     let (target, names) = ((request.bucket(), request.key()), CopySource::parse(&request.headers)?);
     let is_same_object = target == (&names.bucket, &names.key);
     let replaces = request.header_choice("x-amz-metadata-directive", &["COPY", "REPLACE"])? == Some("REPLACE");
-    let source = open_copy_source(request).await?;
+    let source = open_copy_source(request).await;
+    if source.as_ref().is_err_and(|error| error.status_code().is_some_and(|status| status.is_client_error())) {
+        request.objects().cancel(request.bucket(), request.key()).await.map_err(to_s3_error)?;
+    }
+    let source = source?;
     if is_same_object && !replaces && request.header("x-amz-storage-class").is_none() {
         return Err(s3_error!(
             InvalidRequest,

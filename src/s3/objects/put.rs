@@ -3,6 +3,7 @@
 use axum::http::header::{CONTENT_LENGTH, LOCATION, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
+use quorate_model::objects::Invocation;
 use s3s::xml::{SerResult, Serialize, Serializer};
 use s3s::{S3Result, s3_error};
 
@@ -72,7 +73,8 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     let hasher =
         BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
     let (target, body) = ((request.bucket(), request.key()), hasher.wrap(request.take_body()));
-    let stored = request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await;
+    let objects = request.objects().with_invocation(request.invocation.map(Invocation::with_fixed_content));
+    let stored = objects.put(target, &condition, labels, body, || hasher.finish(&expected)).await;
     let (stored, mut headers) = (stored.map_err(to_s3_error)?, HeaderMap::new());
     set_etag(&mut headers, &stored.etag);
     if let Some(checksum) = Checksum::of(&stored.labels) {

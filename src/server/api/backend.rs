@@ -8,7 +8,6 @@ use futures_util::future::BoxFuture;
 use quorate_frontend::{Backend, HttpCounters, NodeItemStore, PendingReply, RetryPolicy, ShardClient, ShardRequest};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
-use quorate_protocol::membership::MemberState;
 use quorate_protocol::ring::{KeyHash, Layout, partition_of};
 use quorate_protocol::types::{Address, Instant, NodeId, PartitionId, TableOwner, WallTime};
 use quorate_protocol::view::View;
@@ -37,18 +36,6 @@ impl Backend for NodeShared {
             let permit = self.admission.for_http_client(request.client).admit_queued(request.body.len()).await?;
             self.enqueue(request, permit)
         })
-    }
-
-    fn lacks_majority(&self, request: &ShardRequest<'_>) -> bool {
-        let Some(view) = Self::view(self) else { return false };
-        let Some(partition) = partition_of_request(request, &view.layout) else { return false };
-        let is_reachable = |node: &NodeId| {
-            *node == self.node
-                || self.reachability.is_fully_connected(*node, self.inboxes.len())
-                    && self.gossip().and_then(|gossip| gossip.member_state(*node)) != Some(MemberState::Unreachable)
-        };
-        let owners = view.layout.owners(partition);
-        owners.len() >= 2 * owners.filter(is_reachable).count()
     }
 
     fn node(&self) -> NodeId {

@@ -135,12 +135,13 @@ fn requests_survive_restarts_and_a_dead_node_but_fail_fast_without_a_majority() 
     s3.cluster.nodes[1].kill();
     write_and_read();
 
-    s3.cluster.nodes[2].kill();
+    // A node that is frozen still has its connections, as does one that is unverified.
+    s3.cluster.nodes[2].signal(Signal::STOP);
     let started = Instant::now();
-    for method in ["GET", "PUT", "DELETE"] {
-        client.request(method, "/media/film", None, b"").expect(503);
+    for (method, path) in [("GET", "/"), ("GET", "/media/film"), ("PUT", "/media/film"), ("DELETE", "/media/film")] {
+        client.request(method, path, None, b"").expect(503);
     }
-    assert!(started.elapsed() < NodeItemStore::DEFAULT_TIMEOUT, "three requests took {:?}", started.elapsed());
+    assert!(started.elapsed() < NodeItemStore::DEFAULT_TIMEOUT, "four requests took {:?}", started.elapsed());
 }
 
 #[test]
