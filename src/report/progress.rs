@@ -170,6 +170,12 @@ impl ChangeProgress {
             if waits_for.is_empty() {
                 waits_for.extend(moving_owners().flat_map(|copy| &copy.waits_for));
             }
+            // If the owners wait for the new copy, and that names nobody, it is giving an absent owner time to return.
+            if waits_for.remove(&to) && copy.is_some() {
+                let was_owner =
+                    |node: &&NodeId| metadata.previous_layout().is_some_and(|it| it.is_owner(partition, **node));
+                waits_for.extend(self.unresponsive.iter().filter(was_owner));
+            }
             let is_unverified = |node: &NodeId| *node != to && replicas.get(node).is_some_and(|copy| copy.unverified);
             let unverified: BTreeSet<NodeId> = waits_for.iter().copied().filter(is_unverified).collect();
             self.required.insert(to);

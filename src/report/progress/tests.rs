@@ -250,6 +250,19 @@ fn watch_shows_the_remaining_wait_for_an_unresponsive_member() {
     }
 }
 
+/// The former owners wait for the new one, which itself waits a minute for the owner that is down.
+#[test]
+fn copy_is_not_said_to_wait_for_itself() {
+    let metadata = grown();
+    let mut reports = reports_during_transfer(metadata.previous_layout().unwrap(), &metadata, 1..5);
+    for copy in reports.values_mut().flat_map(|report| &mut report.moves.as_mut().unwrap().copies) {
+        copy.waits_for.extend((copy.role == "owner").then_some(NodeId::new(4)));
+    }
+    reports.insert(NodeId::new(3), MemberReport::default());
+    let output = text(&metadata, &reports);
+    assert!(output.contains("-> n4   copying; waiting for n3") && !output.contains("waiting for n4"), "{output}");
+}
+
 /// Regression test: the text promised that moves would continue after a minute, whatever they were waiting for.
 #[test]
 fn text_promises_no_progress_without_a_required_member() {
@@ -269,6 +282,10 @@ fn text_promises_no_progress_without_a_required_member() {
         let output = text(&metadata, &reports);
         assert_eq!(output.contains("cannot finish until it returns"), is_required, "{output}");
         assert_eq!(output.contains("continue without it"), !is_required, "{output}");
-        assert_eq!(output.contains("waiting for n2 (unverified: n2)"), awaited == 2, "{output}");
+        assert_eq!(
+            output.contains("waiting for n2 (unverified or part of a majority loss: n2)"),
+            awaited == 2,
+            "{output}"
+        );
     }
 }

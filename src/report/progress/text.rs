@@ -116,7 +116,10 @@ impl ChangeProgress {
             };
             let unverified = match unverified.is_empty() {
                 true => String::new(),
-                false => format!(" (unverified: {})", labels_of(registry, unverified.iter().copied())),
+                false => format!(
+                    " (unverified or part of a majority loss: {})",
+                    labels_of(registry, unverified.iter().copied())
+                ),
             };
             lines.push(format!("{partition} -> {}   {state}{waiting_for}{unverified}", label_of(registry, *to)));
         }
