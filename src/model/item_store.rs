@@ -4,7 +4,6 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Address, Consistency, Expiry, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
@@ -136,8 +135,7 @@ impl QuorumOptions {
     /// it was acknowledged. Such a write is therefore strict.
     #[must_use]
     pub fn for_timestamped(self, write_id: WriteId, now: WallTime) -> Self {
-        let offset = Duration::from_millis(write_id.time().as_millis().abs_diff(now.as_millis()));
-        if offset <= HLC_AHEAD_MAX { self } else { Self { strictness: Strictness::Strict, ..self } }
+        if write_id.recent_time(now).is_some() { self } else { Self { strictness: Strictness::Strict, ..self } }
     }
 
     /// Builds a read request with these options.

@@ -36,7 +36,7 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes};
-use quorate_protocol::types::limits::{HLC_AHEAD_MAX, SORT_KEY_BYTES_MAX};
+use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
 use quorate_protocol::types::{WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode, RANGE_ITEMS_MAX};
 use serde_json::{Value, json};
@@ -52,10 +52,6 @@ pub const VERSIONS_MAX: u16 = RANGE_ITEMS_MAX;
 /// The size in bytes at which a paginated read of a wide-column row stops adding columns to a page. The first column
 /// always fits.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-
-/// The age up to which the time in a write ID counts. Retries are recognized this long by default, and a longer span
-/// would mistake more random IDs for time-ordered ones.
-const WRITE_ID_AGE_MAX: Duration = Duration::from_hours(1);
 
 /// An invalid argument to a row or cell operation. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -174,10 +170,7 @@ impl Timestamp {
 
     /// Returns the time in `write_id` if it is close to `now`. The last bits of the ID supply the microseconds.
     fn of_write(write_id: WriteId, now: WallTime) -> Option<Self> {
-        let time = write_id.time();
-        let limit = if time > now { HLC_AHEAD_MAX } else { WRITE_ID_AGE_MAX };
-        (Duration::from_millis(time.as_millis().abs_diff(now.as_millis())) <= limit)
-            .then(|| Self::spread(time.as_millis() * 1_000, write_id))
+        write_id.recent_time(now).map(|time| Self::spread(time.as_millis() * 1_000, write_id))
     }
 
     /// Returns a time in the millisecond that starts at `micros`. Concurrent writers rarely get the same one.

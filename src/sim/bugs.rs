@@ -8,6 +8,7 @@
 use core::fmt;
 
 use quorate_protocol::purge::PurgeBug;
+use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
 
 /// A deliberate bug that the simulator injects to prove that a checker detects it.
@@ -17,6 +18,8 @@ pub enum SimBug {
     Shard(InjectedBug),
     /// A bug in `PurgeTracker`, which decides when tombstones may be purged.
     Purge(PurgeBug),
+    /// A bug in the join of two copies of an item.
+    Duplicate(DuplicateBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).
     IgnoreWalCorruption,
@@ -174,12 +177,19 @@ impl SimBug {
     /// Returns all bugs that can be injected.
     pub fn all() -> impl Iterator<Item = Self> {
         let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
-        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(purge_bugs.map(Self::Purge))
+        let duplicate_bugs = [DuplicateBug::MatchReceiptByBytes, DuplicateBug::KeepNewerDuplicates];
+        let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(duplicate_bugs.map(Self::Duplicate));
+        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(in_protocol)
     }
 
     /// Returns the bug to inject into the shards, if this is a shard bug.
     pub(crate) const fn shard_bug(self) -> Option<InjectedBug> {
         if let Self::Shard(bug) = self { Some(bug) } else { None }
+    }
+
+    /// Returns the bug to inject into joins, if this is one.
+    pub(crate) const fn duplicate_bug(self) -> Option<DuplicateBug> {
+        if let Self::Duplicate(bug) = self { Some(bug) } else { None }
     }
 }
 
@@ -188,6 +198,7 @@ impl fmt::Display for SimBug {
         match self {
             Self::Shard(bug) => write!(f, "{bug:?}"),
             Self::Purge(bug) => write!(f, "{bug:?}"),
+            Self::Duplicate(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),
         }
     }

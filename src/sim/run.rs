@@ -10,6 +10,9 @@
 //!   Probe      a minority is impaired, and the majority must serve every kind of request (only some seeds)
 //! ```
 
+use quorate_protocol::version::DuplicateBug;
+
+use crate::bugs::SimBug;
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
 use crate::checkers::{black_box, convergence, disk_state};
 use crate::cluster::{RunPhase, SimCluster};
@@ -57,6 +60,7 @@ pub(crate) struct Simulation {
 
 impl Simulation {
     pub(crate) fn new(options: SimOptions) -> Self {
+        DuplicateBug::inject(options.bug.and_then(SimBug::duplicate_bug));
         Self {
             admins: AdminWorkload::new(&options),
             object_workload: ObjectWorkload::new(options.seed),

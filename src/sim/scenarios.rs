@@ -6,6 +6,7 @@
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
+use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
 
 use crate::bugs::SimBug;
@@ -55,6 +56,24 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::KeepRemovedValue => with_model(options, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, Model::Row),
         SimBug::IgnoreExistingCells => with_model(options, Model::Column),
+        // Lost frames make clients repeat an update after another one has changed the record.
+        SimBug::Duplicate(DuplicateBug::MatchReceiptByBytes) => {
+            with_http_model(options, Model::Record);
+            with_faults(options, &[], Durability::Os);
+            options.network.loss = 250_000;
+            options.load.budget_ms_min = 10;
+            options.load.budget_ms_max = 20;
+            options.remove_ordinary_clients();
+            let models = &mut options.load.models;
+            models.clients = 5;
+            models.removals = 500_000;
+            models.attempt_timeout_ms = 25;
+        }
+        // Only a clock that is ahead can stamp a duplicate above the write that closes its receipt.
+        SimBug::Duplicate(DuplicateBug::KeepNewerDuplicates) => {
+            with_http_clients(options, &[Fault::Isolate, Fault::Freeze], 3);
+            options.nemesis.clock_skew_ms_max = 60_000;
+        }
         SimBug::NewCellOnRetry => with_http_model(options, Model::Column),
         SimBug::NewCallerOnRetry => with_http_model(options, Model::Object),
         SimBug::UpdateAnyRevision => with_model(options, Model::Update),

@@ -49,6 +49,19 @@ fn first_attempt_behind_the_newest_cell_starts_again_with_a_later_id() {
 }
 
 #[test]
+fn late_attempt_trims_no_cell_that_was_written_after_it() {
+    let server = TestServer::open();
+    let id = write_id(-60);
+    send(&server, "retried", id, "2").assert_status(200);
+    let more_versions = COLUMN.replace("versions=3", "versions=9");
+    for value in ["a", "b", "c", "d"] {
+        server.send(&put(&more_versions, value)).assert_status(200);
+    }
+    send(&server, "retried", id, "3").assert_status(200);
+    assert_eq!(server.send(&get(&more_versions)).json()["cells"].as_array().unwrap().len(), 5);
+}
+
+#[test]
 fn new_cell_follows_a_timestamp_in_the_far_future() {
     let server = TestServer::open();
     server.send(&put(format!("{COLUMN}&time=2200-01-01T00:00:00Z"), "future")).assert_status(200);

@@ -152,8 +152,10 @@ where
         attempt: Attempt,
     ) -> Result<PutReply, I::Error> {
         let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
-        let sort_key = match earlier_attempt(&existing, write_id) {
-            Some(sort_key) => sort_key.clone(),
+        let earlier = earlier_attempt(&existing, write_id).cloned();
+        let is_late = earlier.is_some();
+        let sort_key = match earlier {
+            Some(sort_key) => sort_key,
             None => family.sort_key(column, time, &cells, self.items.now(), write_id)?,
         };
         let expires_at = match family.ttl() {
@@ -166,8 +168,8 @@ where
         let request =
             quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
         let written = self.items.put_attempt(request, attempt).await?;
-        // A late attempt whose cell was deleted adds nothing, so it must not make room.
-        if written.versions > 0 {
+        // A late attempt adds nothing, whether its cell exists or was deleted, so it must not make room.
+        if !is_late && written.versions > 0 {
             existing.retain(|(sort, _)| excess.contains(sort));
             // The cell is already written, so ignore a failure. The next write deletes any leftover versions.
             drop(self.delete_all(existing).await);

@@ -2,8 +2,11 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use super::limits::HLC_AHEAD_MAX;
 
 /// A failure to parse a 128-bit ID from 32 hexadecimal digits.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -121,6 +124,15 @@ impl WriteId {
     #[must_use]
     pub const fn time(self) -> super::WallTime {
         self.sequence().wall_time()
+    }
+
+    /// Returns [`WriteId::time`] if it is at most a day before `now`, and no further ahead than a clock may be. One
+    /// random ID in three million passes this test.
+    #[must_use]
+    pub fn recent_time(self, now: super::WallTime) -> Option<super::WallTime> {
+        let time = self.time();
+        let limit = if time > now { HLC_AHEAD_MAX } else { Duration::from_hours(24) };
+        (Duration::from_millis(time.as_millis().abs_diff(now.as_millis())) <= limit).then_some(time)
     }
 
     /// Returns the time at which the ID was generated, or `None` if it is not from [`WriteId::generate`].

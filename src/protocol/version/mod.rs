@@ -22,6 +22,8 @@
 mod causal_context;
 mod context_token;
 mod dot;
+#[cfg(feature = "fault-injection")]
+mod duplicate_bug;
 mod fingerprint;
 mod key_rotation;
 mod purge;
@@ -35,6 +37,8 @@ mod vector;
 pub use causal_context::CausalContext;
 pub use context_token::{ContextError, TokenKey, TokenKeys, TokenSigner};
 pub use dot::Dot;
+#[cfg(feature = "fault-injection")]
+pub use duplicate_bug::DuplicateBug;
 pub use fingerprint::RequestFingerprint;
 pub use key_rotation::KeyRotation;
 pub use purge::DueTimes;

@@ -14,10 +14,11 @@
 //!
 //! A receipt is purged with the tombstones of its age, and a record keeps only the newest [`RECEIPTS_MAX`]. An evicted
 //! ID that Quorate generated is time-ordered, so the record can still reject its attempts instead of executing them
-//! again ([`Receipts::may_have_evicted`]). An evicted ID that a caller supplied is forgotten.
+//! again ([`Receipts::may_have_evicted`]). An evicted ID is forgotten if a caller supplied it, or if it is from
+//! a clock that is ahead.
 
 use super::{CausalContext, Dot, RequestFingerprint, Version};
-use crate::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
+use crate::types::limits::RECEIPTS_MAX;
 use crate::types::{Hlc, WriteId};
 
 /// A marker stored with an item to deduplicate a retried write. It records that the write took effect and which version
@@ -166,8 +167,9 @@ impl Receipts {
         }
         self.entries.sort_unstable_by_key(|receipt| std::cmp::Reverse((receipt.stamp, receipt.identity())));
         for Receipt { write_id, stamp, .. } in self.entries.split_off(RECEIPTS_MAX) {
-            // An ID from a clock that is far ahead would make the item reject the writes of all other clients.
-            if write_id.created_at().is_some_and(|time| Hlc::at(time).ahead_of(stamp.wall_time()) <= HLC_AHEAD_MAX) {
+            if write_id.created_at().is_some() {
+                // An ID from a clock that is ahead would make the item reject the writes of all other clients.
+                let write_id = write_id.min(WriteId::generate(stamp.wall_time(), u64::MAX));
                 self.add_evicted(EvictedReceipts { write_id, stamp });
             }
         }

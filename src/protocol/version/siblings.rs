@@ -446,6 +446,8 @@ impl Siblings {
             let Some(closed_at) = receipts.closed_at(version.write_id) else { return true };
             let stays = version.hlc >= closed_at
                 && (version.policy(initial_policy) == ConflictPolicy::LastWriterWins || receipts.has_closed(version));
+            #[cfg(feature = "fault-injection")]
+            let stays = stays || super::DuplicateBug::keeps(receipts, version);
             if !stays {
                 vector.add(version.dot, version.hlc.max(closed_at));
             }

@@ -28,8 +28,6 @@ NODE_TIMEOUT_MS_MAX = 60_000
 # The bounds of the pause after all nodes have failed, in seconds.
 BACKOFF_MIN, BACKOFF_MAX = 0.02, 1.0
 
-# The bits after the time in a write ID, by which nodes know that it is time-ordered.
-TIME_ORDERED_MARKER = "7a3c"
 # The code with which a node asks for a first attempt to start again, under an ID that it provides.
 OUT_OF_RANGE = "write_id_out_of_range"
 
@@ -134,7 +132,8 @@ class Write(Operation):
         return super().record_failure(failure)
 
     def _new_id(self) -> str | None:
-        return f"{time.time_ns() // 1_000_000:012x}{TIME_ORDERED_MARKER}{os.urandom(8).hex()}"
+        # A UUIDv7. The 12 bits after its version are zero, so that it is never taken for an ID of Quorate's own.
+        return f"{time.time_ns() // 1_000_000:012x}7000{1 << 63 | int.from_bytes(os.urandom(8), 'big') >> 2:016x}"
 
     def _classify(self, failure: Failure) -> Error:
         if not self._may_apply:

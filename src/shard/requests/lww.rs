@@ -15,9 +15,9 @@
 //!   earlier write. Rejecting the write instead would make the item impossible to update or delete until that date. The
 //!   item keeps its future timestamps, and its tombstone is purged only after the clocks pass them.
 //!
-//! In a table that keeps siblings, timestamps do not order versions, so a new write does not inherit a far-future
-//! timestamp. The exception is a table that may have been LWW earlier: an LWW version must never have a greater
-//! timestamp than the version that replaced it.
+//! The same holds in a table that keeps siblings, because timestamps order the attributes of a record. Only a delete
+//! returns to the present there, so that its tombstone can be purged. It does not in a table that may have been LWW
+//! earlier: an LWW version must never have a greater timestamp than the version that replaced it.
 //!
 //! # Limitations
 //!
@@ -52,18 +52,16 @@ pub(crate) fn clock_skew_error(cx: &ShardContext<'_>) -> Option<String> {
 
 /// Returns the timestamp for a new version, given the `latest` timestamp that it must exceed.
 ///
-/// `may_have_lww_versions` says whether the table may ever have been written under the LWW policy. Fails if the table
-/// is LWW and `latest` is `Hlc::MAX`, because no write could win over that timestamp.
+/// Fails if the table is LWW and `latest` is `Hlc::MAX`, because no write could win over that timestamp.
 pub(super) fn next_timestamp(
     now: WallTime,
     latest: Hlc,
     policy: ConflictPolicy,
-    may_have_lww_versions: bool,
+    may_return_to_present: bool,
 ) -> Result<Hlc, Failure> {
     let is_far_ahead = || latest.ahead_of(now) > HLC_AHEAD_MAX;
     match policy {
-        // Siblings are not ordered by timestamp, so there is no need to propagate one that came from a wrong clock.
-        ConflictPolicy::Siblings if latest == Hlc::MAX || !may_have_lww_versions && is_far_ahead() => {
+        ConflictPolicy::Siblings if latest == Hlc::MAX || may_return_to_present && is_far_ahead() => {
             Ok(Hlc::ZERO.tick(now))
         }
         ConflictPolicy::LastWriterWins if latest == Hlc::MAX => {

@@ -29,9 +29,6 @@
 //! The client's clock orders an unchecked attempt, and the coordinator's clock a checked one. In a last-writer-wins
 //! table or a record, a late attempt can win by as much as that clock is ahead.
 
-use core::time::Duration;
-
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{ConflictPolicy, Hlc, WallTime, WriteId};
 use quorate_protocol::version::{Receipt, Siblings, Version, VersionVector};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
@@ -41,10 +38,6 @@ use super::operation::PutState;
 use super::write::above_cut;
 use crate::env::{InjectedBug, ShardEnv};
 use crate::local::ShardContext;
-
-/// The age beyond which the time in a write ID does not count. The cut is usually much later, but it is zero in a new
-/// cluster, where one random ID in 160 would pass for a time.
-const ID_AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The position of one attempt among the other writes of its item.
 pub(super) struct WriteOrder<'a> {
@@ -84,7 +77,7 @@ impl<'a> WriteOrder<'a> {
             (Some(pre_read), _) => (arrival, Predecessors::Read(&pre_read.found)),
             (None, _) if env.has_bug(InjectedBug::StampUncheckedAtArrival) => (arrival, Predecessors::Older),
             (None, Some(time)) => (time, Predecessors::Older),
-            (None, None) if policy == ConflictPolicy::LastWriterWins || put.request.mode == WriteMode::Patch => {
+            (None, None) if needs_time(cx, put, policy) => {
                 let message = format!(
                     "cannot order the write: too few owners replied, and write ID {write_id} does not begin with the \
                      current time; this attempt wrote nothing; retry later, or use a UUIDv7 and check the client's \
@@ -135,8 +128,9 @@ impl<'a> WriteOrder<'a> {
         let pre_read = self.put.stage.checked_pre_read().filter(|_| self.put.is_overwrite(self.policy));
         let found = pre_read.filter(|_| !self.env.has_bug(InjectedBug::StampBelowPreRead)).map(|it| it.latest);
         let latest = outranked.chain(found).fold(self.put.context.hlc, Hlc::max);
-        let may_have_lww_versions = self.env.view.may_have_lww_versions(self.put.request.address.table());
-        next_timestamp(self.time, latest, self.policy, may_have_lww_versions)
+        let request = &self.put.request;
+        let is_unordered = request.mode.is_delete() && !self.env.view.may_have_lww_versions(request.address.table());
+        next_timestamp(self.time, latest, self.policy, is_unordered)
     }
 
     /// Returns whether concurrent overwrites may replace the attempt's version.
@@ -158,10 +152,22 @@ pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt) 
     }
 }
 
+/// Returns whether the timestamp of a put may decide whether it takes effect, so that the cut cannot serve as one.
+///
+/// An overwrite may be of a record or a cell. The data models make those strict if their ID has no time at all.
+fn needs_time(cx: &ShardContext<'_>, put: &PutState, policy: ConflictPolicy) -> bool {
+    let write_id = put.request.write_id;
+    let had_time = write_id.created_at().or_else(|| write_id.recent_time(present(cx))).is_some();
+    policy == ConflictPolicy::LastWriterWins
+        || put.request.mode == WriteMode::Patch
+        || put.request.mode == WriteMode::Replace && had_time
+}
+
 /// Returns the time in a write ID, unless it is before the cut or too far from the present.
 pub(super) fn id_time(cx: &ShardContext<'_>, write_id: WriteId) -> Option<WallTime> {
-    let now = above_cut(cx, cx.env().corrected_wall_time(cx.now()));
-    let time = write_id.time();
-    let is_recent = Hlc::at(time).ahead_of(now) <= HLC_AHEAD_MAX && Hlc::at(now).ahead_of(time) <= ID_AGE_MAX;
-    (is_recent && time >= cx.env().purge.cut.wall_time()).then_some(time)
+    write_id.recent_time(present(cx)).filter(|time| *time >= cx.env().purge.cut.wall_time())
+}
+
+fn present(cx: &ShardContext<'_>) -> WallTime {
+    above_cut(cx, cx.env().corrected_wall_time(cx.now()))
 }

@@ -528,6 +528,24 @@ fn lww_item_with_future_timestamp_stays_writable_and_deletable() {
     }
 }
 
+/// Regression test for seed 1798547956991. Timestamps order the attributes of a record, so a replacement with a lower
+/// timestamp lost against the old attributes in a concurrent update.
+#[test]
+fn future_timestamp_passes_to_the_next_value_but_not_to_a_tombstone() {
+    let mut cluster = three_nodes();
+    let k = address("k");
+    cluster.nodes.iter_mut().for_each(|node| node.shard.as_mut().unwrap().set_clock_bounds(ClockBounds::NONE));
+    let wall_time = cluster.now.wall_time;
+    cluster.now.wall_time = WallTime::from_millis(wall_time.as_millis() + 365 * 24 * 3_600_000);
+    cluster.put(0, &put_request(&k, 1, "future", &no_context())).unwrap_put();
+    let future = cluster.stored_item(0, &k).hlc();
+    cluster.now.wall_time = wall_time;
+    cluster.put(1, &PutRequest { mode: WriteMode::Replace, ..put_request(&k, 2, "next", &no_context()) }).unwrap_put();
+    assert!(cluster.stored_item(1, &k).hlc() > future);
+    cluster.put(2, &delete_request(&k, 3, WriteMode::DeleteCurrent, &no_context())).unwrap_put();
+    assert!(cluster.stored_item(2, &k).hlc() < future);
+}
+
 /// The clock of n1 is a day ahead of the clocks of the other members.
 #[test]
 fn node_with_wrong_clock_forwards_lww_writes() {

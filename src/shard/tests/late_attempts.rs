@@ -165,6 +165,22 @@ fn attempt_without_a_time_needs_a_quorum_to_replace_or_outrank() {
     assert_values(&mut cluster, &k, &["new", "old"]);
 }
 
+/// Stamped at the cut, the late replacement of a record would outrank the updates that followed its acknowledgment.
+#[test]
+fn unchecked_overwrite_from_before_the_cut_fails() {
+    let mut cluster = three_nodes(Durability::Os);
+    let k = address("k");
+    let generated = lone_overwrite(&mut cluster, &k, "late");
+    let uuid = WriteId::new(generated.write_id.as_u128() >> 80 << 80);
+    let supplied = PutRequest { consistency: Consistency::sloppy(1), ..overwrite_request(&k, uuid.as_u128(), "late") };
+    assert!(cluster.next_epoch());
+    isolate(&mut cluster, 2);
+    for late in [generated, supplied] {
+        let failure = cluster.put(2, &late).unwrap_failure();
+        assert!(failure.message.contains("does not begin with the current time"), "{failure}");
+    }
+}
+
 /// One owner is down and another is slow, so the coordinator also asks a fallback, which has a hint.
 #[test]
 fn hint_does_not_end_the_pre_read_of_a_blind_delete() {

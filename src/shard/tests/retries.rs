@@ -200,3 +200,14 @@ fn attempt_with_an_evicted_generated_id_fails_with_outcome_unknown() {
     assert_values(&mut cluster, &k, &["newer"]);
     cluster.repeat(1, &overwrite(&k, 1, "a caller's ID has no order")).unwrap_put();
 }
+
+#[test]
+fn evicted_id_from_a_fast_clock_does_not_lock_out_other_clients() {
+    let (mut cluster, k) = (three_nodes(Durability::Os), address("k"));
+    let ahead = WallTime::from_millis(cluster.now.wall_time.as_millis() + 240_000);
+    cluster.repeat(0, &overwrite(&k, WriteId::generate(ahead, 7).as_u128(), "fast")).unwrap_put();
+    for _ in 0..=RECEIPTS_MAX {
+        cluster.advance(Duration::from_millis(1));
+        cluster.repeat(0, &overwrite(&k, WriteId::generate(cluster.now.wall_time, 7).as_u128(), "v")).unwrap_put();
+    }
+}

@@ -7,6 +7,7 @@ use quorate_protocol::types::{Hlc, WallTime};
 use quorate_protocol::version::{ConflictPolicy, Receipt, Siblings, Version};
 use quorate_protocol::wire::WriteMode;
 
+use super::history::ItemHistory;
 use super::oracle::SentWrite;
 use super::violation::{Checker, Violation};
 use crate::cluster::SimCluster;
@@ -32,7 +33,8 @@ pub(super) fn check_new_version(
         Ok(())
     };
     result.and_then(|()| check_closing(sent, before, after)).map_err(|reason| {
-        let (node, address) = (node_idx + 1, &item.address);
+        let node = node_idx + 1;
+        let address = &item.address;
         let message =
             format!("n{node} added {} (write {}) to {address:?}, but {reason}", version.dot, version.write_id);
         Violation::new(Checker::Siblings, message)
@@ -73,4 +75,18 @@ fn check_closing(sent: &SentWrite, before: &Siblings, after: &Siblings) -> Resul
         Some(receipt) => Err(format!("it left the receipt of the replaced version {} open", receipt.dot)),
         None => Ok(()),
     }
+}
+
+/// Checks that a stored record has no sibling whose receipt is closed, unless that sibling has closed another one.
+pub(super) fn check_no_duplicate(item: &ItemHistory, node_idx: u16, stored: &Siblings) -> Result<(), Violation> {
+    let receipts = stored.receipts();
+    let is_duplicate = |version: &&Version| {
+        version.policy(item.initial_policy) == ConflictPolicy::Siblings
+            && receipts.of(version.write_id).any(|receipt| receipt.covered_at.is_some())
+            && receipts.entries().iter().all(|receipt| receipt.covered_at != Some(version.hlc))
+    };
+    let Some(Version { dot, write_id, .. }) = stored.versions().iter().find(is_duplicate) else { return Ok(()) };
+    let message =
+        format!("n{} keeps {dot} in {:?}, but the receipt of {write_id} is closed", node_idx + 1, item.address);
+    Err(Violation::new(Checker::Siblings, message))
 }

@@ -55,6 +55,7 @@ pub(crate) fn check_commit(
         attempts::check_new_version(sim, node_idx, at, version, [&known, &after])?;
     }
     let item = &mut sim.oracle.items[at];
+    attempts::check_no_duplicate(item, node_idx, &after)?;
     item.oldest_stamp = item.oldest_stamp.min(oldest_stamp(&after, sim.purge.horizon));
     if !is_fenced {
         check_extinct(item, node_idx, &after)?;

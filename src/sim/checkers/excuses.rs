@@ -7,7 +7,7 @@
 //! Times are virtual microseconds.
 
 use quorate_history::Exception;
-use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
+use quorate_protocol::types::limits::RECEIPTS_MAX;
 use quorate_protocol::types::{Strictness, WallTime, WriteId};
 
 use super::history::{ItemHistory, ObservedVersion};
@@ -23,10 +23,8 @@ pub enum Excuse {
     UncheckedWrite,
     /// A late attempt outranked a later write by no more than the nodes' clocks differ.
     NodeClock,
-    /// The time in a write ID ordered an unchecked attempt or the repeat of a cell, and came from a wrong clock.
+    /// The time in a write ID ordered an unchecked attempt or the repeat of a cell, and some clock was wrong.
     ClientClock,
-    /// The replacement of a record was not stamped above a timestamp from a clock that is more than five minutes ahead.
-    FarAheadClock,
     /// A duplicate stayed as a sibling, because it had itself closed a receipt and its timestamp was ahead.
     ClosingDuplicate,
     /// A cell was deleted before its retry left a receipt. Later deletes of the row do not list it, or close it.
@@ -70,8 +68,6 @@ pub(crate) enum WriteKind {
     LastWriterWins,
     /// It is an update of a record, so timestamps order it among the other updates.
     RecordUpdate,
-    /// It replaces a record. Its timestamp removes the older attributes that a concurrent update carries.
-    RecordReplacement,
     /// It replaces the cell of a column with one version.
     OnlyCell,
     /// It adds a cell to a column with several versions, at the time in its ID.
@@ -80,12 +76,11 @@ pub(crate) enum WriteKind {
 
 impl Excuse {
     /// All excuses, in the order of their discriminants. They are tried in this order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 9] = [
         Self::RepeatedEffect,
         Self::UncheckedWrite,
         Self::NodeClock,
         Self::ClientClock,
-        Self::FarAheadClock,
         Self::ClosingDuplicate,
         Self::UnlistedCell,
         Self::EvictedReceipt,
@@ -114,7 +109,9 @@ impl Excuse {
         let node_error = (clocks.latest.as_millis() - sim.wall_clock() + 1) * 1_000;
         let id_time = write.write_id.created_at().map(WallTime::as_millis);
         let id_time = id_time.map(|time| time.saturating_sub(WALL_START_MS.cast_unsigned()) * 1_000);
-        let ordered_from = id_time.map(|time| Exception::OrderedFrom(time.saturating_sub(node_error)));
+        // The time in an ID is capped by the arrival, which the slowest clock may have measured.
+        let earliest = id_time.map(|time| time.min(write.began.saturating_sub(node_error)));
+        let ordered_from = earliest.map(|time| Exception::OrderedFrom(time.saturating_sub(node_error)));
         let grants = match self {
             Self::RepeatedEffect => vec![has_duplicates.then_some(Exception::Repeated)],
             Self::UncheckedWrite => vec![(is_sloppy && may_be_unchecked).then_some(Exception::Unchecked)],
@@ -134,14 +131,6 @@ impl Excuse {
                 ordered_from.filter(|_| write.kind == WriteKind::LastWriterWins),
             ],
             Self::ClientClock => Vec::new(),
-            Self::FarAheadClock => {
-                let is_far_behind = |own: &ObservedVersion| {
-                    let mut earlier = item.versions.iter().take_while(|version| version.dot != own.dot);
-                    earlier.any(|version| version.hlc.ahead_of(own.hlc.wall_time()) > HLC_AHEAD_MAX)
-                };
-                let applies = write.kind == WriteKind::RecordReplacement && versions().any(is_far_behind);
-                vec![applies.then_some(Exception::Unchecked)]
-            }
             Self::ClosingDuplicate => {
                 let stays = |version: &ObservedVersion| {
                     write.acked.is_some_and(|acked| is_stamped_after(version, acked))

@@ -17,6 +17,7 @@ use std::time::Instant;
 use std::{fs, thread};
 
 use quorate_protocol::purge::PurgeBug;
+use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth};
 use quorate_sim::{Checker, Excuse, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, SimStats, run};
@@ -77,6 +78,9 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_459_202_881, "the checker forbade a joining owner to coordinate a sloppy put that no owner answered"),
     (1_798_489_564_524, "a partition moved to a node that was known to be dead, and one lost disk then blocked it"),
     (1_798_499_377_562, "the checker expected a put to record its client's previous write, which was destroyed"),
+    (1_798_547_956_991, "the replacement of a record did not inherit a timestamp that was days ahead"),
+    (1_798_547_958_606, "a node without a copy forwarded only to the one owner that it knew from before a move"),
+    (1_798_547_959_885, "the checker overlooked that a slow node caps the time in a write ID"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
@@ -546,18 +550,20 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ReportUndrained), &[Checker::Deletes], 0, 200),
     (SimBug::Shard(InjectedBug::ResetHintEpoch), &[Checker::Deletes], 3, 200),
     (SimBug::Shard(InjectedBug::AcceptOldFrames), &[Checker::Deletes], 0, 200),
+    (SimBug::Duplicate(DuplicateBug::MatchReceiptByBytes), &[Checker::Siblings], 9, 200),
+    (SimBug::Duplicate(DuplicateBug::KeepNewerDuplicates), &[Checker::Siblings], 3, 200),
     (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes], 0, 200),
     (SimBug::Purge(PurgeBug::SkipAdmission), &[Checker::Deletes], 8, 200),
     (SimBug::Purge(PurgeBug::IgnoreDisturbances), &[Checker::Deletes], 7, 200),
     // Rebalancing bugs, in `protocol::ring::ownership` and `shard::rebalance`.
     (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Convergence], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 638, 1_500),
+    (SimBug::Shard(InjectedBug::ReadCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 153, 1_500),
     (SimBug::Shard(InjectedBug::WriteCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 485, 3_000),
-    (SimBug::Shard(InjectedBug::WriteBackCurrentSetOnly), &[Checker::Sessions], 198, 1_500),
-    (SimBug::Shard(InjectedBug::SyncCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 98, 400),
+    (SimBug::Shard(InjectedBug::WriteBackCurrentSetOnly), &[Checker::Sessions], 760, 1_500),
+    (SimBug::Shard(InjectedBug::SyncCurrentSetOnly), &[Checker::AckedWrites, Checker::Sessions], 39, 400),
     (SimBug::Shard(InjectedBug::DropBeforeLastExchange), &[Checker::AckedWrites], 6, 100),
     (SimBug::Shard(InjectedBug::SkipConfigPersist), &[Checker::Bounds, Checker::AckedWrites], 3, 60),
-    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::AckedWrites, Checker::Sessions], 63, 400),
+    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::AckedWrites, Checker::Sessions], 68, 400),
     (SimBug::Shard(InjectedBug::CoordinateWhileJoining), &[Checker::Owners], 0, 100),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::AckedWrites, Checker::Sessions], 0, 60),
     (SimBug::Shard(InjectedBug::KeepObsoleteKeyHints), &[Checker::Convergence], 3, 100),
@@ -587,7 +593,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::FailOnOwnCopy), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::JoinRunningRound), &[Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::ExpireWithoutWrite), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 13, 60),
+    (SimBug::Shard(InjectedBug::VoteCurrentSetOnly), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Shard(InjectedBug::BallotBelowCut), &[Checker::Consensus, Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::VoteBeforeFsync), &[Checker::Durability], 1, 60),
     (SimBug::Shard(InjectedBug::VoteByDurability), &[Checker::Durability], 0, 60),
@@ -613,7 +619,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
 const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::AcceptFirstAttemptReply), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::IgnoreConfigMismatch), &[Checker::Consensus, Checker::Linearizability], 0, 60),
-    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::Consensus, Checker::Linearizability], 8, 300),
+    (SimBug::Shard(InjectedBug::ReadyWithoutExchange), &[Checker::Consensus, Checker::Linearizability], 25, 300),
     (SimBug::Shard(InjectedBug::SkipRecheck), &[Checker::Consensus, Checker::Linearizability], 1, 60),
     (SimBug::Purge(PurgeBug::AdmitStaleDisk), &[Checker::Deletes, Checker::Consensus], 1, 60),
 ];

@@ -207,8 +207,8 @@ impl Probe {
     fn report(&self, sim: &mut SimCluster, problem: &str) {
         let item = &sim.oracle.items[self.item];
         let owners: Vec<u16> = owners_of(sim.layout(), item.partition).iter().map(|owner| owner + 1).collect();
-        let (step, address, node) = (STEPS[self.step], &item.address, self.node + 1);
-        let message = format!("{step:?} of {address:?} (owners {owners:?}) through n{node} {problem}");
+        let request = format!("{:?} of {:?}", STEPS[self.step], item.address);
+        let message = format!("{request} (owners {owners:?}) through n{} {problem}", self.node + 1);
         sim.report_violation(Checker::Liveness, message);
     }
 }

@@ -242,7 +242,6 @@ impl Application {
         let write_id = write_id.unwrap_or_else(|| self.store.new_write_id());
         let kind = match action {
             Action::Patch(_) => WriteKind::RecordUpdate,
-            Action::Write(_) if self.key.model == Model::Record => WriteKind::RecordReplacement,
             Action::Write(_) if self.key.model == Model::Row => WriteKind::OnlyCell,
             Action::Append(_) => WriteKind::Cell,
             _ => WriteKind::Replacement,
