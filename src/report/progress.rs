@@ -170,7 +170,7 @@ impl ChangeProgress {
             if waits_for.is_empty() {
                 waits_for.extend(moving_owners().flat_map(|copy| &copy.waits_for));
             }
-            // If the owners wait for the new copy, and that waits for no node, it is giving an absent owner time to return.
+            // A new copy that waits for no particular node is giving an absent owner time to return.
             if waits_for.remove(&to) && copy.is_some() {
                 let was_owner =
                     |node: &&NodeId| metadata.previous_layout().is_some_and(|it| it.is_owner(partition, **node));

@@ -18,7 +18,6 @@ use crate::address::{AddressingStyle, S3Address};
 use crate::auth::S3Caller;
 use crate::checksum::{BodyHasher, ExpectedChecksums};
 use crate::error::{body_error, invalid_argument};
-use crate::objects::COPY_SOURCE;
 use crate::query::Query;
 use crate::response::url_encode;
 use crate::state::S3Shared;
@@ -58,10 +57,7 @@ pub(super) fn parse_invocation(caller: &S3Caller, operation: &str, headers: &Hea
     let id = header_text(headers, "amz-sdk-invocation-id")?;
     let retry = header_text(headers, "amz-sdk-request").unwrap_or_default();
     let attempt = if retry.split(';').any(|it| it.trim() == "attempt=1") { Attempt::First } else { Attempt::Repeat };
-    let invocation = Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes());
-    // A faulty client can use one ID for different requests, which must not pass for attempts of the first.
-    let content = ["content-md5", "x-amz-content-sha256", COPY_SOURCE].map(|name| header_text(headers, name));
-    Some(content.into_iter().flatten().fold(invocation, |it, value| it.scoped(value.as_bytes())))
+    Some(Invocation::new(caller.key_id()?, id.as_bytes(), attempt).scoped(operation.as_bytes()))
 }
 
 impl S3Request {

@@ -101,17 +101,18 @@ async fn late_copy_changes_nothing_after_its_source_was_not_found() {
     assert_eq!(copy("attempt=2").await, 404);
     send(&s3, "PUT", "/photos/dog", "source").await;
     send(&s3, "PUT", "/photos/cat", "new").await;
-    assert_eq!(copy("attempt=1").await, 200);
+    assert_eq!(copy("attempt=3").await, 503);
     assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), "new");
 }
 
 #[tokio::test]
-async fn different_put_with_a_used_invocation_id_is_applied() {
+async fn different_put_with_a_used_invocation_id_is_refused() {
     let (_, s3) = open();
     send(&s3, "PUT", "/photos", "").await;
-    for body in ["one", "two"] {
-        send_with_headers(&s3, "PUT", "/photos/cat", body, &[("amz-sdk-invocation-id", "b1946ac9")]).await;
-        assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), body);
+    for (body, status) in [("one", 200), ("two", 400)] {
+        let headers = [("amz-sdk-invocation-id", "b1946ac9")];
+        assert_eq!(send_with_headers(&s3, "PUT", "/photos/cat", body, &headers).await.status(), status);
+        assert_eq!(send(&s3, "GET", "/photos/cat", "").await.body(), "one");
     }
 }
 

@@ -73,10 +73,16 @@ impl ObjectCondition {
     }
 
     /// Returns the result of a change with this condition that `write` has decided.
-    fn outcome<E: std::error::Error>(&self, write: &TargetWrite) -> Result<CommitOutcome, ObjectError<E>> {
+    fn outcome<E: std::error::Error>(
+        &self,
+        write: &TargetWrite,
+        new: Option<&Manifest>,
+    ) -> Result<CommitOutcome, ObjectError<E>> {
         match write {
             TargetWrite::Applied => Ok(CommitOutcome::Written),
             TargetWrite::AppliedEarlier(revision) => Ok(CommitOutcome::WrittenEarlier(*revision)),
+            // The other attempt may have failed, as a copy does whose source is missing.
+            TargetWrite::Canceled if *self == Self::None && new.is_some() => Err(ObjectError::Contended),
             TargetWrite::Canceled if *self == Self::None => Ok(CommitOutcome::Superseded),
             TargetWrite::Canceled | TargetWrite::ConditionFailed(_) => Err(ObjectError::ConditionFailed(self.clone())),
         }
@@ -113,7 +119,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        let mut target = self.target(manifest_address(bucket, name)).for_content(new.map_or("", |new| &new.etag));
+        let mut target = self.target(manifest_address(bucket, name));
         let result = self.try_commit(&mut target, (bucket, name), condition, new, preserved_time).await;
         let ends_without_write = match &result {
             Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),
@@ -146,7 +152,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             // Creating an inline object involves no chunks, so it needs no read.
             match target.write_if(Condition::Absent, change.clone()).await? {
                 TargetWrite::ConditionFailed(current) => current,
-                decided => return condition.outcome(&decided),
+                decided => return condition.outcome(&decided, new),
             }
         } else {
             self.read(address.clone()).await?
@@ -182,7 +188,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             }
             match target.write_if(if_unchanged(&found)?, change.clone()).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
-                decided => return condition.outcome(&decided),
+                decided => return condition.outcome(&decided, new),
             }
         }
         Err(ObjectError::Contended)

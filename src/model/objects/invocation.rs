@@ -30,7 +30,6 @@ use crate::registers::{self, RegisterStore};
 pub struct Invocation {
     caller: u64,
     attempt: Attempt,
-    has_fixed_content: bool,
 }
 
 impl Invocation {
@@ -38,20 +37,13 @@ impl Invocation {
     /// others.
     #[must_use]
     pub fn new(access_key: &str, invocation_id: &[u8], attempt: Attempt) -> Self {
-        Self { caller: 0, attempt, has_fixed_content: false }.scoped(access_key.as_bytes()).scoped(invocation_id)
+        Self { caller: 0, attempt }.scoped(access_key.as_bytes()).scoped(invocation_id)
     }
 
     /// Returns the identity of one part of the request. Parts that may write the same item need different scopes.
     #[must_use]
     pub fn scoped(self, scope: &[u8]) -> Self {
         Self { caller: xxh3_64_with_seed(scope, self.caller), ..self }
-    }
-
-    /// Declares that all attempts store the same bytes, unlike those of a copy. A put with other bytes is then another
-    /// request, even if its client has used the ID again.
-    #[must_use]
-    pub const fn with_fixed_content(self) -> Self {
-        Self { has_fixed_content: true, ..self }
     }
 }
 
@@ -71,7 +63,6 @@ pub(super) enum TargetWrite {
 /// The linearizable item in which a request takes effect.
 pub(super) struct Target<'a, I> {
     store: &'a ObjectStore<I>,
-    invocation: Option<Invocation>,
     address: Address,
     last_sequence: Hlc,
 }
@@ -84,31 +75,24 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     pub(super) const fn target(&self, address: Address) -> Target<'_, I> {
-        Target { store: self, invocation: self.invocation, address, last_sequence: Hlc::ZERO }
+        Target { store: self, address, last_sequence: Hlc::ZERO }
     }
 }
 
 impl<I: RegisterStore> Target<'_, I> {
-    /// Returns the target for a manifest with this ETag.
-    pub(super) fn for_content(self, etag: &str) -> Self {
-        let scoped = |it: Invocation| if it.has_fixed_content { it.scoped(etag.as_bytes()) } else { it };
-        Self { invocation: self.invocation.map(scoped), ..self }
-    }
-
     /// Changes the item if `condition` holds and no attempt has decided the request.
     pub(super) async fn write_if(
         &mut self,
         condition: Condition,
         change: Change,
     ) -> Result<TargetWrite, StoreError<I>> {
-        let Some(Invocation { caller, .. }) = self.invocation else {
+        let Some(Invocation { caller, .. }) = self.store.invocation else {
             let written = self.store.write_if(self.address.clone(), condition, change).await?;
             return Ok(written.map_or_else(TargetWrite::ConditionFailed, |()| TargetWrite::Applied));
         };
         let items = &self.store.items;
         // The random counter separates the attempts that different nodes execute in the same millisecond.
-        let [high, low, ..] = items.random_id().to_le_bytes();
-        let now = Hlc::from_bits(Hlc::at(items.now()).to_bits() | u64::from(u16::from_be_bytes([high, low])));
+        let now = registers::spread(items, Hlc::at(items.now()));
         let write_id = WriteId::of_caller(caller, now.max(self.last_sequence.tick(now.wall_time())));
         let mut request = UpdateRequest::new(self.address.clone(), write_id, condition, change);
         request.receipt_key = ReceiptKey::Caller;
@@ -125,7 +109,7 @@ impl<I: RegisterStore> Target<'_, I> {
     /// Ends the request without a write. Returns the revision of an earlier attempt that was applied, if any.
     pub(super) async fn resolve(&mut self) -> Result<Option<Revision>, StoreError<I>> {
         // A client that accepts the response to its first attempt has sent no other.
-        if self.invocation.is_none_or(|invocation| invocation.attempt == Attempt::First) {
+        if self.store.invocation.is_none_or(|invocation| invocation.attempt == Attempt::First) {
             return Ok(None);
         }
         Ok(match self.write_if(Condition::None, Change::Resolve).await? {
@@ -136,7 +120,7 @@ impl<I: RegisterStore> Target<'_, I> {
 
     /// Returns whether no attempt has decided the request yet.
     pub(super) async fn is_undecided(&mut self) -> Result<bool, StoreError<I>> {
-        if self.invocation.is_none() {
+        if self.store.invocation.is_none() {
             return Ok(true);
         }
         // Only a write is compared with the receipts. This one cannot apply, and unlike a `Resolve` cancels nothing.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
-use quorate_protocol::types::{Address, Consistency, WriteId};
+use quorate_protocol::types::{Address, Consistency, Hlc, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
@@ -217,20 +217,26 @@ pub(crate) async fn write_in_range<S: RegisterStore>(
         match store.send_update(request, Attempt::First).await? {
             UpdateReply::Decided(decision) => return Ok(decision),
             UpdateReply::Renumber(sequence) => {
-                let caller = match request.receipt_key {
-                    ReceiptKey::Caller => request.write_id.caller(),
+                request.write_id = match request.receipt_key {
+                    // Concurrent attempts of one caller are offered the same number, but need different IDs.
+                    ReceiptKey::Caller => WriteId::of_caller(request.write_id.caller(), spread(store, sequence)),
                     ReceiptKey::WriteId => {
                         store.session().callers.adjust_clock(store.now(), sequence);
-                        store.new_write_id().caller()
+                        WriteId::of_caller(store.new_write_id().caller(), sequence)
                     }
                 };
-                request.write_id = WriteId::of_caller(caller, sequence);
                 request.checksum = request.expected_checksum();
             }
         }
     }
     let message = format!("{WRITE_IDS_MAX} write IDs in a row were out of range; check the clocks of the nodes");
     Err(WriteError::NotApplied(S::local_error(Failure::new(FailureCode::NotApplied, message))))
+}
+
+/// Returns a random sequence number in the millisecond that starts at `sequence`.
+pub(crate) fn spread(store: &impl RegisterStore, sequence: Hlc) -> Hlc {
+    let [high, low, ..] = store.random_id().to_le_bytes();
+    Hlc::from_bits(sequence.to_bits().saturating_add(u16::from_be_bytes([high, low]).into()))
 }
 
 /// Like [`write()`], but with a write ID that may have been sent before. See [`WriteId::of_caller`] for its form.

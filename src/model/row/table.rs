@@ -152,10 +152,8 @@ where
         attempt: Attempt,
     ) -> Result<PutReply, I::Error> {
         let cells: Vec<Cell> = existing.iter().filter_map(parse_cell).collect();
-        let earlier = earlier_attempt(&existing, write_id).cloned();
-        let is_late = earlier.is_some();
-        let sort_key = match earlier {
-            Some(sort_key) => sort_key,
+        let sort_key = match earlier_attempt(&existing, write_id) {
+            Some(sort_key) => sort_key.clone(),
             None => family.sort_key(column, time, &cells, self.items.now(), write_id)?,
         };
         let expires_at = match family.ttl() {
@@ -164,12 +162,14 @@ where
         };
         let excess: Vec<Bytes> =
             family.excess_cells(&cells, &sort_key).into_iter().map(|cell| cell.sort.clone()).collect();
+        let own = cells.iter().find(|cell| cell.sort == sort_key);
+        let is_overtaken = own.is_some_and(|own| cells.iter().any(|cell| cell.time > own.time));
         let quorum = self.quorum.for_timestamped(write_id, self.items.now());
         let request =
             quorum.put((self.address(sort_key)?, write_id), WriteMode::Replace, (value, expires_at), Bytes::new());
         let written = self.items.put_attempt(request, attempt).await?;
-        // A late attempt adds nothing, whether its cell exists or was deleted, so it must not make room.
-        if !is_late && written.versions > 0 {
+        // A late attempt adds nothing if its cell has been followed by others or deleted, so it must not make room.
+        if !is_overtaken && written.versions > 0 {
             existing.retain(|(sort, _)| excess.contains(sort));
             // The cell is already written, so ignore a failure. The next write deletes any leftover versions.
             drop(self.delete_all(existing).await);

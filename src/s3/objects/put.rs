@@ -3,7 +3,6 @@
 use axum::http::header::{CONTENT_LENGTH, LOCATION, TRANSFER_ENCODING};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
-use quorate_model::objects::Invocation;
 use s3s::xml::{SerResult, Serialize, Serializer};
 use s3s::{S3Result, s3_error};
 
@@ -73,9 +72,17 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     let hasher =
         BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
     let (target, body) = ((request.bucket(), request.key()), hasher.wrap(request.take_body()));
-    let objects = request.objects().with_invocation(request.invocation.map(Invocation::with_fixed_content));
-    let stored = objects.put(target, &condition, labels, body, || hasher.finish(&expected)).await;
-    let (stored, mut headers) = (stored.map_err(to_s3_error)?, HeaderMap::new());
+    let mut sent_etag = String::new();
+    let digest = || hasher.finish(&expected).inspect(|digest| sent_etag.clone_from(&digest.etag));
+    let stored = request.objects().put(target, &condition, labels, body, digest).await.map_err(to_s3_error)?;
+    if stored.etag != sent_etag {
+        return Err(s3_error!(
+            InvalidRequest,
+            "an earlier request with this amz-sdk-invocation-id has stored other bytes; this one changed nothing; use \
+             a new ID for each request"
+        ));
+    }
+    let mut headers = HeaderMap::new();
     set_etag(&mut headers, &stored.etag);
     if let Some(checksum) = Checksum::of(&stored.labels) {
         checksum.set_header(&mut headers);

@@ -31,8 +31,8 @@ const SKIP_UNREADY_AFTER: Duration = Duration::from_mins(2);
 pub(super) struct VoteCheck {
     /// The pairs that need no further exchange.
     finished: BTreeSet<ExchangePair>,
-    /// The time of each pair's first failed exchange.
-    failing_since: BTreeMap<ExchangePair, Instant>,
+    /// The time of each pair's first failed exchange, separately for each of the two limits.
+    failing_since: BTreeMap<(ExchangePair, Duration), Instant>,
     down_since: BTreeMap<u16, Instant>,
 }
 
@@ -52,7 +52,7 @@ impl ShardContext<'_> {
         let limit = if is_peer_unready { SKIP_UNREADY_AFTER } else { SKIP_AFTER };
         let now = self.now.instant;
         let check = &mut self.local.vote_check;
-        if now.since(*check.failing_since.entry(pair).or_insert(now)) >= limit {
+        if now.since(*check.failing_since.entry((pair, limit)).or_insert(now)) >= limit {
             check.finished.insert(pair);
         }
     }

@@ -23,7 +23,7 @@ impl SimObject {
     /// Returns the object that is named after the key of `address`.
     pub(super) fn new(store: &SimItemStore, address: &Address, invocation: Option<Invocation>) -> Self {
         Self {
-            objects: ObjectStore::new(store.clone()).with_invocation(invocation.map(Invocation::with_fixed_content)),
+            objects: ObjectStore::new(store.clone()).with_invocation(invocation),
             bucket: BucketName::new("models").expect("the bucket name is valid"),
             name: ObjectName::new(&String::from_utf8_lossy(address.key())).expect("the key is a valid object name"),
         }
