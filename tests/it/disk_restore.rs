@@ -423,3 +423,39 @@ fn restarted_nodes_do_not_wait_for_a_dead_node() {
         assert_all_readable(&cluster.http(node), &acked);
     }
 }
+
+/// The claims reach only n1 and n2. Then n2 loses them, usually within one disk epoch, and n1 stops as soon as n2 is
+/// ready.
+#[test]
+fn i17_name_is_not_won_twice_after_a_short_rollback() {
+    let claim = |cluster: &TestCluster, node: usize, name: usize| {
+        let path = format!("{}?timeout_ms=500", item_path("names.cas", &name.to_string()));
+        cluster.http(node).request("PUT", &path, &[("if-none-match", "*")], b"mine").status
+    };
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    cluster.nodes[2].kill();
+    wait_for("n1 and n2 serve alone", || if claim(&cluster, 0, 0) == 412 { Ok(()) } else { Err(String::new()) });
+    snapshot(&mut cluster, 1, "n2", "n2.old");
+    let won: Vec<usize> = (1..20).filter(|name| claim(&cluster, 0, *name) == 200).collect();
+    assert!(!won.is_empty());
+    cluster.nodes[1].kill();
+    roll_back(&cluster, "n2", "n2.old");
+    cluster.start_node(1);
+    // A rollback across an epoch is detected, and then n2 needs both other owners to recover.
+    let is_detected = wait_for("n2 is ready or has detected the rollback", || {
+        let is_detected = cluster.nodes[1].log().contains(ROLLBACK_LOG);
+        let ready = cluster.http(1).try_request("GET", "/readyz", &[], &[])?;
+        if is_detected || ready.status == 200 { Ok(is_detected) } else { Err(ready.to_string()) }
+    });
+    if !is_detected {
+        cluster.nodes[0].kill();
+    }
+    cluster.start_node(2);
+    for name in won {
+        let status = wait_for("a claim is decided", || match claim(&cluster, 1, name) {
+            status @ 500.. => Err(format!("status {status}")),
+            status => Ok(status),
+        });
+        assert_eq!(status, 412, "name {name}");
+    }
+}
