@@ -132,8 +132,10 @@ impl Excuse {
             ],
             Self::ClientClock => Vec::new(),
             Self::ClosingDuplicate => {
+                // The write that closes the duplicate's receipt may be stamped by the slowest clock of any node.
+                let lag = node_error - 1_000;
                 let stays = |version: &ObservedVersion| {
-                    write.acked.is_some_and(|acked| is_stamped_after(version, acked))
+                    write.acked.is_some_and(|acked| is_stamped_after(version, acked, lag))
                         && item.closing_stamps.contains(&version.hlc)
                 };
                 vec![(has_duplicates && versions().any(stays)).then_some(Exception::Unacknowledged)]
@@ -163,9 +165,9 @@ impl Excuse {
     }
 }
 
-/// Returns whether a version's timestamp is no earlier than the millisecond of `time`.
-fn is_stamped_after(version: &ObservedVersion, time: u64) -> bool {
-    version.hlc.wall_time().as_millis() >= WALL_START_MS.cast_unsigned() + time / 1_000
+/// Returns whether a version's timestamp is no earlier than the millisecond of `time` on a clock that is `lag` behind.
+fn is_stamped_after(version: &ObservedVersion, time: u64, lag: u64) -> bool {
+    version.hlc.wall_time().as_millis() + lag / 1_000 >= WALL_START_MS.cast_unsigned() + time / 1_000
 }
 
 /// Returns whether a write has reached several nodes, so that a forwarding node may have sent a repeat.

@@ -82,6 +82,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (1_798_547_958_606, "a node without a copy forwarded only to the one owner that it knew from before a move"),
     (1_798_547_959_885, "the checker overlooked that a slow node caps the time in a write ID"),
     (1_798_553_011_803, "two attempts of one S3 request were renumbered to the same write ID"),
+    (1_798_553_904_074, "the checker took a clock to be ahead only if it was ahead of the true time"),
 ];
 
 /// Seeds that once found a bug in a long run with five nodes, each with its operation count and a description.
