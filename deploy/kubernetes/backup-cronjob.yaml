@@ -1,4 +1,4 @@
-# Backs up the cluster every day, and then removes old backups.
+# Backs up the cluster every day, and removes old backups.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -24,8 +24,8 @@ spec:
             runAsGroup: 65532
             fsGroup: 65532
             seccompProfile: { type: RuntimeDefault }
-          # `create` verifies the backup. If it fails, nothing is pruned.
-          initContainers:
+          # Neither waits for the other: a full repository needs `prune`, and its failure must not stop a backup.
+          containers:
             - name: create
               image: quorate
               imagePullPolicy: IfNotPresent
@@ -45,7 +45,6 @@ spec:
               volumeMounts:
                 - { name: key, mountPath: /etc/quorate-backup, readOnly: true }
                 - { name: certs, mountPath: /etc/quorate/certs, readOnly: true }
-          containers:
             - name: prune
               image: quorate
               imagePullPolicy: IfNotPresent

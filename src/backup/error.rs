@@ -61,6 +61,11 @@ impl BackupError {
         if let Self::Item { source, .. } = self { source } else { self }
     }
 
+    /// Returns whether the repository did not accept a file.
+    pub(crate) fn is_failed_upload(&self) -> bool {
+        matches!(self.without_item(), Self::Storage { action: "write", .. })
+    }
+
     /// Names the item that was being copied. An unusable file is reported by its own name instead.
     pub(crate) fn for_item(self, address: &quorate_client::Address) -> Self {
         let name = match quorate_model::objects::object_at(address) {
@@ -106,6 +111,9 @@ pub enum Defect {
     /// The file fails authentication or cannot be decoded.
     #[error("is corrupt")]
     Corrupt,
+    /// The file was written with this key, but not for this repository.
+    #[error("belongs to another repository, or was added by Quorate 0.2")]
+    Foreign,
 }
 
 /// An unusable file.

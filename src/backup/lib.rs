@@ -6,7 +6,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `repository` | File names, encryption and the storage backends |
+//! | `repository` | File names, encryption, markers and the storage backends |
 //! | `manifest` | The description of one backup, whose upload commits it |
 //! | `segment` | The formats in which the items of a partition are stored |
 //! | `access` | Grants and credentials |
@@ -34,7 +34,7 @@ pub use error::{BackupError, Defect, Defects, FileDefect};
 pub use manifest::{BackupManifest, ItemCounts};
 pub use progress::Progress;
 pub use prune::{PrunePlan, Retention, SweepStats};
-pub use repository::{BackupId, BackupKey, Location, Repository};
+pub use repository::{BackupId, BackupKey, Location, MarkerGuard, Repository};
 pub use restore::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection};
 pub use verify::{VerifyDepth, verify};
 

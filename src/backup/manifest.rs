@@ -4,14 +4,20 @@ use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::AddAssign;
 
-use quorate_model::objects::BucketConfig;
+use quorate_model::objects::{BucketConfig, object_at};
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;
-use crate::error::{BackupError, Result};
-use crate::repository::{BackupId, FileRef};
+use crate::error::{BackupError, Defects, Result};
+use crate::repository::{BackupId, FileRef, Repository};
+use crate::restore::{Collection, Selection};
+use crate::segment::IndexEntry;
+
+/// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
+/// must not make the manifest exceed the size of a file.
+const LISTED_TABLES_MAX: usize = 1 << 16;
 
 /// The description of a finished backup. A backup exists once this file has been uploaded.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,6 +40,9 @@ pub struct BackupManifest {
     /// The size of the partition files that this backup wrote, after compression.
     pub uploaded_bytes: u64,
     pub(crate) tables: BTreeMap<String, TableSummary>,
+    /// The items of the tables for which `tables` had no room. Only the indexes have their names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unlisted: Option<ItemCounts>,
     pub(crate) buckets: BTreeMap<String, BucketSummary>,
     /// `None` if the backup was made without an administrator certificate.
     pub(crate) access: Option<AccessSnapshot>,
@@ -94,10 +103,52 @@ impl BackupManifest {
         }
     }
 
-    /// Iterates over the tables that have items or settings.
-    #[must_use]
-    pub fn tables(&self) -> impl ExactSizeIterator<Item = ItemCounts> {
-        self.tables.values().map(|table| table.counts)
+    /// Adds an entry to the counts of its table or bucket.
+    pub(crate) fn count(&mut self, entry: &IndexEntry) {
+        let table = entry.address.table().as_str();
+        if let Some(summary) = self.tables.get_mut(table) {
+            summary.counts += entry.counts();
+        } else if let Some((bucket, _)) = object_at(&entry.address) {
+            let unlisted = BucketSummary { created: self.started, config: None, counts: ItemCounts::default() };
+            self.buckets.entry(bucket.to_string()).or_insert(unlisted).counts += entry.counts();
+        } else if self.tables.len() < LISTED_TABLES_MAX {
+            self.tables.insert(table.to_owned(), TableSummary { settings: None, counts: entry.counts() });
+        } else {
+            *self.unlisted.get_or_insert_default() += entry.counts();
+        }
+    }
+
+    /// Lists the selected tables with their counts. If the manifest has unlisted tables, this reads all indexes.
+    pub(crate) async fn list_tables(mut self, repository: &Repository, selection: Option<&Selection>) -> Result<Self> {
+        if self.unlisted.take().is_none() {
+            return Ok(self);
+        }
+        // A table that got its settings during the backup is listed with only a part of its items.
+        self.tables.values_mut().for_each(|table| table.counts = ItemCounts::default());
+        // The plan of the restore reads the same files, and reports their defects.
+        let mut defects = Defects::default();
+        for (partition, file) in self.partitions.iter().enumerate() {
+            let Some(file) = file else { continue };
+            let directory = repository.partition(self.source, partition);
+            for segment in defects.absorb(self.id, directory.read_manifest(file).await)?.unwrap_or_default().segments {
+                let index = defects.absorb(self.id, segment.read_index(&directory).await)?;
+                for (_, entry) in index.into_iter().flatten().flatten() {
+                    let source = Collection::of(&entry.address);
+                    if let Collection::Table(table) = &source
+                        && selection.is_none_or(|only| only.source == source)
+                    {
+                        entry.require_supported(self.id)?;
+                        self.tables.entry(table.as_str().to_owned()).or_default().counts += entry.counts();
+                    }
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    /// Iterates over the tables that have items or settings. All unlisted tables together count as one.
+    pub fn tables(&self) -> impl Iterator<Item = ItemCounts> {
+        self.tables.values().map(|table| table.counts).chain(self.unlisted)
     }
 
     /// Iterates over the buckets.

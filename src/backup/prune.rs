@@ -2,15 +2,24 @@
 //!
 //! Manifests are deleted first, so an interruption leaves only unreferenced files, which the next run deletes.
 //!
-//! # Concurrent backups
+//! # Concurrent commands
 //!
-//! There is no lock. A running backup uses only the files of its *parent*, and files whose backup ID is above the
-//! parent's and not above its own. It uploads a marker that names the parent, and then checks that the parent is still
-//! the newest backup. `prune` reads the markers between two equal listings of the backups. Either it sees the marker,
-//! or the parent is the newest backup in those listings or a later one. It keeps the files for both cases.
+//! A command uploads its marker, and then checks that the manifests or markers on which it relies still exist. `prune`
+//! deletes manifests and markers, and then reads the markers again before it deletes any other file. One of the two
+//! therefore sees the other.
+//!
+//! A running backup uses only the files of its *parent*, and files whose backup ID is above the parent's and not above
+//! its own. After uploading its marker, it checks that the parent is still the newest backup. `prune` reads the markers
+//! between two equal listings of the backups. Either it sees the marker, or the parent is the newest backup in those
+//! listings or a later one. It keeps the files for both cases.
+//!
+//! # Intact backups
+//!
+//! Incomplete backups do not count toward the retention. To find them without reading the whole repository, `prune`
+//! reads those files of a backup that are newer than the backups that it displaces. The older files are shared with
+//! those backups, so the one that stays is intact if they were.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::wall_clock_now;
@@ -22,12 +31,12 @@ use crate::error::{BackupError, Defect, Defects, Result};
 use crate::manifest::{BackupManifest, ItemCounts};
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
-use crate::repository::{BackupId, FileState, MANIFESTS, MARKERS, Marker, PartitionDirectory, Repository};
+use crate::repository::{
+    BackupId, FileRef, FileState, MarkerKind, OwnerState, PartitionDirectory, Repository, StoredMarker, manifest_path,
+};
 use crate::verify::{PartitionCheck, VerifyDepth, verify_manifests};
 
 const DAY_MS: u64 = 86_400_000;
-/// The time after which a backup that has not renewed its marker counts as abandoned.
-const MARKER_LIFETIME: Duration = Duration::from_millis(7 * DAY_MS);
 /// The number of concurrent deletes per partition.
 const DELETE_CONCURRENCY: usize = 8;
 
@@ -75,7 +84,7 @@ pub struct SweepStats {
     pub files: u64,
     /// The total size of the files in bytes.
     pub bytes: u64,
-    /// The unusable files of the remaining backups. Nothing is deleted in their partitions.
+    /// The unusable files of the remaining backups. Files that those may refer to are not deleted.
     pub defects: Defects,
 }
 
@@ -85,90 +94,178 @@ enum SweepMode {
     Delete,
 }
 
+/// The names of the manifests and the markers at one moment.
+#[derive(Debug)]
+struct Snapshot {
+    names: Vec<BackupId>,
+    markers: Vec<StoredMarker>,
+    /// The paths of the markers that protect nothing.
+    stale_markers: Vec<String>,
+}
+
+impl Snapshot {
+    async fn read(repository: &Repository) -> Result<Self> {
+        loop {
+            let names = repository.manifest_names().await?;
+            let (markers, stale_markers) = repository.markers().await?;
+            if repository.manifest_names().await? == names {
+                return Ok(Self { names, markers, stale_markers });
+            }
+        }
+    }
+
+    fn retain_markers(&mut self, is_needed: impl Fn(&StoredMarker) -> bool) {
+        self.stale_markers.extend(self.markers.extract_if(.., |it| !is_needed(it)).map(|it| it.path()));
+    }
+
+    /// Returns whether the owner of a marker may use unreferenced files that backup `id` wrote.
+    fn protects(&self, id: BackupId) -> bool {
+        self.markers.iter().any(|marker| {
+            let is_uploading = marker.kind == MarkerKind::Backup && marker.content.parent < Some(id) && id <= marker.id;
+            // The manifest was deleted just after the owner had read it. It can refer to any file up to its own ID.
+            is_uploading || marker.content.backups().any(|read| id <= read && self.names.binary_search(&read).is_err())
+        })
+    }
+}
+
 /// The decision which backups of a repository stay.
 #[derive(Debug)]
 pub struct PrunePlan<'a> {
     repository: &'a Repository,
+    snapshot: Snapshot,
     kept: Vec<BackupManifest>,
     removed: Vec<BackupId>,
-    /// The backups that may still be running.
-    unfinished: BTreeMap<BackupId, Marker>,
-    stale_markers: Vec<BackupId>,
+    /// The unusable manifests, which stay with the files of their own ID until they are removed by name.
+    unusable: Defects,
 }
 
 impl<'a> PrunePlan<'a> {
-    /// Plans to remove the backups in `remove`, and those of the others that `retention` does not select.
+    /// Plans to remove the backups in `remove`, and those of the others that `retention` does not select and no other
+    /// command needs.
     ///
     /// # Errors
-    /// Fails if `remove` names an unknown backup or one that others build on, if another manifest is unusable, or if
-    /// `retention` would remove a backup and keep an incomplete one.
-    pub async fn new(repository: &'a Repository, retention: Retention, remove: &[BackupId]) -> Result<Self> {
-        let (mut plan, backups) = Self::read_markers(repository).await?;
-        let parents = plan.unfinished.values().filter_map(|marker| marker.parent);
-        let mut keep: BTreeSet<_> = parents.chain(backups.last().copied()).collect();
-        if let Some(id) = remove.iter().find(|id| keep.contains(id) || !backups.contains(id)) {
-            let reason = match backups.contains(id) {
-                true if backups.last() == Some(id) => "the next backup builds on it; create that backup first",
-                true => "an unfinished backup builds on it; if none is running, delete the files in started/",
-                false => "it does not exist; see `quorate backup list`",
+    /// Fails if `remove` names a backup that is unknown, in use or the last intact one, or if another manifest belongs
+    /// to a different repository.
+    pub async fn new(
+        repository: &'a Repository,
+        retention: Retention,
+        remove: &[BackupId],
+        progress: &Progress,
+    ) -> Result<Self> {
+        let mut plan = Self::keeping_all(repository, remove).await?;
+        plan.expire_markers(OwnerState::Interrupted, progress).await;
+        let newest = plan.kept.last().map(|manifest| manifest.id);
+        let markers = plan.snapshot.markers.iter();
+        let in_use: BTreeMap<_, _> = markers.flat_map(|it| it.content.backups().map(|id| (id, it.path()))).collect();
+        let describe = |path| format!("a running or resumable command needs it; if there is none, delete {path}");
+        for id in remove {
+            let reason = match in_use.get(id) {
+                _ if !plan.snapshot.names.contains(id) => "it does not exist; see `quorate backup list`".to_owned(),
+                _ if newest == Some(*id) => "the next backup builds on it; create that backup first".to_owned(),
+                Some(path) => describe(path),
+                None => continue,
             };
             return Err(BackupError::Refused(format!("cannot remove backup {id}: {reason}")));
         }
-        let mut defects = Defects::default();
-        for id in backups.iter().filter(|id| !remove.contains(id)) {
-            plan.kept.extend(repository.manifest(*id, &mut defects).await?);
-        }
-        if !defects.is_empty() {
-            return Err(BackupError::Refused(format!(
-                "cannot tell which files are needed, so nothing was deleted:\n{defects}remove the backups with --remove"
-            )));
-        }
-        // The backups of a new, empty cluster must not displace those of the cluster that it replaces.
-        let mut clusters = BTreeMap::<_, Vec<_>>::new();
-        for manifest in plan.kept.iter().rev() {
-            clusters.entry(manifest.source).or_default().push((manifest.id, manifest.started));
-        }
-        keep.extend(clusters.values().flat_map(|backups| retention.select(backups)));
-        plan.kept.retain(|manifest| keep.contains(&manifest.id));
-        plan.removed = backups.into_iter().filter(|id| !keep.contains(id)).collect();
-        // The backups that have aged out may be the only intact ones.
-        if plan.removed.iter().any(|id| !remove.contains(id)) {
-            let defects = verify_manifests(repository, &plan.kept, VerifyDepth::Files, &Progress::default()).await?;
-            if !defects.is_empty() {
-                return Err(BackupError::Refused(format!(
-                    "backups that would be kept are incomplete, so nothing was deleted:\n{defects}replace these files \
-                     from a copy; or create a new backup, and give up the incomplete ones with --remove"
-                )));
+        let mut keep = plan.select_intact(retention, remove, progress).await?;
+        for (id, path) in &in_use {
+            if keep.insert(*id) && plan.snapshot.names.contains(id) {
+                progress.warn(format!("backup {id} is kept, because {}", describe(path)));
             }
         }
+        let expired = plan.kept.extract_if(.., |manifest| !keep.contains(&manifest.id)).map(|manifest| manifest.id);
+        plan.removed = expired.chain(remove.iter().copied()).collect::<BTreeSet<_>>().into_iter().collect();
         Ok(plan)
     }
 
-    /// Returns a plan that has only markers, and the backups that were finished while they were read.
-    async fn read_markers(repository: &'a Repository) -> Result<(Self, Vec<BackupId>)> {
+    /// Deletes the files that no finished or running backup needs, including those of resumable ones.
+    pub(crate) async fn reclaim(repository: &'a Repository) -> Result<SweepStats> {
+        let progress = Progress::default();
+        let mut plan = Self::keeping_all(repository, &[]).await?;
+        plan.expire_markers(OwnerState::Running, &progress).await;
+        plan.execute(&progress).await
+    }
+
+    /// Reads the repository. Defects of the manifests in `ignored` do not count.
+    async fn keeping_all(repository: &'a Repository, ignored: &[BackupId]) -> Result<Self> {
+        let (mut snapshot, kept, unusable) = loop {
+            let snapshot = Snapshot::read(repository).await?;
+            let mut kept = Vec::new();
+            let mut unusable = Defects::default();
+            for id in &snapshot.names {
+                let defects = if ignored.contains(id) { &mut Defects::default() } else { &mut unusable };
+                kept.extend(repository.listed_manifests(&[*id], defects).await?);
+            }
+            // Another prune may have deleted a manifest whose reader is not in the snapshot.
+            if repository.manifest_names().await? == snapshot.names {
+                break (snapshot, kept, unusable);
+            }
+        };
+        // With the `config.json` of another repository, every backup would look like garbage.
+        if unusable.files().any(|(_, defect, _)| defect == Defect::Foreign) {
+            return Err(BackupError::Refused(format!(
+                "cannot tell which files are needed, so nothing was deleted:\n{unusable}remove these backups with \
+                 --remove or, if they do belong here, run `quorate backup init --recover`"
+            )));
+        }
+        snapshot.retain_markers(|it| it.kind != MarkerKind::Backup || kept.iter().all(|done| done.id != it.id));
+        Ok(Self { repository, snapshot, kept, removed: Vec::new(), unusable })
+    }
+
+    /// Drops the markers of commands that have ended, except those of interrupted restores. Backups in the state
+    /// `resumable` keep theirs until a later backup has finished.
+    async fn expire_markers(&mut self, resumable: OwnerState, progress: &Progress) {
+        if self.snapshot.markers.is_empty() {
+            return;
+        }
+        let storage_time = self.repository.storage_time().await;
+        let storage_time = storage_time.inspect_err(|error| progress.warn(format!("no marker expires: {error}"))).ok();
+        let newest = self.kept.last().map(|manifest| manifest.id);
+        self.snapshot.retain_markers(|marker| match (marker.kind, marker.state(wall_clock_now(), storage_time)) {
+            (_, OwnerState::Running) | (MarkerKind::Restore, OwnerState::Interrupted) => true,
+            (MarkerKind::Backup, state) => state == resumable && marker.content.parent == newest,
+            _ => false,
+        });
+    }
+
+    /// Returns the backups that `retention` selects among all backups, or among the intact ones.
+    async fn select_intact(
+        &self,
+        retention: Retention,
+        remove: &[BackupId],
+        progress: &Progress,
+    ) -> Result<BTreeSet<BackupId>> {
+        // The backups of a new, empty cluster must not displace those of the cluster that it replaces.
+        let mut clusters = BTreeMap::<_, Vec<_>>::new();
+        for manifest in self.kept.iter().rev() {
+            clusters.entry(manifest.source).or_default().push((manifest.id, manifest.started));
+        }
+        let mut incomplete = BTreeSet::new();
         loop {
-            let backups = repository.backups().await?;
-            let (mut unfinished, mut stale_markers) = (BTreeMap::new(), Vec::new());
-            for (id, renewed) in repository.list_ids(MARKERS).await? {
-                let age = Duration::from_millis(wall_clock_now().as_millis().saturating_sub(renewed.as_millis()));
-                if backups.contains(&id) || age > MARKER_LIFETIME {
-                    stale_markers.push(id);
-                    continue;
-                }
-                match repository.read_json(MARKERS, id).await {
-                    Err(BackupError::File(file)) if file.defect == Defect::Missing => {}
-                    Err(BackupError::File(file)) => {
-                        return Err(BackupError::Refused(format!("{file}; delete it unless that backup is running")));
+            let mut keep = BTreeSet::new();
+            // The oldest intact backup that each kept one displaces.
+            let mut displaced = BTreeMap::new();
+            for backups in clusters.values() {
+                let selected = select_in_cluster(retention, backups, remove, &incomplete)?;
+                let mut successor = None;
+                for (id, _) in backups.iter().filter(|(id, _)| !incomplete.contains(id)) {
+                    if selected.contains(id) {
+                        successor = Some(*id);
+                    } else {
+                        displaced.extend(successor.map(|successor| (successor, *id)));
                     }
-                    marker => drop(unfinished.insert(id, marker?)),
                 }
+                keep.extend(selected);
             }
-            if repository.backups().await? == backups {
-                return Ok((
-                    Self { repository, kept: Vec::new(), removed: Vec::new(), unfinished, stale_markers },
-                    backups,
-                ));
+            if keep.len() == self.kept.len() && incomplete.is_empty() {
+                return Ok(keep);
             }
+            let reads = |id, file: &FileRef| displaced.get(&id).is_some_and(|oldest| file.backup > *oldest);
+            let defects = verify_manifests(self.repository, &self.kept, VerifyDepth::Files, &reads, progress).await?;
+            if defects.backups().is_subset(&incomplete) {
+                return Ok(keep);
+            }
+            incomplete.extend(defects.backups());
         }
     }
 
@@ -191,18 +288,25 @@ impl<'a> PrunePlan<'a> {
 
     /// Removes the backups, and deletes all files that no other backup needs.
     pub async fn execute(&self, progress: &Progress) -> Result<SweepStats> {
-        for (directory, ids) in [(MARKERS, &self.stale_markers), (MANIFESTS, &self.removed)] {
-            for id in ids {
-                self.repository.delete(&format!("{directory}/{id}")).await?;
+        let repository = self.repository;
+        if !self.removed.is_empty() {
+            let _lock = repository.exclude_unmarked_readers().await?;
+            // Planning takes a while, and a restore that has started since must remain resumable.
+            let (markers, _) = repository.markers().await?;
+            let new = markers.iter().filter(|marker| !self.snapshot.stale_markers.contains(&marker.path()));
+            if let Some(id) = new.flat_map(|marker| marker.content.backups()).find(|id| self.removed.contains(id)) {
+                return Err(BackupError::Refused(format!(
+                    "a command has started to read backup {id}, so nothing was deleted; run `prune` again"
+                )));
+            }
+            for id in &self.removed {
+                repository.delete(&manifest_path(*id)).await?;
             }
         }
-        self.sweep(SweepMode::Delete, progress).await
-    }
-
-    /// Returns whether no running or future backup can start to use the unreferenced files that backup `id` wrote.
-    fn is_over(&self, id: BackupId) -> bool {
-        self.kept.last().is_some_and(|newest| id <= newest.id)
-            && !self.unfinished.range(id..).any(|(_, marker)| marker.parent < Some(id))
+        for path in &self.snapshot.stale_markers {
+            repository.delete(path).await?;
+        }
+        Self::keeping_all(repository, &[]).await?.sweep(SweepMode::Delete, progress).await
     }
 
     async fn sweep(&self, mode: SweepMode, progress: &Progress) -> Result<SweepStats> {
@@ -210,6 +314,7 @@ impl<'a> PrunePlan<'a> {
         let directories = self.repository.partitions().await?;
         let sweeps = stream::iter(&directories).map(|directory| self.sweep_partition(directory, mode, progress));
         let (mut sweeps, mut total) = (sweeps.buffer_unordered(PARTITION_CONCURRENCY), SweepStats::default());
+        total.defects.merge(&self.unusable);
         while let Some(stats) = sweeps.try_next().await? {
             total.files += stats.files;
             total.bytes += stats.bytes;
@@ -224,23 +329,65 @@ impl<'a> PrunePlan<'a> {
         mode: SweepMode,
         progress: &Progress,
     ) -> Result<SweepStats> {
-        let (inventory, memory) = (&directory.list().await?, &MemoryBudget::new());
-        let (defects, _) =
-            PartitionCheck { inventory, depth: VerifyDepth::Files, memory, progress }.backups(&self.kept).await?;
+        let inventory = &directory.list().await?;
+        let partial_uploads = directory.partial_uploads()?;
+        let memory = &MemoryBudget::new();
+        let check = PartitionCheck { inventory, depth: VerifyDepth::Files, reads: &|_, _| false, memory, progress };
+        let (defects, _) = check.backups(&self.kept).await?;
+        let unreferenced = || inventory.files().filter(|(_, state)| *state == FileState::Unreferenced).map(|it| it.0);
+        let writers = unreferenced().map(|file| file.backup).chain(partial_uploads.iter().map(|(id, _)| *id));
+        let mut over = self.without_users(writers.collect(), mode).await?;
         // An unusable file hides the files that it refers to, and the operator may have another copy of it.
-        if !defects.is_empty() {
-            return Ok(SweepStats { defects, ..SweepStats::default() });
-        }
-        let garbage = || {
-            let unreferenced = inventory.files().filter(|(_, state)| *state == FileState::Unreferenced);
-            unreferenced.map(|(file, _)| file).filter(|file| self.is_over(file.backup))
-        };
+        let newest_incomplete = defects.backups().pop_last();
+        over.retain(|id| Some(*id) > newest_incomplete);
+        let garbage = || unreferenced().filter(|file| over.contains(&file.backup));
         if mode == SweepMode::Delete {
-            let delete = async |file| self.repository.delete(&directory.path(&file)).await;
+            let delete = async |file| {
+                if inventory.is_suspect(&file) {
+                    self.repository.delete(&directory.flag_path(&file)).await?;
+                }
+                self.repository.delete(&directory.path(&file)).await
+            };
             stream::iter(garbage()).map(Ok).try_for_each_concurrent(DELETE_CONCURRENCY, delete).await?;
-            directory.delete_partial_uploads(|id| self.is_over(id))?;
+            for (_, path) in partial_uploads.iter().filter(|(id, _)| over.contains(id)) {
+                directory.delete_partial_upload(path)?;
+            }
         }
         Ok(SweepStats { files: garbage().count() as u64, bytes: garbage().map(|it| u64::from(it.size)).sum(), defects })
+    }
+
+    /// Returns those of `writers` whose unreferenced files no command can use. The files must have been listed before.
+    async fn without_users(&self, mut writers: BTreeSet<BackupId>, mode: SweepMode) -> Result<BTreeSet<BackupId>> {
+        let unusable = self.unusable.backups();
+        writers.retain(|id| !self.snapshot.protects(*id) && !unusable.contains(id));
+        let newest = self.kept.last().map(|manifest| manifest.id);
+        // A later ID belongs to a failed backup, or to one that has started since the snapshot.
+        if mode == SweepMode::Delete && writers.last().copied() > newest {
+            let current = Snapshot::read(self.repository).await?;
+            writers.retain(|id| Some(*id) <= newest || current.names == self.snapshot.names && !current.protects(*id));
+        }
+        Ok(writers)
+    }
+}
+
+/// Returns the backups to keep, given those of one cluster with their start times, newest first.
+fn select_in_cluster(
+    retention: Retention,
+    backups: &[(BackupId, WallTime)],
+    remove: &[BackupId],
+    incomplete: &BTreeSet<BackupId>,
+) -> Result<BTreeSet<BackupId>> {
+    let remaining: Vec<_> = backups.iter().copied().filter(|(id, _)| !remove.contains(id)).collect();
+    let intact: Vec<_> = remaining.iter().copied().filter(|(id, _)| !incomplete.contains(id)).collect();
+    if !intact.is_empty() || remaining.is_empty() {
+        return Ok(&retention.select(&remaining) | &retention.select(&intact));
+    }
+    match backups.iter().find(|(id, _)| !incomplete.contains(id)) {
+        Some((id, _)) => Err(BackupError::Refused(format!(
+            "cannot remove backup {id}: the other backups of its cluster are incomplete; create a new backup first"
+        ))),
+        // Each of them may have data that the others have lost.
+        None => Ok(Retention::default().select(&remaining)),
     }
 }
 

@@ -9,40 +9,57 @@ use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
 use crate::manifest::{BackupManifest, ItemCounts};
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
-use crate::repository::{BackupId, FileRef, FileState, Inventory, MANIFESTS, Repository};
+use crate::repository::{BackupId, FileRef, FileState, Inventory, MarkerGuard, MarkerKind, Repository, manifest_path};
 use crate::segment::{BLOB_BYTES, IndexEntry, Segment};
 
 /// The amount of a backup that a verification reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VerifyDepth {
-    /// Check that every file exists with the right size. Only the files that refer to others are read.
+    /// Check that every file exists with the right size. Only suspect files and those that refer to others are read.
     Files,
     /// Also authenticate and decode every file, and compare the number of items and the size of each object.
     Data,
 }
 
-/// Verifies backups, and returns the unusable files. Data that several of them share is read once.
+/// Selects the files of a backup that a check reads, in addition to suspect files and those that refer to others.
+pub(crate) type ReadFilter<'a> = &'a dyn Fn(BackupId, &FileRef) -> bool;
+
+/// Verifies one backup or all of them, and returns their IDs and the unusable files. Shared data is read once.
 ///
 /// # Errors
 /// Fails if the repository cannot be accessed, or if a backup has data that this version cannot restore.
 pub async fn verify(
     repository: &Repository,
-    backups: &[BackupId],
+    backup: Option<BackupId>,
     depth: VerifyDepth,
     progress: &Progress,
-) -> Result<Defects> {
-    let (mut defects, mut manifests) = (Defects::default(), Vec::new());
-    for id in backups {
-        manifests.extend(repository.manifest(*id, &mut defects).await?);
-    }
-    defects.merge(&verify_manifests(repository, &manifests, depth, progress).await?);
-    Ok(defects)
+) -> Result<(BTreeSet<BackupId>, Defects)> {
+    let names = match backup {
+        Some(id) => vec![id],
+        None => repository.manifest_names().await?,
+    };
+    let marker = MarkerGuard::for_reader(repository, MarkerKind::Verify, names.clone(), progress).await;
+    let check = async {
+        let mut defects = Defects::default();
+        let manifests = match backup {
+            Some(id) => Vec::from_iter(repository.manifest(id, &mut defects).await?),
+            None => repository.listed_manifests(&names, &mut defects).await?,
+        };
+        let reads = |_, _: &FileRef| depth == VerifyDepth::Data;
+        defects.merge(&verify_manifests(repository, &manifests, depth, &reads, progress).await?);
+        Ok((manifests.iter().map(|manifest| manifest.id).chain(defects.backups()).collect(), defects))
+    };
+    let result = check.await;
+    marker.release().await;
+    result
 }
 
+/// Checks the files of backups. At `VerifyDepth::Data`, it also reads all indexes and compares the counts.
 pub(crate) async fn verify_manifests(
     repository: &Repository,
     manifests: &[BackupManifest],
     depth: VerifyDepth,
+    reads: ReadFilter<'_>,
     progress: &Progress,
 ) -> Result<Defects> {
     progress.set_total(manifests.iter().map(BackupManifest::total).sum::<ItemCounts>().bytes);
@@ -55,7 +72,7 @@ pub(crate) async fn verify_manifests(
     let memory = &MemoryBudget::new();
     let checks = stream::iter(partitions).map(async |(source, partition)| {
         let directory = repository.partition(source, partition);
-        PartitionCheck { inventory: &directory.list().await?, depth, memory, progress }.backups(manifests).await
+        PartitionCheck { inventory: &directory.list().await?, depth, reads, memory, progress }.backups(manifests).await
     });
     let mut checks = checks.buffer_unordered(PARTITION_CONCURRENCY);
     let (mut defects, mut totals) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
@@ -74,13 +91,14 @@ pub(crate) async fn verify_manifests(
 
 /// Returns the defect of a manifest that has invalid names, or whose counts differ from its intact files.
 pub(crate) fn invalid_manifest(id: BackupId) -> FileDefect {
-    FileDefect { path: format!("{MANIFESTS}/{id}"), defect: Defect::Corrupt }
+    FileDefect { path: manifest_path(id), defect: Defect::Corrupt }
 }
 
 /// A traversal of the files that backups need from one partition. It marks them in the inventory.
 pub(crate) struct PartitionCheck<'a> {
     pub(crate) inventory: &'a Inventory<'a>,
     pub(crate) depth: VerifyDepth,
+    pub(crate) reads: ReadFilter<'a>,
     /// The budget for the files that are being decoded, before and after decompression.
     pub(crate) memory: &'a MemoryBudget,
     pub(crate) progress: &'a Progress,
@@ -99,7 +117,7 @@ impl PartitionCheck<'_> {
                     let _memory = self.memory.reserve(segment.bytes.saturating_add(segment.data.size.into())).await;
                     segment.read_data(directory).await?.try_for_each(|entry| entry.map(drop))
                 };
-                defects.absorb(manifest.id, self.file(&segment.data, decode).await)?;
+                defects.absorb(manifest.id, self.file(manifest.id, &segment.data, decode).await)?;
                 let found = self.index(manifest.id, &segment, &mut defects).await;
                 *counts += defects.absorb(manifest.id, found)?.unwrap_or_default();
                 self.progress.advance(segment.current_bytes);
@@ -111,7 +129,7 @@ impl PartitionCheck<'_> {
     async fn index(&self, backup: BackupId, segment: &Segment, defects: &mut Defects) -> Result<ItemCounts> {
         let mut counts = ItemCounts::default();
         self.inventory.require(&segment.index)?;
-        if segment.has_blobs || self.depth == VerifyDepth::Data {
+        if segment.has_blobs || self.depth == VerifyDepth::Data || self.must_read(backup, &segment.index) {
             for entry in segment.read_index(self.inventory.directory).await? {
                 let (_, entry) = entry?;
                 entry.require_supported(backup)?;
@@ -133,17 +151,21 @@ impl PartitionCheck<'_> {
                 let _memory = self.memory.reserve(expected + u64::from(file.size)).await;
                 if directory.read(file).await?.len() as u64 == expected { Ok(()) } else { Err(directory.corrupt(file)) }
             };
-            defects.absorb(backup, self.file(file, decode).await)?;
+            defects.absorb(backup, self.file(backup, file, decode).await)?;
             remaining -= expected;
             self.progress.advance(expected);
         }
         Ok(())
     }
 
+    fn must_read(&self, backup: BackupId, file: &FileRef) -> bool {
+        self.inventory.is_suspect(file) || (self.reads)(backup, file)
+    }
+
     /// Checks a file that refers to no other. `decode` runs at most once per file.
-    async fn file(&self, file: &FileRef, decode: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
+    async fn file(&self, backup: BackupId, file: &FileRef, decode: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
         let state = self.inventory.require(file)?;
-        if self.depth == VerifyDepth::Data && state.get() == FileState::Referenced {
+        if state.get() == FileState::Referenced && self.must_read(backup, file) {
             state.set(match decode().await {
                 Err(BackupError::File(_)) => FileState::Corrupt,
                 other => other.map(|()| FileState::Intact)?,

@@ -62,12 +62,16 @@ enum BackupCommand {
         /// Store the data unencrypted. Backups then leave out tokens and access keys.
         #[arg(long)]
         no_encryption: bool,
+        /// Rebuild config.json of an existing repository, so that all backups in it that the key can read count.
+        #[arg(long)]
+        recover: bool,
     },
     /// Back up all tables, buckets, settings, grants and credentials.
     ///
     /// The backup holds every write that a write quorum of owners had when it began, or a later state of that item. It
     /// is not a snapshot across items. Only changes are transferred, and an interrupted backup continues where it
-    /// stopped. The files are verified before the backup is committed and shown in `quorate status`.
+    /// stopped. Before the backup is committed and shown in `quorate status`, its new files are read back, and so is
+    /// a seventh of the files that it reuses. Corrupt files are replaced.
     ///
     /// Use an administrator's profile. Read access to all tables and buckets is enough for a backup without grants and
     /// credentials.
@@ -93,8 +97,8 @@ enum BackupCommand {
 /// Remove old backups, and delete the files that no backup needs.
 ///
 /// A backup stays if any --keep option selects it, or if none is given. Only days, weeks and months (in UTC) that have
-/// a backup count, and the backups of each cluster are counted separately. No cluster is needed, and a backup may be
-/// running.
+/// a backup count, and the backups of each cluster are counted separately. Incomplete backups do not count, and
+/// those that another command is reading stay. No cluster is needed.
 #[derive(Debug, Args)]
 struct PruneArgs {
     /// Keep the N newest backups.
@@ -190,8 +194,9 @@ pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<Co
         BackupCommand::Init { no_encryption, .. } if *no_encryption == args.key_file.is_some() => {
             Err(UsageError("pass either --key-file FILE or --no-encryption".to_owned()).into())
         }
-        BackupCommand::Init { location, .. } => {
-            block_on(args.init(location.clone().map_or_else(|| args.location(), Ok)?))
+        BackupCommand::Init { location, recover, .. } => {
+            let location = location.clone().map_or_else(|| args.location(), Ok)?;
+            if *recover { block_on(args.recover(location)) } else { block_on(args.init(location)) }
         }
         BackupCommand::Create { limits, depth } => {
             args.location()?;
@@ -243,6 +248,13 @@ impl BackupArgs {
         )
     }
 
+    async fn recover(&self, location: Location) -> anyhow::Result<()> {
+        let key = self.key_file.as_deref().map(BackupKey::load).transpose()?;
+        let name = Repository::recover(location, key).await?.location().to_string();
+        let json = json!({ "repository": name, "encrypted": self.key_file.is_some() });
+        self.print(&json, &format!("recovered repository {name}"))
+    }
+
     async fn create(&self, client: &Client, limits: &LimitArgs, depth: VerifyDepth) -> anyhow::Result<()> {
         let (repository, progress, started) = (self.open().await?, Progress::default(), Instant::now());
         let cluster = limits.apply(client, &progress);
@@ -252,7 +264,7 @@ impl BackupArgs {
         let text = format!(
             "backup {}: {}, {}, {}, {}; {} changed, {} deleted; {} uploaded",
             backup.id,
-            plural(backup.tables().len(), "table"),
+            plural(backup.tables().count(), "table"),
             plural(backup.tables().sum::<ItemCounts>().items, "item"),
             plural(backup.buckets().len(), "bucket"),
             plural(backup.buckets().sum::<ItemCounts>().items, "object"),
@@ -267,12 +279,11 @@ impl BackupArgs {
     async fn list(&self) -> anyhow::Result<()> {
         let repository = self.open().await?;
         let (mut defects, mut all, mut rows) = (Defects::default(), Vec::new(), Vec::new());
-        for id in repository.backups().await? {
-            let Some(backup) = repository.manifest(id, &mut defects).await? else { continue };
+        for backup in repository.backups(&mut defects).await? {
             all.push(backup_json(&backup));
             let age = quorate_client::wall_clock_now().as_millis().saturating_sub(backup.started.as_millis());
             rows.push([
-                id.to_string(),
+                backup.id.to_string(),
                 backup.cluster.chars().take(8).collect(),
                 units::age(Duration::from_millis(age)),
                 backup.tables().sum::<ItemCounts>().items.to_string(),
@@ -291,12 +302,15 @@ impl BackupArgs {
 
     async fn verify(&self, name: Option<BackupName>, depth: VerifyDepth) -> anyhow::Result<()> {
         let (repository, progress) = (self.open().await?, Progress::default());
-        let mut ids = match name {
-            Some(name) => vec![name.resolve(&repository).await?],
-            None => existing_backups(&repository).await?,
+        let only = match name {
+            Some(name) => Some(name.resolve(&repository).await?),
+            None => None,
         };
-        let verify = quorate_backup::verify(&repository, &ids, depth, &progress);
-        let defects = show_progress("verifying", &progress, verify).await?;
+        let verify = quorate_backup::verify(&repository, only, depth, &progress);
+        let (mut ids, defects) = show_progress("verifying", &progress, verify).await?;
+        if ids.is_empty() {
+            return Err(no_backup(&repository));
+        }
         let incomplete = defects.backups();
         let passed = if depth == VerifyDepth::Data { "all data is intact" } else { "all files are present" };
         let line = |id| format!("backup {id}: {}", if incomplete.contains(id) { "INCOMPLETE" } else { passed });
@@ -305,7 +319,7 @@ impl BackupArgs {
         let json =
             json!({ "intact": ids_json(&ids), "incomplete": ids_json(&incomplete), "defects": defects_json(&defects) });
         let printed = self.print(&json, &text);
-        let remedy = "replace these files from a copy; or delete them, and the next backup uploads their items again";
+        let remedy = "replace these files from a copy, or create a new backup, which uploads their items again";
         require_intact(&defects, "verification failed", remedy).and(printed)
     }
 
@@ -313,7 +327,9 @@ impl BackupArgs {
         let (repository, progress) = (self.open().await?, Progress::default());
         let [last, daily, weekly, monthly] =
             [args.keep_last, args.keep_daily, args.keep_weekly, args.keep_monthly].map(|it| it.map_or(0, usize::from));
-        let plan = PrunePlan::new(&repository, Retention { last, daily, weekly, monthly }, &args.remove).await?;
+        let plan = PrunePlan::new(&repository, Retention { last, daily, weekly, monthly }, &args.remove, &progress);
+        let plan = show_progress("checking", &progress, plan).await?;
+        let progress = Progress::default();
         let sweep = async { if args.dry_run { plan.dry_run(&progress).await } else { plan.execute(&progress).await } };
         let stats = show_progress("pruning", &progress, sweep).await?;
         let [remove, keep, delete] =
@@ -331,26 +347,33 @@ impl BackupArgs {
         });
         let printed = self.print(&json, &lines.join("\n"));
         let remedy = "replace these files from a copy, or give up the backups with --remove";
-        require_intact(&stats.defects, "partitions with unusable files were not pruned", remedy).and(printed)
+        let summary = match stats.files == 0 && plan.removed().is_empty() {
+            true => "some backups are incomplete, and nothing was deleted",
+            false => "some of the remaining backups are incomplete",
+        };
+        require_intact(&stats.defects, summary, remedy).and(printed)
     }
 }
 
 impl BackupName {
     async fn resolve(self, repository: &Repository) -> anyhow::Result<BackupId> {
-        match self {
-            Self::Id(id) => Ok(id),
-            Self::Latest => Ok(existing_backups(repository).await?.pop().expect("the list is not empty")),
+        if let Self::Id(id) = self {
+            return Ok(id);
         }
+        let mut defects = Defects::default();
+        let latest = repository.latest(&mut defects).await?;
+        if !defects.is_empty() {
+            output::print_stderr(&format!(
+                "warning: `latest` ignores these files:\n{}",
+                defects.to_string().trim_end()
+            ));
+        }
+        latest.map(|backup| backup.id).ok_or_else(|| no_backup(repository))
     }
 }
 
-/// Lists the backups, and fails if there are none.
-async fn existing_backups(repository: &Repository) -> anyhow::Result<Vec<BackupId>> {
-    let backups = repository.backups().await?;
-    if backups.is_empty() {
-        bail!("{} has no finished backup; run `quorate backup create`", repository.location());
-    }
-    Ok(backups)
+fn no_backup(repository: &Repository) -> anyhow::Error {
+    anyhow::anyhow!("{} has no finished backup; run `quorate backup create`", repository.location())
 }
 
 fn require_intact(defects: &Defects, summary: &str, remedy: &str) -> anyhow::Result<()> {
@@ -387,7 +410,7 @@ fn backup_json(backup: &BackupManifest) -> Json {
         "cluster": backup.cluster,
         "started": output::format_time(backup.started),
         "finished": output::format_time(backup.finished),
-        "tables": backup.tables().len(),
+        "tables": backup.tables().count(),
         "items": backup.tables().sum::<ItemCounts>().items,
         "buckets": backup.buckets().len(),
         "objects": backup.buckets().sum::<ItemCounts>().items,

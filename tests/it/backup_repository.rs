@@ -6,14 +6,13 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value as Json, json};
 
-use crate::clock_skew::clock_shim;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_same, id, random_bytes};
 use crate::support::s3::S3Client;
 use crate::support::s3_proxy::S3Request;
 use crate::wait_for;
 
 /// Replaces twenty items and an object, backs them up, and returns the ID of the backup.
-fn write_and_back_up(source: &Site, repository: &Repository, seed: u64) -> String {
+pub(crate) fn write_and_back_up(source: &Site, repository: &Repository, seed: u64) -> String {
     source.fill("t", 0..20, seed);
     source.put_object("photos/large", &random_bytes(seed, LARGE_OBJECT_BYTES));
     id(&source.create(repository))
@@ -44,7 +43,7 @@ fn assert_detected(repository: &Repository, verify: &str, corrupt: impl Fn(&Path
     repository.run(verify);
 }
 
-fn flip_bit(path: &Path) {
+pub(crate) fn flip_bit(path: &Path) {
     let mut bytes = fs::read(path).expect("the file exists");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -192,19 +191,18 @@ fn prune_keeps_the_files_and_the_parent_of_a_running_backup() {
 }
 
 #[test]
-fn prune_removes_an_unfinished_backup_after_seven_days() {
+fn prune_removes_a_killed_backup_once_a_later_one_has_finished() {
     let (source, repository) = (Site::start(1, 16), Repository::local());
     source.fill("t", 0..2000, 0);
     let mut backup = source.backup(&repository, "create --rate 500KiB").spawn();
     wait_for("the backup uploads a file", || repository.files(".data").pop().ok_or_else(|| backup.log()));
     backup.kill();
-    // The files of the newest attempt would stay for its resumption.
+    let files = repository.files("");
+    repository.run("prune --keep-last 1");
+    assert_eq!(repository.files(""), files, "the next backup could have resumed");
     let later = id(&Site::small().create(&repository));
-    for (days, expected) in [(6, repository.files("")), (8, vec![format!("backups/{later}"), "config.json".into()])] {
-        let prune = repository.command("prune --keep-last 1").env("LD_PRELOAD", clock_shim(&source.cluster));
-        prune.env("WALL_CLOCK_AHEAD", (days * 24 * 3600).to_string()).run().expect_code(0);
-        assert_eq!(repository.files(""), expected, "after {days} days");
-    }
+    repository.run("prune --keep-last 1");
+    assert_eq!(repository.files(""), [format!("backups/{later}"), "config.json".into()]);
 }
 
 /// A child process that is killed on drop.

@@ -259,7 +259,7 @@ class Kubelet:
 
     def run_cron_job(self):
         spec = self.all("CronJob")[0]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-        for container in spec["initContainers"] + spec["containers"]:
+        for container in spec["containers"]:
             self.start_pod("backup", spec | {"containers": [container]}).finish()
 
     def start_cli(self, line):

@@ -79,6 +79,7 @@ mod access_web;
 mod addresses;
 mod audit;
 mod backup;
+mod backup_protection;
 mod backup_real_data;
 mod backup_repository;
 mod backup_restore;

@@ -338,6 +338,10 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     restart(&mut source, PROGRAM);
     let old_backup = source.backup(&repository, "create").program(&old);
     old_backup.clone().run().expect_code(0);
+    // This release created the repository, so a backup that is not bound to it must be adopted.
+    repository.command("list").run().expect_code(1).expect_stderr(&["Quorate 0.2"]);
+    repository.run("init --recover");
+    repository.run("verify --read-data");
     source.run("cluster enable-formats");
     old_backup.run().expect_code(1).expect_stderr(&["too old to scan all tables", "upgrade it to quorate 0.3"]);
     for line in

@@ -2,6 +2,8 @@
 //!
 //! The base is only a cache: an item without a usable entry is read from the cluster. That one rule also covers
 //! compaction, the repair of missing files and the resumption of an interrupted backup.
+//!
+//! Indexes are always read. A data file or blob is read before it is reused if it is suspect, or if the scrub is due.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,15 +11,24 @@ use std::ops::Range;
 use quorate_client::{ScanOrder, ScanPosition};
 
 use crate::error::{Defects, Result};
-use crate::repository::{BackupId, Inventory};
-use crate::segment::{Entries, IndexEntry, Segment};
+use crate::memory::MemoryBudget;
+use crate::repository::{BackupId, FileRef, Inventory};
+use crate::segment::{BLOB_BYTES, Entries, IndexEntry, Segment};
 
 /// The number of sorted runs at which the smaller half is rewritten. It bounds the memory of the merge.
 const RUNS_MAX: usize = 30;
 
+/// The choice of the reused files that a backup reads again.
+pub(super) struct Scrub {
+    /// The backup whose share of the files is read, or `None` to read all files.
+    pub(super) share_of: Option<BackupId>,
+    pub(super) memory: MemoryBudget,
+}
+
 /// A merge of the sorted runs of a partition manifest, which yields their current entries in scan order.
 pub(super) struct BaseCursor<'a> {
     inventory: &'a Inventory<'a>,
+    scrub: &'a Scrub,
     order: ScanOrder,
     /// The backup under which defects are reported.
     backup: BackupId,
@@ -57,6 +68,7 @@ pub(super) struct BaseEntry {
 impl<'a> BaseCursor<'a> {
     pub(super) async fn open(
         inventory: &'a Inventory<'a>,
+        scrub: &'a Scrub,
         order: ScanOrder,
         backup: BackupId,
         segments: Vec<Segment>,
@@ -72,7 +84,7 @@ impl<'a> BaseCursor<'a> {
             runs.iter_mut().rev().skip(RUNS_MAX / 2).for_each(|run| run.is_compacted = true);
         }
         let (heads, defects) = (BTreeMap::new(), Defects::default());
-        let mut this = Self { inventory, order, backup, segments, runs, heads, defects, is_changed: false };
+        let mut this = Self { inventory, scrub, order, backup, segments, runs, heads, defects, is_changed: false };
         for run in 0..this.runs.len() {
             this.advance(run).await?;
         }
@@ -106,11 +118,12 @@ impl<'a> BaseCursor<'a> {
                 && let Some((ordinal, mut entry)) = open.entries.next().transpose()?
             {
                 let (segment, inline_bytes, mut has_all_blobs) = (open.segment, entry.inline_bytes(), true);
+                let is_reusable = open.is_reusable;
                 for file in entry.blob_files() {
-                    has_all_blobs &= self.defects.absorb(self.backup, self.inventory.require(file))?.is_some();
+                    has_all_blobs &= Box::pin(self.is_usable(file, BLOB_BYTES as u64)).await?;
                 }
                 entry.blobs.take_if(|_| !has_all_blobs);
-                let (position, is_reusable) = (self.order.position(&entry.address), open.is_reusable && has_all_blobs);
+                let (position, is_reusable) = (self.order.position(&entry.address), is_reusable && has_all_blobs);
                 self.heads.insert((position, run), BaseEntry { entry, is_reusable, segment, ordinal, inline_bytes });
                 return Ok(());
             }
@@ -126,10 +139,26 @@ impl<'a> BaseCursor<'a> {
             (segment.current_bytes, self.is_changed) = (0, true);
             return Ok(None);
         };
-        let has_data = self.defects.absorb(self.backup, self.inventory.require(&segment.data))?.is_some();
         // Rewriting a segment that is mostly obsolete costs less than the changes that made it so.
-        let is_reusable = has_data && !self.runs[run].is_compacted && segment.current_bytes >= segment.bytes / 2;
+        let is_kept = !self.runs[run].is_compacted && segment.current_bytes >= segment.bytes / 2;
+        let Segment { data, bytes, .. } = *segment;
+        let is_reusable = self.is_usable(&data, bytes).await? && is_kept;
         Ok(Some(SegmentCursor { segment: number, entries, is_reusable }))
+    }
+
+    /// Checks a data file or blob whose content has about `bytes`, and records its defect.
+    async fn is_usable(&mut self, file: &FileRef, bytes: u64) -> Result<bool> {
+        let Self { inventory, scrub, .. } = *self;
+        let check = async {
+            inventory.require(file)?;
+            let is_due = scrub.share_of.is_none_or(|backup| backup.scrubs(inventory.directory.partition, file));
+            if is_due || inventory.is_suspect(file) {
+                let _memory = scrub.memory.reserve(bytes.saturating_add(file.size.into())).await;
+                inventory.directory.read(file).await?;
+            }
+            Ok(())
+        };
+        Ok(self.defects.absorb(self.backup, check.await)?.is_some())
     }
 }
 
@@ -159,7 +188,8 @@ mod tests {
             };
             let mut new: BTreeMap<_, _> = keys.into_iter().map(entry).collect();
             let inventory = directory.list().await.unwrap();
-            let mut base = BaseCursor::open(&inventory, order, id, segments).await.unwrap();
+            let scrub = Scrub { share_of: Some(id), memory: MemoryBudget::new() };
+            let mut base = BaseCursor::open(&inventory, &scrub, order, id, segments).await.unwrap();
             assert!(base.runs.len() <= RUNS_MAX);
             for (position, entry) in &expected {
                 let found = base.next(Some(position)).await.unwrap().unwrap();

@@ -3,17 +3,18 @@
 //! 1. Upload a marker, which protects the parent from `prune`.
 //! 2. Read the table settings, the buckets and the access policy.
 //! 3. Bring the copy of each partition up to date (`partition`).
-//! 4. Verify the files, and upload the manifest.
+//! 4. Verify the files, read the new ones back, and upload the manifest.
 //!
-//! No existing file is changed or deleted, so an interruption cannot harm an earlier backup.
+//! No file of a finished backup is changed or deleted, so an interruption cannot harm one. A backup that fails leaves
+//! its marker, which lets the next one resume it. If the repository refuses a write, however, it may be full, and the
+//! files of all interrupted backups are deleted instead.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::wall_clock_now;
-use quorate_model::objects::{ObjectError, object_at};
+use quorate_model::objects::ObjectError;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::types::{TableOwner, plural};
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,9 +23,11 @@ use crate::PARTITION_CONCURRENCY;
 use crate::access::AccessSnapshot;
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Defects, Result};
-use crate::manifest::{BackupManifest, BucketSummary, ItemCounts, TableSummary};
+use crate::manifest::{BackupManifest, BucketSummary};
+use crate::memory::MemoryBudget;
 use crate::progress::Progress;
-use crate::repository::{BackupId, MANIFESTS, MARKERS, Marker, Repository};
+use crate::prune::PrunePlan;
+use crate::repository::{BackupId, FileRef, MarkerGuard, MarkerKind, Repository, manifest_path};
 use crate::segment::IndexEntry;
 use crate::verify::{VerifyDepth, verify, verify_manifests};
 
@@ -33,17 +36,17 @@ mod fetch;
 mod partition;
 mod writer;
 
-/// The interval at which a running backup uploads its marker again, far below the lifetime of a marker.
-const MARKER_RENEWAL: Duration = Duration::from_secs(3600);
+use base::Scrub;
 
 /// The state that the partitions of a running backup share.
 struct BackupJob<'a> {
     cluster: &'a Cluster<'a>,
     repository: &'a Repository,
     id: BackupId,
-    marker: Marker,
-    /// The manifest of the marker's parent, unless it is unusable.
     parent: Option<BackupManifest>,
+    /// The unfinished backups whose checkpoints may serve as a base.
+    resumes: BTreeSet<BackupId>,
+    scrub: Scrub,
     /// The table settings at the start.
     settings: Tables,
     manifest: RefCell<BackupManifest>,
@@ -51,47 +54,76 @@ struct BackupJob<'a> {
     defects: RefCell<Defects>,
 }
 
-/// Backs up a cluster, and commits the backup if it passes a verification at `depth`.
+/// Backs up a cluster, and commits the backup if it passes its verification.
+///
+/// All new files are read back. Of the reused ones, a seventh is read again, or all at [`VerifyDepth::Data`].
 ///
 /// # Errors
-/// After an error, the next call reuses the files that were uploaded.
+/// After an error, the next call reuses the files that were uploaded, unless the repository has refused a write.
 pub async fn create(cluster: &Cluster<'_>, repository: &Repository, depth: VerifyDepth) -> Result<BackupManifest> {
-    let (id, marker) = start(repository).await?;
-    let renew = async {
-        loop {
-            tokio::time::sleep(MARKER_RENEWAL).await;
-            repository.write_json(MARKERS, id, &marker).await?;
-        }
+    let mut marker = None;
+    let attempt = async {
+        let (job, guard) = start(cluster, repository, depth).await?;
+        let guard = marker.insert(guard);
+        let manifest = job.run(depth).await?;
+        guard.require_held().await?;
+        repository.write_json(manifest_path(manifest.id), &manifest).await.map(|()| manifest)
     };
-    let work = async { BackupJob::new(cluster, repository, id, marker).await?.run(depth).await };
-    let result = tokio::select! {
-        result = Box::pin(work) => result,
-        failure = renew => failure,
-    };
-    // If this upload fails, it may still take effect. The marker must then stay.
-    if let Ok(manifest) = &result {
-        repository.write_json(MANIFESTS, id, manifest).await?;
+    let result: Result<_> = Box::pin(attempt).await;
+    let may_be_full = result.as_ref().is_err_and(BackupError::is_failed_upload);
+    if let Some(marker) = marker.filter(|_| result.is_ok() || may_be_full) {
+        marker.release().await;
     }
-    // The credentials may not allow deletes. `prune` removes a leftover marker.
-    drop(repository.delete(&format!("{MARKERS}/{id}")).await);
+    if may_be_full {
+        cluster.progress.warn(match Box::pin(PrunePlan::reclaim(repository)).await {
+            Ok(stats) => format!(
+                "the repository may be full, so {} of unfinished backups were deleted; if the next backup does not \
+                 fit either, add space or keep fewer backups",
+                plural(stats.bytes, "byte")
+            ),
+            Err(error) => format!("the repository may be full, and unfinished backups could not be deleted: {error}"),
+        });
+    }
     result
 }
 
 /// Chooses the ID and the parent of a backup, and uploads its marker. `prune` explains the protocol.
-async fn start(repository: &Repository) -> Result<(BackupId, Marker)> {
+async fn start<'a>(
+    cluster: &'a Cluster<'a>,
+    repository: &'a Repository,
+    depth: VerifyDepth,
+) -> Result<(BackupJob<'a>, MarkerGuard)> {
+    let unfinished = async || {
+        let markers = repository.markers().await?.0.into_iter();
+        Ok::<_, BackupError>(markers.filter(|marker| marker.kind == MarkerKind::Backup))
+    };
     loop {
-        let marker = Marker { parent: repository.backups().await?.pop() };
-        let unfinished = repository.list_ids(MARKERS).await?.into_keys().next_back();
-        let id = BackupId::generate(wall_clock_now(), marker.parent.max(unfinished));
-        repository.write_json(MARKERS, id, &marker).await?;
-        if repository.backups().await?.pop() == marker.parent {
-            return Ok((id, marker));
+        let names = repository.manifest_names().await?;
+        let mut defects = Defects::default();
+        let parent = repository.latest(&mut defects).await?;
+        let parent_id = parent.as_ref().map(|parent| parent.id);
+        let above = unfinished().await?.map(|marker| marker.id).max().max(parent_id);
+        let id = BackupId::generate(wall_clock_now(), above).with_slot_after(parent_id);
+        let marker = MarkerGuard::for_backup(repository, id, parent_id).await?;
+        if repository.manifest_names().await? == names {
+            let resumes = unfinished().await?.filter(|other| other.id < id && other.content.parent == parent_id);
+            let mut job = BackupJob::new(cluster, repository, id, parent, depth);
+            job.resumes = resumes.map(|other| other.id).collect();
+            job.defects = defects.into();
+            return Ok((job, marker));
         }
+        marker.release().await;
     }
 }
 
 impl<'a> BackupJob<'a> {
-    async fn new(cluster: &'a Cluster<'a>, repository: &'a Repository, id: BackupId, marker: Marker) -> Result<Self> {
+    fn new(
+        cluster: &'a Cluster<'a>,
+        repository: &'a Repository,
+        id: BackupId,
+        parent: Option<BackupManifest>,
+        depth: VerifyDepth,
+    ) -> Self {
         let (cluster_id, order) = (cluster.client.view().cluster, cluster.client.scan_order());
         let source = format!("{:x} {:x} {}", cluster_id.as_u128(), order.hash_seed, order.partitions);
         let manifest = RefCell::new(BackupManifest {
@@ -104,18 +136,19 @@ impl<'a> BackupJob<'a> {
             deleted: 0,
             uploaded_bytes: 0,
             tables: [].into(),
+            unlisted: None,
             buckets: [].into(),
             access: None,
             source: xxh3_64(source.as_bytes()),
             partitions: cluster.partitions().map(|_| None).collect(),
         });
-        let mut defects = Defects::default();
-        let parent = match marker.parent {
-            Some(parent) => repository.manifest(parent, &mut defects).await?,
-            None => None,
-        };
-        let (settings, defects) = (Tables::default(), RefCell::new(defects));
-        Ok(Self { cluster, repository, id, marker, parent, settings, manifest, defects })
+        let scrub = Scrub { share_of: (depth == VerifyDepth::Files).then_some(id), memory: MemoryBudget::new() };
+        let (resumes, settings, defects) = Default::default();
+        Self { cluster, repository, id, parent, resumes, scrub, settings, manifest, defects }
+    }
+
+    fn parent_id(&self) -> Option<BackupId> {
+        self.parent.as_ref().map(|parent| parent.id)
     }
 
     async fn run(mut self, depth: VerifyDepth) -> Result<BackupManifest> {
@@ -126,12 +159,14 @@ impl<'a> BackupJob<'a> {
         // Tables and buckets that were created in the meantime may have items in the backup.
         self.copy_settings().await?;
         self.report_defects().await?;
+        let parent = self.parent_id();
+        let is_new = |_, file: &FileRef| Some(file.backup) > parent;
         let manifest = [self.manifest.into_inner()];
-        let defects = verify_manifests(self.repository, &manifest, depth, &Progress::default()).await?;
+        let defects = verify_manifests(self.repository, &manifest, depth, &is_new, &Progress::default()).await?;
         if !defects.is_empty() {
             return Err(BackupError::Refused(format!(
-                "the backup failed its verification and was not committed:\n{defects}delete the corrupt files, if any, \
-                 and run the command again to upload their items anew"
+                "the backup failed its verification and was not committed:\n{defects}check the storage, and run the \
+                 command again to upload their items anew"
             )));
         }
         let [manifest] = manifest;
@@ -202,8 +237,7 @@ impl<'a> BackupJob<'a> {
     async fn report_defects(&self) -> Result<()> {
         let mut defects = self.defects.take();
         if !defects.is_empty() {
-            let backups = self.repository.backups().await?;
-            defects.merge(&verify(self.repository, &backups, VerifyDepth::Files, &Progress::default()).await?);
+            defects.merge(&verify(self.repository, None, VerifyDepth::Files, &Progress::default()).await?.1);
             self.cluster.progress.warn(format!(
                 "earlier backups are incomplete:\n{defects}the new backup does not need these files, because it has \
                  uploaded their items again"
@@ -214,14 +248,6 @@ impl<'a> BackupJob<'a> {
 
     /// Adds an entry of the new backup to the counts of its table or bucket.
     fn count(&self, entry: &IndexEntry) {
-        let (mut manifest, table) = (self.manifest.borrow_mut(), entry.address.table().as_str());
-        if let Some(summary) = manifest.tables.get_mut(table) {
-            summary.counts += entry.counts();
-        } else if let Some((bucket, _)) = object_at(&entry.address) {
-            let unlisted = BucketSummary { created: manifest.started, config: None, counts: ItemCounts::default() };
-            manifest.buckets.entry(bucket.to_string()).or_insert(unlisted).counts += entry.counts();
-        } else {
-            manifest.tables.insert(table.to_owned(), TableSummary { settings: None, counts: entry.counts() });
-        }
+        self.manifest.borrow_mut().count(entry);
     }
 }

@@ -48,11 +48,11 @@ pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Resu
     let directory = job.repository.partition(job.manifest.borrow().source, partition.as_index());
     let (inventory, order) = (directory.list().await?, job.cluster.client.scan_order());
     let (base_file, base) = find_base(job, &inventory).await?.unzip();
-    let backup = base_file.map(|file| file.backup).max(job.marker.parent).unwrap_or(job.id);
+    let backup = base_file.map(|file| file.backup).max(job.parent_id()).unwrap_or(job.id);
     let mut this = PartitionBackup {
         job,
         order,
-        base: BaseCursor::open(&inventory, order, backup, base.unwrap_or_default().segments).await?,
+        base: BaseCursor::open(&inventory, &job.scrub, order, backup, base.unwrap_or_default().segments).await?,
         uploader: Uploader::new(&directory, job.id),
         run: RunWriter::default(),
         pending: Vec::new(),
@@ -80,14 +80,14 @@ pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Resu
     Ok(())
 }
 
-/// Returns the newest checkpoint of an unfinished backup with the same parent, or else the parent's manifest.
+/// Returns the newest checkpoint of a backup that this one resumes, or else the parent's manifest.
 async fn find_base(job: &BackupJob<'_>, inventory: &Inventory<'_>) -> Result<Option<(FileRef, PartitionManifest)>> {
-    let (directory, parent) = (inventory.directory, job.marker.parent);
-    let is_checkpoint = |it: &FileRef| it.kind == FileKind::Partition && parent < Some(it.backup) && it.backup < job.id;
+    let directory = inventory.directory;
+    let is_checkpoint = |it: &FileRef| it.kind == FileKind::Partition && job.resumes.contains(&it.backup);
     // No finished backup needs a checkpoint, so an unusable one is not reported.
     if let Some(file) = inventory.files().map(|(file, _)| file).rfind(is_checkpoint)
         && let Some(manifest) = Defects::default().absorb(file.backup, directory.read_manifest(&file).await)?
-        && manifest.parent == parent
+        && manifest.parent == job.parent_id()
     {
         return Ok(Some((file, manifest)));
     }
@@ -190,7 +190,7 @@ impl PartitionBackup<'_> {
             return Ok(None);
         }
         let mut file = Vec::new();
-        append(&mut file, &PartitionManifest { parent: self.job.marker.parent, segments });
+        append(&mut file, &PartitionManifest { parent: self.job.parent_id(), segments });
         self.uploader.upload(FileKind::Partition, file).await.map(Some)
     }
 }

@@ -7,6 +7,9 @@
 //!
 //! The path is the associated data. No path is ever used for other content, so a file that decodes is the one that was
 //! written, and manifests need not list hashes.
+//!
+//! Repositories can share a key. A file is *bound* to one by a skippable zstd frame with its [`RepositoryId`], which
+//! follows the first frame and is authenticated with it. Quorate 0.2 ignores that frame, and does not write it.
 
 use std::path::Path;
 
@@ -24,6 +27,20 @@ pub(super) const FILE_BYTES_MAX: usize = 96 << 20;
 const COMPRESSION_LEVEL: i32 = 1;
 /// The start of a key file. It keeps another secret from being taken for a backup key.
 const KEY_PREFIX: &str = "quorate-backup-key-";
+
+/// The magic number and the length of the skippable frame that holds a [`RepositoryId`].
+const BINDING_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 12, 0, 0, 0];
+
+/// The random identity of an encrypted repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RepositoryId(pub(super) [u8; NONCE_LEN]);
+
+/// An authentic file.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct DecodedFile {
+    pub(super) content: Vec<u8>,
+    pub(super) repository: Option<RepositoryId>,
+}
 
 /// The 256-bit key that encrypts a repository.
 #[derive(Debug, Clone)]
@@ -55,8 +72,11 @@ pub(super) fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-pub(super) fn encode(key: Option<&BackupKey>, path: &str, content: &[u8]) -> Vec<u8> {
+pub(super) fn encode(key: Option<&BackupKey>, repository: Option<RepositoryId>, path: &str, content: &[u8]) -> Vec<u8> {
     let mut file = zstd::bulk::compress(content, COMPRESSION_LEVEL).expect("zstd can compress any buffer");
+    if let Some(RepositoryId(id)) = repository {
+        file.extend(BINDING_HEADER.into_iter().chain(id));
+    }
     file.reserve_exact(SHA256_OUTPUT_LEN);
     if let Some(BackupKey(key)) = key {
         let nonce = random_bytes();
@@ -70,7 +90,7 @@ pub(super) fn encode(key: Option<&BackupKey>, path: &str, content: &[u8]) -> Vec
 }
 
 /// Returns the content of a file, or `None` unless [`encode`] produced it for this key and path.
-pub(super) fn decode(key: Option<&BackupKey>, path: &str, file: &mut [u8]) -> Option<Vec<u8>> {
+pub(super) fn decode(key: Option<&BackupKey>, path: &str, file: &mut [u8]) -> Option<DecodedFile> {
     let frame = if let Some(BackupKey(key)) = key {
         let (sealed, nonce) = file.split_last_chunk_mut::<NONCE_LEN>()?;
         &*key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(path), sealed).ok()?
@@ -78,8 +98,13 @@ pub(super) fn decode(key: Option<&BackupKey>, path: &str, file: &mut [u8]) -> Op
         let (frame, expected) = file.split_last_chunk::<SHA256_OUTPUT_LEN>()?;
         (checksum(path, frame).as_ref() == expected).then_some(frame)?
     };
+    let (frame, binding) = frame.split_at_checked(zstd::zstd_safe::find_frame_compressed_size(frame).ok()?)?;
+    let repository = match binding {
+        [] => None,
+        _ => Some(RepositoryId(binding.strip_prefix(&BINDING_HEADER)?.try_into().ok()?)),
+    };
     let size = usize::try_from(zstd::zstd_safe::get_frame_content_size(frame).ok()??).ok()?;
-    zstd::bulk::decompress(frame, size.min(FILE_BYTES_MAX)).ok()
+    Some(DecodedFile { content: zstd::bulk::decompress(frame, size.min(FILE_BYTES_MAX)).ok()?, repository })
 }
 
 fn checksum(path: &str, frame: &[u8]) -> digest::Digest {
@@ -99,9 +124,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let [key, other] = ["a", "b"].map(|name| BackupKey::create(&directory.path().join(name)).unwrap());
         for key in [Some(&key), None] {
-            let file = encode(key, "path", b"secret");
+            let repository = key.map(|_| RepositoryId(random_bytes()));
+            let file = encode(key, repository, "path", b"secret");
             assert_eq!(file.windows(6).any(|bytes| bytes == b"secret"), key.is_none());
-            assert_eq!(decode(key, "path", &mut file.clone()).unwrap(), b"secret");
+            assert_eq!(
+                decode(key, "path", &mut file.clone()).unwrap(),
+                DecodedFile { content: b"secret".into(), repository }
+            );
             assert_eq!(decode(key, "other", &mut file.clone()), None);
             assert_eq!(decode(Some(&other), "path", &mut file.clone()), None);
             for at in 0..file.len() {
@@ -115,6 +144,6 @@ mod tests {
 
     #[test]
     fn file_that_expands_beyond_the_limit_is_rejected() {
-        assert!(decode(None, "path", &mut encode(None, "path", &vec![0; FILE_BYTES_MAX + 1])).is_none());
+        assert!(decode(None, "path", &mut encode(None, None, "path", &vec![0; FILE_BYTES_MAX + 1])).is_none());
     }
 }

@@ -1,25 +1,29 @@
 //! A repository: the files of any number of backups.
 //!
 //! ```text
-//!   config.json                       the format version and a check value of the key
+//!   config.json                       the format version and a check value of the key with the repository's ID
 //!   started/ID                        the marker of an unfinished backup, which names its parent
+//!   started/ID.restore, ID.verify     the marker of a reader, which names the backups that it reads
 //!   backups/ID                        the manifest of a finished backup
 //!   data/SOURCE/PARTITION/ID-N.KIND   the files of one partition; see `segment`
 //! ```
 //!
 //! A backend needs only atomic uploads of whole files, downloads, deletes and listings that include every finished
-//! upload. Multipart uploads, conditional writes and locks are not used.
+//! upload. Multipart uploads, conditional writes and locks are not needed.
+//!
+//! Names only say which files to try. A backup or a marker counts once its content has been authenticated and is bound
+//! to this repository. Other files are reached only through those, by names with a random part.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _};
-use quorate_protocol::types::WallTime;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -29,44 +33,51 @@ use crate::manifest::BackupManifest;
 mod codec;
 mod id;
 mod location;
+mod marker;
 mod partition;
 
 pub use codec::BackupKey;
-use codec::FILE_BYTES_MAX;
+use codec::{DecodedFile, FILE_BYTES_MAX, RepositoryId};
 pub use id::BackupId;
 pub use location::Location;
 use location::{RETRIES_AFTER_OPEN, RETRIES_ON_OPEN};
+pub use marker::MarkerGuard;
+pub(crate) use marker::{MarkerKind, OwnerState, StoredMarker};
 pub(crate) use partition::{FileKind, FileRef, FileState, Inventory, PartitionDirectory};
 
 /// The version of the layout and of all file formats in a repository.
 pub(crate) const FORMAT: u64 = 1;
 const CONFIG: &str = "config.json";
-pub(crate) const MARKERS: &str = "started";
-pub(crate) const MANIFESTS: &str = "backups";
+const MARKERS: &str = "started";
+const MANIFESTS: &str = "backups";
 const DATA: &str = "data";
+/// The content of the key check in a repository that has no backups of Quorate 0.2.
+const BOUND_ONLY: &[u8] = b"bound files only";
 
 /// The content of `config.json`, the only file that is neither compressed nor encrypted.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RepositoryConfig {
     format: u64,
-    /// An empty file that was encrypted with the key, in base64, or `None` if the repository is not encrypted.
+    /// A file that was encrypted with the key and holds the [`Binding`], in base64. `None` without encryption.
     key_check: Option<String>,
 }
 
-/// The content of a marker. It keeps `prune` from deleting the files on which an unfinished backup builds.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Marker {
-    /// The newest finished backup at the time when this one started.
-    pub(crate) parent: Option<BackupId>,
+/// The rule for the manifests and markers that belong to an encrypted repository.
+#[derive(Debug, Clone, Copy)]
+struct Binding {
+    id: RepositoryId,
+    /// Whether files without an ID, which Quorate 0.2 writes, belong to it too.
+    accepts_unbound: bool,
 }
 
 /// An open repository.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Repository {
     location: Location,
-    store: Box<dyn ObjectStore>,
+    store: Arc<dyn ObjectStore>,
     key: Option<BackupKey>,
+    binding: Option<Binding>,
 }
 
 impl Repository {
@@ -86,9 +97,47 @@ impl Repository {
             )));
         }
         this.key = key()?;
-        let key_check = this.key.as_ref().map(|key| STANDARD.encode(codec::encode(Some(key), CONFIG, &[])));
-        this.upload(CONFIG, to_json(&RepositoryConfig { format: FORMAT, key_check })).await?;
-        Ok(this)
+        this.write_config(Binding { id: RepositoryId(codec::random_bytes()), accepts_unbound: false }).await
+    }
+
+    /// Writes a new `config.json`, under which all backups that `key` authenticates belong to the repository.
+    pub async fn recover(location: Location, key: Option<BackupKey>) -> Result<Self> {
+        let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
+        match this.read_config().await {
+            Ok(_) | Err(BackupError::File(_)) => {}
+            Err(error) => return Err(error),
+        }
+        let mut found = BTreeSet::new();
+        for id in this.manifest_names().await? {
+            let file = Defects::default().absorb(id, this.decode(manifest_path(id)).await)?;
+            found.extend(file.map(|file| file.repository));
+        }
+        let accepts_unbound = found.remove(&None);
+        let reason = match found.len() {
+            0 if !accepts_unbound => "it has no backup that can be read; check the location and the key",
+            0 | 1 => {
+                let id = found.pop_first().flatten().unwrap_or_else(|| RepositoryId(codec::random_bytes()));
+                return this.write_config(Binding { id, accepts_unbound }).await;
+            }
+            _ => "backups/ has files of several repositories; move the others away",
+        };
+        Err(BackupError::Refused(format!("cannot recover {}: {reason}", this.location)))
+    }
+
+    async fn write_config(self, binding: Binding) -> Result<Self> {
+        let content = if binding.accepts_unbound { &[] } else { BOUND_ONLY };
+        let seal = |key| STANDARD.encode(codec::encode(Some(key), Some(binding.id), CONFIG, content));
+        let config = RepositoryConfig { format: FORMAT, key_check: self.key.as_ref().map(seal) };
+        self.upload(CONFIG, to_json(&config)).await?;
+        Ok(Self { binding: self.is_encrypted().then_some(binding), ..self })
+    }
+
+    async fn read_config(&self) -> Result<RepositoryConfig> {
+        let json: serde_json::Value = serde_json::from_slice(&self.download(CONFIG).await?).unwrap_or_default();
+        if let Some(found) = json["format"].as_u64().filter(|found| *found != FORMAT) {
+            return Err(BackupError::UnsupportedFormat { path: format!("{}/{CONFIG}", self.location), found });
+        }
+        RepositoryConfig::deserialize(json).map_err(|_| corrupt(CONFIG.to_owned()))
     }
 
     /// Opens a repository, and checks its format and the key.
@@ -97,27 +146,26 @@ impl Repository {
         let unusable = |defect| {
             BackupError::Refused(format!(
                 "{path} {defect}, so none of the backups there can be used; check the location, or run `quorate backup \
-                 init` for a new repository; deploy/backup.md explains how to replace the file"
+                 init` for a new repository; `quorate backup init --recover` replaces the file"
             ))
         };
         if matches!(&location, Location::Directory(path) if path.try_exists().is_ok_and(|exists| !exists)) {
             return Err(unusable(Defect::Missing));
         }
         let this = Self::connect(location, key, RETRIES_ON_OPEN)?;
-        let text = match this.download(CONFIG).await {
+        let config = match this.read_config().await {
             Err(BackupError::File(file)) => return Err(unusable(file.defect)),
             other => other?,
         };
-        let json: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
-        if let Some(found) = json["format"].as_u64().filter(|found| *found != FORMAT) {
-            return Err(BackupError::UnsupportedFormat { path, found });
-        }
-        let config = RepositoryConfig::deserialize(json).map_err(|_| unusable(Defect::Corrupt))?;
-        match (&this.key, config.key_check) {
-            (None, None) => {}
+        let binding = match (&this.key, config.key_check) {
+            (None, None) => None,
             (Some(key), Some(check)) => {
                 let mut check = STANDARD.decode(check).map_err(|_| unusable(Defect::Corrupt))?;
-                codec::decode(Some(key), CONFIG, &mut check).ok_or(BackupError::WrongKey { path })?;
+                let nonce = *check.last_chunk().ok_or_else(|| unusable(Defect::Corrupt))?;
+                let file = codec::decode(Some(key), CONFIG, &mut check).ok_or(BackupError::WrongKey { path })?;
+                // Quorate 0.2 chose no ID, but its nonce is just as random and authentic.
+                let id = file.repository.unwrap_or(RepositoryId(nonce));
+                Some(Binding { id, accepts_unbound: file.content != BOUND_ONLY })
             }
             (None, Some(_)) => {
                 return Err(BackupError::Refused(format!("{} is encrypted; pass --key-file", this.location)));
@@ -129,13 +177,13 @@ impl Repository {
                      omit --key-file"
                 )));
             }
-        }
-        Self::connect(this.location, this.key, RETRIES_AFTER_OPEN)
+        };
+        Ok(Self { binding, ..Self::connect(this.location, this.key, RETRIES_AFTER_OPEN)? })
     }
 
     fn connect(location: Location, key: Option<BackupKey>, retries: usize) -> Result<Self> {
         let store = location.connect(retries).map_err(|error| storage_error(&location, "open", "", error))?;
-        Ok(Self { location, store, key })
+        Ok(Self { location, store: store.into(), key, binding: None })
     }
 
     /// Returns the place where the repository is stored.
@@ -148,34 +196,67 @@ impl Repository {
         self.key.is_some()
     }
 
-    /// Lists the finished backups, oldest first.
-    pub async fn backups(&self) -> Result<Vec<BackupId>> {
-        Ok(self.list_ids(MANIFESTS).await?.into_keys().collect())
+    /// Lists the IDs that the files in `backups/` claim, oldest first. They are not authenticated.
+    pub(crate) async fn manifest_names(&self) -> Result<Vec<BackupId>> {
+        let mut ids = Vec::new();
+        self.list(MANIFESTS, |name, _| ids.extend(name.parse::<BackupId>())).await?;
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    /// Reads the manifests of all backups, oldest first. Unusable ones are added to `defects` instead.
+    pub async fn backups(&self, defects: &mut Defects) -> Result<Vec<BackupManifest>> {
+        self.listed_manifests(&self.manifest_names().await?, defects).await
+    }
+
+    /// Reads the newest usable manifest. Unusable files with later names are added to `defects`.
+    pub async fn latest(&self, defects: &mut Defects) -> Result<Option<BackupManifest>> {
+        'listing: loop {
+            let names = self.manifest_names().await?;
+            for id in names.iter().rev() {
+                if let Some(manifest) = self.listed_manifests(&[*id], defects).await?.pop() {
+                    return Ok(Some(manifest));
+                }
+                // The newest backup is pruned only after a later one has finished.
+                if self.manifest_names().await? != names {
+                    continue 'listing;
+                }
+            }
+            return Ok(None);
+        }
     }
 
     /// Reads the manifest of a finished backup. An unusable one is added to `defects` instead.
     pub async fn manifest(&self, id: BackupId, defects: &mut Defects) -> Result<Option<BackupManifest>> {
-        defects.absorb(id, self.read_json(MANIFESTS, id).await)
+        defects.absorb(id, self.read_json(manifest_path(id)).await)
     }
 
-    /// Lists the manifests or the markers, each with the time of its last upload.
-    pub(crate) async fn list_ids(&self, directory: &str) -> Result<BTreeMap<BackupId, WallTime>> {
-        let mut ids = BTreeMap::new();
-        self.list(directory, |name, file| {
-            let modified = WallTime::from_millis(file.last_modified.timestamp_millis().try_into().unwrap_or(0));
-            ids.extend(name.parse().ok().map(|id: BackupId| (id, modified)));
-        })
-        .await?;
-        Ok(ids)
+    /// Reads the manifests of a listing, and leaves out those that have been pruned since.
+    pub(crate) async fn listed_manifests(
+        &self,
+        ids: &[BackupId],
+        defects: &mut Defects,
+    ) -> Result<Vec<BackupManifest>> {
+        let mut manifests = Vec::new();
+        for id in ids {
+            match self.read_json(manifest_path(*id)).await {
+                Err(BackupError::File(file)) if file.defect == Defect::Missing => {}
+                result => manifests.extend(defects.absorb::<BackupManifest>(*id, result)?),
+            }
+        }
+        Ok(manifests)
     }
 
-    pub(crate) async fn read_json<T: DeserializeOwned>(&self, directory: &str, id: BackupId) -> Result<T> {
-        let path = format!("{directory}/{id}");
-        serde_json::from_slice(&self.read(path.clone()).await?).map_err(|_| corrupt(path))
+    async fn read_json<T: DeserializeOwned>(&self, path: String) -> Result<T> {
+        let file = self.decode(path.clone()).await?;
+        if self.binding.is_some_and(|own| file.repository.map_or(!own.accepts_unbound, |id| id != own.id)) {
+            return Err(FileDefect { path, defect: Defect::Foreign }.into());
+        }
+        serde_json::from_slice(&file.content).map_err(|_| corrupt(path))
     }
 
-    pub(crate) async fn write_json(&self, directory: &str, id: BackupId, value: &impl Serialize) -> Result<()> {
-        self.write(format!("{directory}/{id}"), to_json(value)).await.map(drop)
+    pub(crate) async fn write_json(&self, path: String, value: &impl Serialize) -> Result<()> {
+        self.write(path, self.binding.map(|binding| binding.id), to_json(value)).await.map(drop)
     }
 
     /// Deletes a file if it exists.
@@ -204,16 +285,15 @@ impl Repository {
     }
 
     /// Downloads, authenticates and decompresses a file.
-    async fn read(&self, path: String) -> Result<Bytes> {
+    async fn decode(&self, path: String) -> Result<DecodedFile> {
         let (mut file, key) = (Vec::from(self.download(&path).await?), self.key.clone());
-        blocking(move || codec::decode(key.as_ref(), &path, &mut file).map(Bytes::from).ok_or_else(|| corrupt(path)))
-            .await
+        blocking(move || codec::decode(key.as_ref(), &path, &mut file).ok_or_else(|| corrupt(path))).await
     }
 
     /// Compresses, encrypts and uploads a file. Returns its size in the repository.
-    async fn write(&self, path: String, content: Vec<u8>) -> Result<u32> {
+    async fn write(&self, path: String, binding: Option<RepositoryId>, content: Vec<u8>) -> Result<u32> {
         let (key, length) = (self.key.clone(), content.len());
-        let (file, path) = blocking(move || (codec::encode(key.as_ref(), &path, &content), path)).await;
+        let (file, path) = blocking(move || (codec::encode(key.as_ref(), binding, &path, &content), path)).await;
         let size = u32::try_from(file.len()).ok().filter(|_| length.max(file.len()) <= FILE_BYTES_MAX);
         let size = size.ok_or_else(|| {
             BackupError::Refused(format!("cannot write {path}: it has {length} bytes; the limit is {FILE_BYTES_MAX}"))
@@ -241,6 +321,10 @@ impl Repository {
             None => storage_error(&self.location, action, path, error),
         }
     }
+}
+
+pub(crate) fn manifest_path(id: BackupId) -> String {
+    format!("{MANIFESTS}/{id}")
 }
 
 fn storage_error(

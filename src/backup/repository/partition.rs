@@ -2,9 +2,14 @@
 //!
 //! No file refers to one in another directory. Every operation therefore lists and checks one partition at a time, and
 //! never needs a list of the whole repository in memory.
+//!
+//! A command that finds a corrupt file flags it as *suspect*, with an empty file `NAME.suspect`. Later commands read a
+//! suspect file before they rely on it. The flag decides nothing else, so it needs no authentication, and a file that
+//! was replaced from a copy is usable again.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
@@ -13,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::{BackupId, DATA, Location, Repository, corrupt, storage_error};
 use crate::error::{BackupError, Defect, FileDefect, Result};
 use crate::segment::PartitionManifest;
+
+const SUSPECT_SUFFIX: &str = ".suspect";
 
 /// The type of a file's content, which is also its extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -37,7 +44,7 @@ impl FileKind {
 }
 
 /// The name and the size of a file in a partition's directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct FileRef {
     /// The backup that wrote the file. Later backups may share it.
     pub(crate) backup: BackupId,
@@ -90,9 +97,15 @@ pub(crate) struct Inventory<'a> {
     pub(crate) directory: &'a PartitionDirectory<'a>,
     /// The files of each backup, sorted by number and kind.
     files: BTreeMap<BackupId, Vec<ListedFile>>,
+    /// The files that are flagged as suspect, with a size of 0.
+    suspects: BTreeSet<FileRef>,
 }
 
 impl Inventory<'_> {
+    pub(crate) fn is_suspect(&self, file: &FileRef) -> bool {
+        self.suspects.contains(&FileRef { size: 0, ..*file })
+    }
+
     /// Marks a file as needed and returns its state. Fails if the file is missing or has another size.
     pub(crate) fn require(&self, file: &FileRef) -> Result<&Cell<FileState>> {
         let unusable = |defect| Err(FileDefect { path: self.directory.path(file), defect }.into());
@@ -160,7 +173,9 @@ impl PartitionDirectory<'_> {
 
     pub(crate) async fn list(&self) -> Result<Inventory<'_>> {
         let mut files = BTreeMap::<_, Vec<_>>::new();
+        let mut suspects = BTreeSet::new();
         let add = |name: &str, listed: &object_store::ObjectMeta| {
+            suspects.extend(name.strip_suffix(SUSPECT_SUFFIX).and_then(|name| FileRef::parse(name, 0)));
             if let Some(FileRef { backup, number, kind, size }) = FileRef::parse(name, listed.size) {
                 let state = Cell::new(FileState::Unreferenced);
                 files.entry(backup).or_default().push(ListedFile { number, kind, size, state });
@@ -170,11 +185,21 @@ impl PartitionDirectory<'_> {
         for files in files.values_mut() {
             files.sort_unstable_by_key(|file| (file.number, file.kind));
         }
-        Ok(Inventory { directory: self, files })
+        Ok(Inventory { directory: self, files, suspects })
     }
 
+    /// Reads a file, and flags it if it is corrupt.
     pub(crate) async fn read(&self, file: &FileRef) -> Result<Bytes> {
-        self.repository.read(self.path(file)).await
+        let result = self.repository.decode(self.path(file)).await;
+        if matches!(result, Err(BackupError::File(FileDefect { defect: Defect::Corrupt, .. }))) {
+            // If the repository is read-only, the file is found again by the scrub.
+            drop(self.repository.upload(&self.flag_path(file), Vec::new()).await);
+        }
+        Ok(result?.content.into())
+    }
+
+    pub(crate) fn flag_path(&self, file: &FileRef) -> String {
+        self.path(file) + SUSPECT_SUFFIX
     }
 
     pub(crate) async fn read_manifest(&self, file: &FileRef) -> Result<PartitionManifest> {
@@ -189,23 +214,31 @@ impl PartitionDirectory<'_> {
         content: Vec<u8>,
     ) -> Result<FileRef> {
         let file = FileRef { backup, number, kind, size: 0 };
-        Ok(FileRef { size: self.repository.write(self.path(&file), content).await?, ..file })
+        Ok(FileRef { size: self.repository.write(self.path(&file), None, content).await?, ..file })
     }
 
-    /// Deletes the temporary files that killed backups have left in a local directory. `object_store` names them
-    /// `NAME#N` and hides them from listings.
-    pub(crate) fn delete_partial_uploads(&self, is_over: impl Fn(BackupId) -> bool) -> Result<()> {
-        let Location::Directory(root) = &self.repository.location else { return Ok(()) };
-        let delete = || -> io::Result<()> {
+    /// Lists the temporary files of uploads to a local directory, which a killed backup leaves behind. `object_store`
+    /// names them `NAME#N` and hides them from its listings.
+    pub(crate) fn partial_uploads(&self) -> Result<Vec<(BackupId, PathBuf)>> {
+        let Location::Directory(root) = &self.repository.location else { return Ok(Vec::new()) };
+        let list = || -> io::Result<_> {
+            let mut found = Vec::new();
             for entry in fs::read_dir(root.join(self.prefix()))? {
                 let entry = entry?;
                 let file = entry.file_name().to_str().and_then(|name| FileRef::parse(name.split_once('#')?.0, 0));
-                if file.is_some_and(|file| is_over(file.backup)) {
-                    fs::remove_file(entry.path())?;
-                }
+                found.extend(file.map(|file| (file.backup, entry.path())));
             }
-            Ok(())
+            Ok(found)
         };
-        delete().map_err(|error| storage_error(&self.repository.location, "clean", &self.prefix(), error))
+        list().map_err(|error| storage_error(&self.repository.location, "list", &self.prefix(), error))
+    }
+
+    pub(crate) fn delete_partial_upload(&self, path: &Path) -> Result<()> {
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(storage_error(&self.repository.location, "clean", &self.prefix(), error))
+            }
+            _ => Ok(()),
+        }
     }
 }

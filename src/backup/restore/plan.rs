@@ -32,6 +32,7 @@ impl<'a> RestorePlan<'a> {
         options: RestoreOptions,
     ) -> Result<Self> {
         manifest.require_supported()?;
+        let manifest = manifest.list_tables(repository, options.selection.as_ref()).await?;
         let targets = select_targets(&manifest, &options)?;
         let (access_additions, defects, stats) = Default::default();
         let existing_sizes = RefCell::new(RecordSizes::new());

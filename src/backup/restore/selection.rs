@@ -19,7 +19,7 @@ pub enum Collection {
 
 impl Collection {
     /// Returns the collection of an item or an object's manifest.
-    pub(super) fn of(address: &Address) -> Self {
+    pub(crate) fn of(address: &Address) -> Self {
         object_at(address).map_or_else(|| Self::Table(address.table().clone()), |(bucket, _)| Self::Bucket(bucket))
     }
 

@@ -3,7 +3,8 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use quorate_backup::{
-    Collection, Defects, ExistingPolicy, Progress, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection,
+    BackupId, Collection, Defects, ExistingPolicy, MarkerGuard, Progress, Repository, RestoreOptions, RestorePlan,
+    RestoreStats, RestoreTarget, Selection,
 };
 use quorate_client::Client;
 use quorate_model::objects::BucketName;
@@ -81,6 +82,16 @@ enum ExistingAction {
     Replace,
 }
 
+/// The context of an error that occurred after the restore had begun to write.
+#[derive(Debug)]
+struct Interrupted;
+
+impl std::fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the restore is incomplete; repeat the command with --resume")
+    }
+}
+
 impl RestoreArgs {
     pub(super) fn validate(&self) -> Result<RestoreOptions, UsageError> {
         let source = self.table.clone().map(Collection::Table).or_else(|| self.bucket.clone().map(Collection::Bucket));
@@ -116,8 +127,28 @@ impl RestoreArgs {
     }
 
     pub(super) async fn run(&self, args: &BackupArgs, options: RestoreOptions, client: &Client) -> anyhow::Result<()> {
-        let (repository, progress, mut defects) = (args.open().await?, Progress::default(), Defects::default());
+        let repository = args.open().await?;
         let id = self.backup.resolve(&repository).await?;
+        let progress = Progress::default();
+        let marker = show_progress("planning", &progress, MarkerGuard::for_restore(&repository, id, &progress)).await;
+        let result = self.restore(args, options, client, repository, id).await;
+        // The marker of an interrupted restore stays, so that `--resume` still finds the backup.
+        if !result.as_ref().is_err_and(anyhow::Error::is::<Interrupted>) {
+            marker.release().await;
+        }
+        result
+    }
+
+    async fn restore(
+        &self,
+        args: &BackupArgs,
+        options: RestoreOptions,
+        client: &Client,
+        repository: Repository,
+        id: BackupId,
+    ) -> anyhow::Result<()> {
+        let progress = Progress::default();
+        let mut defects = Defects::default();
         let Some(backup) = repository.manifest(id, &mut defects).await? else {
             bail!("nothing was restored:\n{defects}choose a backup that `quorate backup list` shows");
         };
@@ -136,7 +167,7 @@ impl RestoreArgs {
             bail!("canceled; nothing was changed");
         }
         let result = show_progress("restoring", &progress, plan.execute()).await;
-        let (stats, defects) = result.context("the restore is incomplete; repeat the command with --resume")?;
+        let (stats, defects) = result.context(Interrupted)?;
         let RestoreStats { restored, unchanged, skipped, expired, deleted, adjusted_times } = stats;
         if adjusted_times > 0 {
             let times = plural(adjusted_times, "write time");

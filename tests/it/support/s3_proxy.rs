@@ -44,6 +44,19 @@ impl ProxiedCommand {
         self.held.take().expect("a request is held").client.write_all(response).expect("failed to respond");
     }
 
+    /// Answers the remaining requests that match with status 403, and forwards the others. Returns the exit code and
+    /// the output.
+    pub(crate) fn deny(mut self, matches: impl Fn(&S3Request) -> bool) -> (Option<i32>, String) {
+        while let Some(request) = self.next_request() {
+            if matches(request) {
+                let response = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+                // The command may have abandoned the request.
+                self.held.take().expect("a request is held").client.write_all(response).unwrap_or_default();
+            }
+        }
+        (self.process.wait().code(), self.process.log())
+    }
+
     /// Forwards all remaining requests, and asserts that the command exits with `code`.
     pub(crate) fn expect_code(mut self, code: i32) {
         while self.next_request().is_some() {}
@@ -86,6 +99,16 @@ impl S3Request {
     /// Returns whether the request uploads a file whose path contains `part`.
     pub(crate) fn uploads(&self, part: &str) -> bool {
         self.upload_path().is_some_and(|path| path.contains(part))
+    }
+
+    /// Returns the path if the request is a download or a listing.
+    pub(crate) fn download_path(&self) -> Option<&str> {
+        self.head.strip_prefix("GET ")?.split(' ').next()
+    }
+
+    /// Returns whether the request downloads a file whose path contains `part`.
+    pub(crate) fn downloads(&self, part: &str) -> bool {
+        self.download_path().is_some_and(|path| path.contains(part))
     }
 
     /// Returns whether the request can change the bucket.
