@@ -13,7 +13,8 @@
 //!   history     HLC u64 | actor u64 | counter u64
 //! ```
 //!
-//! Attributes are sorted by name, and the history by actor.
+//! Attributes are sorted by name, and the history by actor. A client can store any bytes as a plain value, so the
+//! decoder applies the writer's limits, and a merge takes nearly linear time in the size of all siblings.
 //!
 //! For each attribute, the change with the greatest stamp wins. A change has the stamp of the write that introduced it.
 //! That write does not encode its own stamp, which comes from the stored version. `seen` is the latest timestamp
@@ -45,9 +46,10 @@
 //! - In a last-writer-wins table, one of two concurrent updates is lost.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes};
+use quorate_protocol::types::limits::VECTOR_ENTRIES_MAX;
 use quorate_protocol::types::{ActorId, Hlc, WallTime};
 use quorate_protocol::version::{Dot, VectorEntry, VersionVector};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -62,6 +64,9 @@ pub const ATTRIBUTES_MAX: usize = 1_024;
 /// The maximum number of existing attribute tombstones that are kept when an attribute map is updated. They take about
 /// 5 KiB with short names, and at most 36 KiB.
 pub const REMOVAL_MARKERS_MAX: usize = 128;
+/// The maximum number of attributes that one write sets or removes. Without a stamp, an attribute takes only a few
+/// bytes, so this bounds the memory of a decoded record.
+pub const CHANGES_MAX: usize = 8 * ATTRIBUTES_MAX;
 /// The maximum length of an attribute name in bytes.
 pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
 
@@ -87,6 +92,9 @@ pub enum RecordError {
          several sort keys"
     )]
     TooManyAttributes(usize),
+    /// The update sets or removes too many attributes.
+    #[error("the update changes {0} attributes; the limit is {CHANGES_MAX}: split it into several updates")]
+    TooManyChanges(usize),
     /// The timeout elapsed while other clients kept updating the record. As after any timeout, the update may still be
     /// applied, and it is safe to send it again.
     #[error("timed out after {0} ms behind other updates of the record; try again, or use a longer timeout")]
@@ -103,7 +111,9 @@ impl From<RecordError> for Failure {
     fn from(error: RecordError) -> Self {
         let code = match error {
             RecordError::InvalidName(0) => FailureCode::BadInput,
-            RecordError::InvalidName(_) | RecordError::TooManyAttributes(_) => FailureCode::TooLarge,
+            RecordError::InvalidName(_) | RecordError::TooManyAttributes(_) | RecordError::TooManyChanges(_) => {
+                FailureCode::TooLarge
+            }
             RecordError::NotARecord(_) => FailureCode::Conflict,
             RecordError::Contended(_) => FailureCode::TimedOut,
         };
@@ -160,7 +170,7 @@ impl RecordUpdate {
     /// context of the read that returned `current`, so that it replaces exactly those versions.
     ///
     /// # Errors
-    /// Returns [`RecordError::InvalidName`] or [`RecordError::TooManyAttributes`] if the update exceeds a limit.
+    /// Fails if a name is invalid or the update exceeds a limit.
     pub fn apply_to(&self, current: &Attributes) -> Result<Bytes, RecordError> {
         let exists = |name: &String| current.get(name).is_some();
         let changed = self.by_name.iter().filter(|(name, value)| value.is_some() || exists(name));
@@ -171,7 +181,7 @@ impl RecordUpdate {
     /// read. The result must be written as a sibling.
     ///
     /// # Errors
-    /// Returns [`RecordError::InvalidName`] or [`RecordError::TooManyAttributes`] if the update exceeds a limit.
+    /// Fails if a name is invalid or the update exceeds a limit.
     pub fn encode_blind(&self) -> Result<Bytes, RecordError> {
         self.encode(self.by_name.iter().collect(), &Attributes::default())
     }
@@ -195,6 +205,9 @@ impl RecordUpdate {
         let live = values.flatten().count();
         if live > ATTRIBUTES_MAX && live > current.iter().count() {
             return Err(RecordError::TooManyAttributes(live));
+        }
+        if changed.len() > CHANGES_MAX {
+            return Err(RecordError::TooManyChanges(changed.len()));
         }
         let evicted = drop_oldest_markers(&mut kept).max(current.evicted);
         let mut out = Vec::new();
@@ -220,14 +233,23 @@ impl RecordUpdate {
                 out.put_slice(value.as_json().as_bytes());
             }
         }
-        out.put_u32(u32::try_from(current.history.len()).unwrap_or(u32::MAX));
-        for entry in current.history.entries() {
+        let history = newest_entries(&current.history);
+        out.put_u32(u32::try_from(history.len()).unwrap_or(u32::MAX));
+        for entry in history.entries() {
             out.put_u64(entry.stamp.to_bits());
             put_dot(&mut out, entry.dot);
         }
         out.put_u64(evicted.to_bits());
         Ok(out.into())
     }
+}
+
+/// Returns as much of `history` as the decoder accepts. Only crafted siblings have more, because an item's own version
+/// vector has the same limit.
+fn newest_entries(history: &VersionVector) -> VersionVector {
+    let mut entries = history.entries().to_vec();
+    entries.sort_by_key(|entry| Reverse(entry.stamp));
+    entries.into_iter().take(VECTOR_ENTRIES_MAX).collect()
 }
 
 /// Discards all but the newest [`REMOVAL_MARKERS_MAX`] tombstones of removed attributes, to bound the item's size.
@@ -253,25 +275,37 @@ impl Attributes {
             Ok(Self { expiry: expires_at.unwrap_or(NEVER), ..one })
         };
         let versions: Vec<Self> = versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
-        let mut all = versions.iter().fold(Self::default(), Self::merge);
-        for (name, state) in &mut all.by_name {
-            if versions.iter().any(|version| version.has_removed(name, state)) {
-                state.value = None;
-            }
-        }
+        let mut all = Self::merge(&versions);
+        all.apply_evicted_removals(&versions);
         // A read that returns a write also returns the actor's earlier writes, or versions that replaced them.
-        for state in versions.iter().flat_map(|version| version.by_name.values()).filter(|it| it.value.is_some()) {
-            all.history.add(state.stamp.dot, VectorEntry::UNREPLACED);
-        }
+        let live = versions.iter().flat_map(|version| version.by_name.values()).filter(|it| it.value.is_some());
+        let read = live.map(|state| VectorEntry { dot: state.stamp.dot, stamp: VectorEntry::UNREPLACED });
+        all.history.join(&read.collect());
         Ok(all)
     }
 
-    /// Returns whether this attribute map has removed the attribute `name` and may have evicted the marker. The map
-    /// then has no value for the attribute, although its history covers the write that produced `state`.
-    fn has_removed(&self, name: &str, state: &AttributeState) -> bool {
-        state.stamp.hlc <= self.evicted
-            && self.history.covers(state.stamp.dot)
-            && self.by_name.get(name).is_none_or(|own| own.value.is_none())
+    /// Removes each attribute that one of `versions` has removed, possibly without keeping the marker. Such a version
+    /// has no value for the attribute, although its history covers the change, and the change is not after `evicted`.
+    ///
+    /// The attributes are visited from the newest to the oldest, so that the histories that apply only accumulate. A
+    /// search passes over no versions except those that have the attribute, so the total time is nearly linear.
+    fn apply_evicted_removals(&mut self, versions: &[Self]) {
+        let mut pending: Vec<_> = versions.iter().enumerate().collect();
+        pending.sort_by_key(|(_, version)| version.evicted);
+        let mut attributes: Vec<_> =
+            self.by_name.iter_mut().filter(|(_, state)| state.stamp.hlc <= self.evicted).collect();
+        attributes.sort_by_key(|(_, state)| Reverse(state.stamp.hlc));
+        let mut histories = BTreeSet::new();
+        for (name, state) in attributes {
+            while let Some((index, version)) = pending.pop_if(|(_, version)| state.stamp.hlc <= version.evicted) {
+                histories.extend(version.history.iter().map(|dot| (dot.actor(), dot.counter(), index)));
+            }
+            let dot = state.stamp.dot;
+            let mut covering = histories.range((dot.actor(), dot.counter(), 0)..=(dot.actor(), u64::MAX, usize::MAX));
+            if covering.any(|(.., index)| versions[*index].get(name).is_none()) {
+                state.value = None;
+            }
+        }
     }
 
     /// Drops the attribute tombstones and version vector entries older than `horizon`, the purge horizon. The horizon
@@ -284,24 +318,23 @@ impl Attributes {
         }
     }
 
-    /// Merges the attribute maps of two siblings. The operation is commutative, associative and idempotent.
-    fn merge(mut self, other: &Self) -> Self {
-        self.history.join(&other.history);
-        self.evicted = self.evicted.max(other.evicted);
-        self.replaced_at = self.replaced_at.max(other.replaced_at);
-        self.expiry = self.expiry.max(other.expiry);
-        for (name, state) in &other.by_name {
-            match self.by_name.get_mut(name) {
-                Some(own) if *own >= *state => {}
-                Some(own) => own.clone_from(state),
-                None => {
-                    self.by_name.insert(name.clone(), state.clone());
-                }
+    /// Merges the attribute maps of siblings. The operation is commutative, associative and idempotent.
+    fn merge(versions: &[Self]) -> Self {
+        let replaced_at = versions.iter().filter_map(|version| version.replaced_at).max();
+        let mut by_name = BTreeMap::<String, AttributeState>::new();
+        let changes = versions.iter().flat_map(|version| &version.by_name);
+        for (name, state) in changes.filter(|(_, state)| Some(state.stamp) >= replaced_at) {
+            if by_name.get(name).is_none_or(|own| own < state) {
+                by_name.insert(name.clone(), state.clone());
             }
         }
-        let replaced_at = self.replaced_at;
-        self.by_name.retain(|_, state| Some(state.stamp) >= replaced_at);
-        self
+        Self {
+            replaced_at,
+            by_name,
+            history: versions.iter().flat_map(|version| version.history.entries()).copied().collect(),
+            evicted: versions.iter().map(|version| version.evicted).max().unwrap_or_default(),
+            expiry: versions.iter().map(|version| version.expiry).max().unwrap_or_default(),
+        }
     }
 
     /// Returns the value of the attribute `name`, if it exists.
@@ -350,11 +383,13 @@ impl Attributes {
         };
         let count = buf.try_get_u32().ok()?;
         let mut by_name = BTreeMap::new();
+        let mut changes = 0;
         for _ in 0..count {
             let len = usize::from(buf.try_get_u8().ok()?);
             let name = String::from_utf8(take_bytes(buf, len)?.to_vec()).ok()?;
             let flags = buf.try_get_u8().ok().filter(|flags| flags & !(REMOVED | STAMPED) == 0)?;
             let stamp = if flags & STAMPED == 0 { write_stamp } else { take_stamp(buf)? };
+            changes += usize::from(flags & STAMPED == 0);
             let value = if flags & REMOVED == 0 {
                 let len = usize::try_from(buf.try_get_u32().ok()?).ok()?;
                 // A client can store any bytes as a plain value, and this text is copied into responses.
@@ -363,12 +398,13 @@ impl Attributes {
                 None
             };
             let is_ascending = by_name.last_key_value().is_none_or(|(last, _)| *last < name);
-            if name.is_empty() || !is_ascending {
+            if name.is_empty() || !is_ascending || changes > CHANGES_MAX {
                 return None;
             }
             by_name.insert(name, AttributeState { stamp, value });
         }
-        let entries = (0..buf.try_get_u32().ok()?).map(|_| {
+        let count = usize::try_from(buf.try_get_u32().ok()?).ok().filter(|count| *count <= VECTOR_ENTRIES_MAX)?;
+        let entries = (0..count).map(|_| {
             let (hlc, dot) = (take_hlc(buf)?, take_dot(buf)?);
             Some(VectorEntry { dot, stamp: if hlc == VectorEntry::UNREPLACED { write_stamp.hlc } else { hlc } })
         });

@@ -357,10 +357,12 @@ impl RowBuilder {
         if is_full && self.column_start == self.cells.len() {
             return false;
         }
-        self.cells.push(cell);
-        if self.cells.len() - self.column_start > self.versions {
-            self.keep_newest();
-        }
+        // Sort key order is not enough: a cell written while the column family kept only one version always comes
+        // first, even if it is the oldest.
+        let column = self.cells.get(self.column_start..).unwrap_or_default();
+        let position = self.column_start + column.partition_point(|kept| kept.time >= cell.time);
+        self.cells.insert(position, cell);
+        self.cells.truncate(self.column_start + self.versions);
         true
     }
 
@@ -374,22 +376,11 @@ impl RowBuilder {
 
     fn finish_column(&mut self) {
         if self.column_start < self.cells.len() {
-            self.keep_newest();
             self.bytes +=
                 self.cells.iter().skip(self.column_start).map(|cell| cell.sort.len() + cell.value.len()).sum::<usize>();
             self.column_start = self.cells.len();
             self.columns += 1;
         }
-    }
-
-    /// Sorts the cells of the current column by timestamp and keeps only the newest versions.
-    ///
-    /// Sort key order is not enough: a cell written while the column family kept only one version always comes first,
-    /// even if it is the oldest.
-    fn keep_newest(&mut self) {
-        let column = self.cells.get_mut(self.column_start..).unwrap_or_default();
-        column.sort_by_key(|cell| Reverse(cell.time));
-        self.cells.truncate(self.column_start + self.versions);
     }
 }
 

@@ -30,8 +30,11 @@ pub enum ObjectError<E: std::error::Error + 'static> {
     /// The bucket to delete still contains objects. Nothing changed.
     #[error("the bucket {0} is not empty; delete its objects first")]
     BucketNotEmpty(BucketName),
-    /// The bucket's configuration would have this many bytes, which is too many. Nothing changed.
-    #[error("the bucket's configuration would have {0} bytes; the limit is {BUCKET_CONFIG_BYTES_MAX}; use fewer rules")]
+    /// The bucket's configuration would have too many bytes or rules. Holds its size. Nothing changed.
+    #[error(
+        "the bucket's configuration would have {0} bytes; the limit is {BUCKET_CONFIG_BYTES_MAX}, with up to 1000 \
+         lifecycle rules and 100 CORS rules; use fewer rules"
+    )]
     ConfigTooLarge(usize),
     /// The bucket to delete has a manifest of an unknown format under this name. Nothing changed.
     #[error(

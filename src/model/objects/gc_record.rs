@@ -33,6 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use super::names::BucketName;
 use super::record::{self, FormatError};
+use super::write::RESERVED_MAX;
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -112,7 +113,9 @@ impl GcRecord {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("GC record", value)
+        let what = "GC record";
+        let record: Self = record::decode(what, value, record::SMALL_RECORD_BYTES_MAX)?;
+        if record.chunks <= RESERVED_MAX { Ok(record) } else { Err(FormatError::Malformed { what }) }
     }
 }
 
@@ -120,4 +123,23 @@ impl GcRecord {
 pub(super) fn gc_record_address(bucket: &BucketName, due: WallTime, id: u128) -> Address {
     let sort = [due.as_millis().to_be_bytes().as_slice(), id.to_be_bytes().as_slice()].concat();
     Address::new(OBJECT_GC_TABLE.into(), bucket.to_key(), sort.into()).expect("a 24-byte sort key is within the limit")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::upload::PartRecord;
+
+    /// The collector would send four billion deletes, and collect nothing else in the meantime.
+    #[test]
+    fn records_with_more_chunks_than_any_object_are_malformed() {
+        for (chunks, is_valid) in [(RESERVED_MAX, true), (u32::MAX, false)] {
+            let name = "x".repeat(1024);
+            let cause = GcCause::Replaced;
+            let record = GcRecord { name, upload: u128::MAX, cause, chunks, multipart: true, created: u64::MAX };
+            assert_eq!(GcRecord::decode(&record.encode()).is_ok(), is_valid);
+            let part = PartRecord { reserved: chunks, touched: 0, completed: None, checksums: [].into() };
+            assert_eq!(PartRecord::decode(&part.encode()).is_ok(), is_valid);
+        }
+    }
 }

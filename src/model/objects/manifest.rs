@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 
@@ -156,10 +157,7 @@ impl Manifest {
     /// Fails if the value is malformed or has a newer format.
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
         let malformed = Err(FormatError::Malformed { what: MANIFEST });
-        if value.len() > MANIFEST_BYTES_MAX {
-            return malformed;
-        }
-        let manifest: Self = record::decode(MANIFEST, value)?;
+        let manifest: Self = record::decode(MANIFEST, value, MANIFEST_BYTES_MAX)?;
         match &manifest.content {
             _ if manifest.size > OBJECT_BYTES_MAX || manifest.etag.len() > ETAG_BYTES_MAX => malformed,
             ManifestContent::Inline(bytes) if bytes.len() as u64 != manifest.size => malformed,
@@ -200,9 +198,9 @@ impl PartList {
 
     /// Decodes a part list and checks that the parts add up to `size` bytes.
     pub(super) fn decode(value: &[u8], size: u64) -> Result<Self, FormatError> {
-        let list: Self = record::decode(PART_LIST, value)?;
+        let list: Self = record::decode(PART_LIST, value, VALUE_BYTES_MAX_DEFAULT)?;
         let total = list.extents.iter().try_fold(0_u64, |sum, extent| sum.checked_add(extent.size));
-        if total != Some(size) || list.extents.len() > usize::from(PARTS_MAX) {
+        if total != Some(size) || list.extents.len().max(list.checksums.len()) > usize::from(PARTS_MAX) {
             return Err(FormatError::Malformed { what: PART_LIST });
         }
         Ok(list)
@@ -287,7 +285,7 @@ mod tests {
         let extents = vec![Extent { id: u128::MAX, size: 5 << 30 }; usize::from(PARTS_MAX)];
         let list = PartList { checksums: vec!["x".repeat(44); extents.len()], extents };
         let value = list.encode();
-        assert!(value.len() <= quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT, "{}", value.len());
+        assert!(value.len() <= VALUE_BYTES_MAX_DEFAULT, "{}", value.len());
         let size = list.extents.iter().map(|extent| extent.size).sum();
         assert_eq!(PartList::decode(&value, size), Ok(list));
         assert!(PartList::decode(&value, size - 1).is_err());

@@ -7,6 +7,9 @@ use serde::de::DeserializeOwned;
 /// The format version byte at the start of all stored object metadata. No other version exists so far.
 const FORMAT: u8 = 1;
 
+/// The size limit of a record that has only numbers, an object name or checksums.
+pub(super) const SMALL_RECORD_BYTES_MAX: usize = 2048;
+
 /// An error in decoding the stored metadata of an object, bucket or upload. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
@@ -33,9 +36,14 @@ pub(super) fn encode(record: &impl Serialize) -> Bytes {
 }
 
 /// Decodes the metadata of an object, bucket or upload from an item's value. `what` names the kind of metadata in
-/// errors.
-pub(super) fn decode<T: DeserializeOwned>(what: &'static str, value: &[u8]) -> Result<T, FormatError> {
+/// errors. `bytes_max` is the most that its writer stores, and bounds the memory of the result.
+pub(super) fn decode<T: DeserializeOwned>(
+    what: &'static str,
+    value: &[u8],
+    bytes_max: usize,
+) -> Result<T, FormatError> {
     match value.split_first() {
+        Some((&FORMAT, _)) if value.len() > bytes_max => Err(FormatError::Malformed { what }),
         Some((&FORMAT, record)) => match postcard::take_from_bytes(record) {
             Ok((record, [])) => Ok(record),
             _ => Err(FormatError::Malformed { what }),
@@ -52,10 +60,14 @@ mod tests {
     #[test]
     fn malformed_values_and_unknown_formats_have_distinct_errors() {
         let value = encode(&(7_u64, "seven"));
-        assert_eq!(decode::<(u64, String)>("pair", &value), Ok((7, "seven".to_owned())));
+        assert_eq!(decode::<(u64, String)>("pair", &value, 8), Ok((7, "seven".to_owned())));
+        assert_eq!(decode::<(u64, String)>("pair", &value, 7), Err(FormatError::Malformed { what: "pair" }));
         for torn in [&value[..value.len() - 1], &[&value[..], &[0]].concat(), &[]] {
-            assert_eq!(decode::<(u64, String)>("pair", torn), Err(FormatError::Malformed { what: "pair" }));
+            assert_eq!(decode::<(u64, String)>("pair", torn, 9), Err(FormatError::Malformed { what: "pair" }));
         }
-        assert_eq!(decode::<u64>("number", &[9, 1]), Err(FormatError::UnsupportedFormat { what: "number", found: 9 }));
+        assert_eq!(
+            decode::<u64>("number", &[9, 1], 2),
+            Err(FormatError::UnsupportedFormat { what: "number", found: 9 })
+        );
     }
 }

@@ -25,6 +25,7 @@ use super::extent::Extent;
 use super::manifest::{ObjectLabels, PARTS_MAX};
 use super::names::{BucketName, ObjectName};
 use super::record::{self, FormatError};
+use super::write::RESERVED_MAX;
 
 /// The separator byte that surrounds the object name in the sort key of an upload's in-progress marker.
 const ZERO: u8 = 0;
@@ -35,6 +36,8 @@ pub(super) const FIRST_PART: &[u8] = &[0, 1];
 /// The number of bytes of an object name that fit in the sort key of an upload's in-progress marker. The marker's value
 /// holds the full name.
 const NAME_BYTES: usize = SORT_KEY_BYTES_MAX - 2 - size_of::<u128>();
+/// The size limit of an upload record. Its labels fit a manifest, which leaves 40 KiB for the name and the resume key.
+const UPLOAD_BYTES_MAX: usize = 64 << 10;
 
 /// The stored marker of an object upload in progress, which lets garbage collection find the chunks if the upload is
 /// abandoned.
@@ -178,7 +181,9 @@ impl Upload {
         let Some(version) = found.versions.first() else { return Ok(None) };
         // Use the node's timestamp. If the writer's clock were days behind, the upload would seem abandoned.
         let touched = version.hlc.wall_time().as_millis();
-        Ok(Some(Self { touched, ..record::decode("upload record", &version.value)? }))
+        let what = "upload record";
+        let upload = Self { touched, ..record::decode(what, &version.value, UPLOAD_BYTES_MAX)? };
+        if upload.reserved <= RESERVED_MAX { Ok(Some(upload)) } else { Err(FormatError::Malformed { what }) }
     }
 }
 
@@ -188,7 +193,9 @@ impl PartRecord {
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        record::decode("upload part record", value)
+        let what = "upload part record";
+        let part: Self = record::decode(what, value, record::SMALL_RECORD_BYTES_MAX)?;
+        if part.reserved <= RESERVED_MAX { Ok(part) } else { Err(FormatError::Malformed { what }) }
     }
 }
 

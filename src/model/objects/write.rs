@@ -36,6 +36,9 @@ const WRITE_CONCURRENCY: usize = 4;
 const RESERVED_INITIAL: u32 = 16;
 /// The largest single increase of the stored upper bound on an object upload's chunk count (1 GiB of data).
 const RESERVED_STEP_MAX: u32 = 1024;
+/// The highest bound on the chunk count that an upload stores. The collector sends a delete for each reserved chunk.
+#[expect(clippy::cast_possible_truncation, reason = "`extent` asserts that every chunk index fits")]
+pub(super) const RESERVED_MAX: u32 = (OBJECT_BYTES_MAX / CHUNK_BYTES as u64) as u32 + RESERVED_STEP_MAX;
 /// The interval in milliseconds at which an object upload records that it is still active. It is well below the garbage
 /// collector's grace periods for idle writers and for requests in flight.
 const LEASE_RENEWAL_MS: u64 = 600_000;

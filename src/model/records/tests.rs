@@ -19,7 +19,7 @@ fn any_attributes() -> impl Strategy<Value = Attributes> {
     let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", state, 0..4), expiry);
     // Merging drops the attributes older than `replaced_at`, which a real record never contains.
     all.prop_map(|(replaced_at, by_name, expiry)| {
-        Attributes { replaced_at, by_name, expiry, ..Attributes::default() }.merge(&Attributes::default())
+        Attributes::merge(&[Attributes { replaced_at, by_name, expiry, ..Attributes::default() }])
     })
 }
 
@@ -85,9 +85,10 @@ proptest! {
     fn merge_is_commutative_associative_and_idempotent(
         a in any_attributes(), b in any_attributes(), c in any_attributes(),
     ) {
-        prop_assert_eq!(a.clone().merge(&b), b.clone().merge(&a));
-        prop_assert_eq!(a.clone().merge(&b).merge(&c), a.clone().merge(&b.clone().merge(&c)));
-        prop_assert_eq!(a.clone().merge(&a), a);
+        let merge = |a: &Attributes, b: &Attributes| Attributes::merge(&[a.clone(), b.clone()]);
+        prop_assert_eq!(merge(&a, &b), merge(&b, &a));
+        prop_assert_eq!(merge(&merge(&a, &b), &c), merge(&a, &merge(&b, &c)));
+        prop_assert_eq!(merge(&a, &a), a);
     }
 
     /// Each writer reads the current or an older state, and replaces only the versions that it read. Timestamps are
@@ -305,4 +306,61 @@ fn stored_attribute_that_is_not_valid_json_is_rejected() {
         let read = Attributes::read([(stamp(1, 1), &record(json))]);
         assert_eq!(read, Err(RecordError::NotARecord(stamp(1, 1).dot)), "{json:?}");
     }
+}
+
+/// Encodes a record that sets `names` to 0, has a history of `actors`, and has evicted every marker.
+fn crafted(names: std::ops::Range<usize>, actors: &[u64]) -> Bytes {
+    let mut out = vec![FORMAT, 0];
+    out.put_u64(0);
+    out.put_u32(names.len().try_into().unwrap());
+    for name in names {
+        out.put_slice(format!("\x08{name:08}\0\0\0\0\x010").as_bytes());
+    }
+    out.put_u32(actors.len().try_into().unwrap());
+    for actor in actors {
+        out.put_u64(1);
+        put_dot(&mut out, Dot::new(ActorId::new(*actor), 1));
+    }
+    out.put_u64(u64::MAX);
+    out.into()
+}
+
+#[test]
+fn decoder_and_writer_have_the_same_limits() {
+    let read = |values: &[Bytes]| Attributes::read(values.iter().map(|value| (stamp(1, 1), value)));
+    let actors: Vec<u64> = (100..).take(2 * VECTOR_ENTRIES_MAX).collect();
+    assert!(read(&[crafted(0..0, &actors[..=VECTOR_ENTRIES_MAX])]).is_err());
+    assert!(read(&[crafted(0..CHANGES_MAX + 1, &[])]).is_err());
+
+    let siblings: Vec<_> = actors.chunks(VECTOR_ENTRIES_MAX).map(|half| crafted(0..CHANGES_MAX, half)).collect();
+    let rewritten = RecordUpdate::default().apply_to(&read(&siblings).unwrap()).unwrap();
+    assert_eq!(read(&[rewritten]).unwrap().iter().count(), CHANGES_MAX);
+    let mut update = RecordUpdate::default();
+    (0..=CHANGES_MAX).for_each(|name| update.remove(name.to_string()));
+    assert_eq!(update.encode_blind(), Err(RecordError::TooManyChanges(CHANGES_MAX + 1)));
+}
+
+/// Compares the time for many siblings with that for the same attributes and actors in a few.
+#[test]
+#[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the test compares running times")]
+fn merge_time_does_not_grow_with_the_number_of_siblings() {
+    const TOTAL: usize = 16_384;
+    let time = |count: usize| {
+        let each = TOTAL / count;
+        let sibling = |number: usize| {
+            let actors: Vec<u64> = (0..each).map(|actor| (100 + actor * count + number) as u64).collect();
+            crafted(number * each..(number + 1) * each, &actors)
+        };
+        let siblings: Vec<_> = (0..count).map(sibling).collect();
+        let run = |_| {
+            let started = std::time::Instant::now();
+            let merged = Attributes::read(siblings.iter().map(|value| (stamp(1, 1), value))).unwrap();
+            assert_eq!(merged.iter().count(), TOTAL);
+            started.elapsed()
+        };
+        (0..3).map(run).min().unwrap()
+    };
+    let few = time(4);
+    let many = time(4_096);
+    assert!(many < 10 * few, "{many:?} for many siblings, {few:?} for a few");
 }

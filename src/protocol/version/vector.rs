@@ -92,8 +92,11 @@ impl VersionVector {
 
     /// Merges `other` into this version vector, keeping each actor's highest counter and timestamp.
     pub fn join(&mut self, other: &Self) {
-        for entry in &other.entries {
-            self.add(entry.dot, entry.stamp);
+        if other.iter().all(|dot| self.position(dot.actor()).is_ok()) {
+            other.entries.iter().for_each(|entry| self.add(entry.dot, entry.stamp));
+        } else {
+            // Inserting each new actor in its place would take quadratic time.
+            *self = self.entries.iter().chain(&other.entries).copied().collect();
         }
     }
 
@@ -128,6 +131,23 @@ impl VersionVector {
 
     fn position(&self, actor: ActorId) -> Result<usize, usize> {
         self.entries.binary_search_by_key(&actor, |entry| entry.dot.actor())
+    }
+}
+
+/// Collects entries in any order, keeping each actor's highest counter and timestamp. Ignores a counter of zero.
+impl FromIterator<VectorEntry> for VersionVector {
+    fn from_iter<I: IntoIterator<Item = VectorEntry>>(entries: I) -> Self {
+        let mut entries = Vec::from_iter(entries);
+        entries.retain(|entry| entry.dot.counter() > 0);
+        entries.sort_by_key(|entry| entry.dot.actor());
+        entries.dedup_by(|next, kept| {
+            let is_same_actor = next.dot.actor() == kept.dot.actor();
+            if is_same_actor {
+                *kept = VectorEntry { dot: kept.dot.max(next.dot), stamp: kept.stamp.max(next.stamp) };
+            }
+            is_same_actor
+        });
+        Self { entries }
     }
 }
 

@@ -9,7 +9,7 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::Response;
-use quorate_model::objects::{BucketName, CorsRule};
+use quorate_model::objects::{BucketConfig, BucketName, CorsRule};
 use s3s::dto::{CORSConfiguration, CORSRule};
 use s3s::{S3Result, s3_error};
 
@@ -19,10 +19,8 @@ use crate::response::{self, set_header};
 use crate::state::S3Shared;
 use crate::xml::{XmlElement, XmlFields, malformed};
 
-/// The maximum number of rules, as in Amazon S3.
-const RULES_MAX: usize = 100;
-/// The maximum number of origins, methods and headers in all rules. About as many fit in the 64 KB of Amazon S3.
-const VALUES_MAX: usize = 2_000;
+const RULES_MAX: usize = BucketConfig::CORS_RULES_MAX;
+const VALUES_MAX: usize = BucketConfig::CORS_VALUES_MAX;
 /// The maximum number of headers in a preflight request, each of which is compared with the rules.
 const REQUESTED_HEADERS_MAX: usize = 128;
 const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use quorate_frontend::system::random;
 use quorate_model::json::format_time;
-use quorate_model::objects::{Expiration, LifecycleRule, ObjectName};
+use quorate_model::objects::{BucketConfig, Expiration, LifecycleRule, ObjectName};
 use quorate_protocol::types::WallTime;
 use s3s::dto::{self, ExpirationStatus, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
@@ -17,8 +17,7 @@ use crate::request::S3Request;
 use crate::response::{self, set_header, to_i64, to_timestamp};
 use crate::xml::{XmlElement, XmlFields, malformed};
 
-/// The maximum number of rules, as in Amazon S3.
-const RULES_MAX: usize = 1_000;
+const RULES_MAX: usize = BucketConfig::LIFECYCLE_RULES_MAX;
 /// The maximum length of a rule's ID, as in Amazon S3.
 const ID_CHARS_MAX: usize = 255;
 const DAY_SECONDS: u64 = 86_400;

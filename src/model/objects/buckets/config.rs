@@ -90,6 +90,14 @@ pub struct CorsRule {
 }
 
 impl BucketConfig {
+    /// The maximum number of lifecycle rules, as in Amazon S3.
+    pub const LIFECYCLE_RULES_MAX: usize = 1_000;
+    /// The maximum number of CORS rules, as in Amazon S3.
+    pub const CORS_RULES_MAX: usize = 100;
+    /// The maximum number of origins, methods and headers in all CORS rules. About as many fit in the 64 KB of Amazon
+    /// S3.
+    pub const CORS_VALUES_MAX: usize = 2_000;
+
     /// Returns whether nothing is configured.
     #[must_use]
     pub fn is_default(&self) -> bool {
@@ -105,10 +113,13 @@ impl BucketConfig {
 
     /// Decodes the value of a configuration item.
     pub fn decode(value: &[u8]) -> Result<(BucketGeneration, Self), FormatError> {
-        if value.len() > BUCKET_CONFIG_BYTES_MAX {
-            return Err(FormatError::Malformed { what: BUCKET_CONFIG });
-        }
-        record::decode(BUCKET_CONFIG, value)
+        let (generation, config): (_, Self) = record::decode(BUCKET_CONFIG, value, BUCKET_CONFIG_BYTES_MAX)?;
+        let values = config.cors.iter().flat_map(|it| [&it.origins, &it.methods, &it.headers, &it.expose_headers]);
+        let values = values.flatten().count();
+        let is_valid = config.lifecycle.len() <= Self::LIFECYCLE_RULES_MAX
+            && config.cors.len() <= Self::CORS_RULES_MAX
+            && values <= Self::CORS_VALUES_MAX;
+        if is_valid { Ok((generation, config)) } else { Err(FormatError::Malformed { what: BUCKET_CONFIG }) }
     }
 
     /// Returns the configuration that a read has found, or the default if there is none for `generation`.
@@ -181,7 +192,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             };
             edit(&mut config);
             let value = record::encode(&(generation, &config));
-            if value.len() > BUCKET_CONFIG_BYTES_MAX {
+            if BucketConfig::decode(&value).is_err() {
                 return Err(ObjectError::ConfigTooLarge(value.len()));
             }
             // An unchanged configuration is written too, so that no earlier change with an unknown outcome can apply.
@@ -218,5 +229,25 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn read_config(&self, name: &BucketName) -> Result<(GetReply, Option<BucketGeneration>), StoreError<I>> {
         let found = self.read(config_address(name.to_key())).await?;
         Ok((found, self.bucket_generation(name).await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A preflight request compares each of its headers with each stored pattern, and an empty pattern takes one byte.
+    #[test]
+    fn stored_configuration_with_too_many_rules_is_malformed() {
+        let rule = CorsRule { headers: vec![String::new(); BucketConfig::CORS_VALUES_MAX + 1], ..CorsRule::default() };
+        for (cors, lifecycle) in [
+            (vec![rule], 0),
+            (vec![CorsRule::default(); BucketConfig::CORS_RULES_MAX + 1], 0),
+            (Vec::new(), BucketConfig::LIFECYCLE_RULES_MAX + 1),
+        ] {
+            let lifecycle = vec![LifecycleRule::default(); lifecycle];
+            let config = BucketConfig { cors, lifecycle, ..BucketConfig::default() };
+            assert!(BucketConfig::decode(&record::encode(&(BucketGeneration(Hlc::ZERO), config))).is_err());
+        }
     }
 }

@@ -138,7 +138,8 @@ impl<I: RegisterStore> ObjectStore<I> {
     /// takes its place, so that the bucket stays usable.
     fn creation_time(&self, address: &Address, found: &GetReply) -> Option<WallTime> {
         let version = found.versions.first()?;
-        let millis = self.skip_undecodable(address, record::decode(BUCKET_RECORD, &version.value));
+        let millis = self
+            .skip_undecodable(address, record::decode(BUCKET_RECORD, &version.value, record::SMALL_RECORD_BYTES_MAX));
         Some(millis.map_or_else(|| version.write_time().wall_time(), WallTime::from_millis))
     }
 
