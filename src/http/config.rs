@@ -81,7 +81,7 @@ impl ListenerConfig {
                 backend: backend.clone(),
                 monitor: monitor.clone(),
                 shards: ShardClient::new(backend.clone(), RetryPolicy::FailFast, TableOwner::Application),
-                origin: OriginCheck::new(&self.hosts, scheme),
+                origin: OriginCheck::new(&self.hosts, scheme, &kind),
                 kind,
                 request_timeout: self.request_timeout,
                 body_budget: body_budget.clone(),

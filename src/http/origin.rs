@@ -6,6 +6,7 @@
 //! |---|---|
 //! | A web page rebinds its host name to 127.0.0.1 (DNS rebinding) | `Host` must be a known name or an IP address |
 //! | A web page sends a form, image or script request | A cross-site `Origin` or `Sec-Fetch-Site` is rejected |
+//! | It uses an address to which browsers send neither header | Browsers need credentials at such addresses |
 //! | Another user of the machine connects | Data requires credentials ([`crate::access`]) |
 //!
 //! Programs such as curl send neither `Origin` nor `Sec-Fetch-Site` and pass that check. CORS is never granted: OPTIONS
@@ -14,11 +15,12 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use axum::http::Version;
-use axum::http::header::{HOST, ORIGIN};
+use axum::http::header::{HOST, ORIGIN, REFERER, USER_AGENT};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use quorate_protocol::wire::FailureCode;
 
+use crate::access::ListenerKind;
 use crate::error::ApiError;
 use crate::parameter_names::truncate;
 use crate::parameters::single_header;
@@ -31,12 +33,15 @@ const SEC_FETCH_SITE: &str = "sec-fetch-site";
 pub(crate) struct OriginCheck {
     hosts: Vec<String>,
     scheme: &'static str,
+    /// Whether the listener serves data to requests without credentials, as that of `quorate dev` does.
+    is_open: bool,
 }
 
 impl OriginCheck {
     /// Creates a check that accepts `hosts`, `localhost` and IP addresses in the `Host` header.
-    pub(crate) fn new(hosts: &[String], scheme: &'static str) -> Self {
-        Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme }
+    pub(crate) fn new(hosts: &[String], scheme: &'static str, kind: &ListenerKind) -> Self {
+        let is_open = matches!(kind, ListenerKind::Plain { default_principal: Some(_) });
+        Self { hosts: [&["localhost".to_owned()], hosts].concat(), scheme, is_open }
     }
 
     pub(crate) fn is_https(&self) -> bool {
@@ -62,6 +67,12 @@ impl OriginCheck {
             return Err(not_allowed(text));
         }
         match single_header(&request.headers, SEC_FETCH_SITE)? {
+            None if self.is_open && is_from_browser(request) && !host.is_some_and(gets_fetch_metadata) => {
+                Err(not_allowed(
+                    "browser requests to this address are not allowed, because they do not reveal the page that \
+                     caused them; open the URL with localhost or 127.0.0.1, through a tunnel if the node is remote",
+                ))
+            }
             None | Some("same-origin" | "none") => Ok(()),
             Some(_) => Err(not_allowed(
                 "browser requests from a page of another site or port (Sec-Fetch-Site) are not allowed; open the \
@@ -92,6 +103,22 @@ impl OriginCheck {
         let own = origin.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case(self.scheme));
         matches!((own, host), (Some((_, origin)), Some(host)) if origin.eq_ignore_ascii_case(host))
     }
+}
+
+/// Returns whether a browser may have sent `request`. A page can change `User-Agent` only in requests with `Origin`.
+fn is_from_browser(request: &Parts) -> bool {
+    let mut agents = request.headers.get_all(USER_AGENT).iter();
+    agents.any(|agent| agent.as_bytes().starts_with(b"Mozilla/")) || request.headers.contains_key(REFERER)
+}
+
+/// Returns whether browsers send `Sec-Fetch-Site` to this host over plain HTTP. They do so only for the hosts that the
+/// Secure Contexts standard calls potentially trustworthy, which exclude `0.0.0.0` and IPv4-mapped addresses.
+fn gets_fetch_metadata(authority: &str) -> bool {
+    host_name(authority).is_some_and(|name| {
+        name.eq_ignore_ascii_case("localhost")
+            || name == "[::1]"
+            || name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
+    })
 }
 
 /// Returns whether a host is an IP address. DNS rebinding needs a name, so every address is safe. A node behind NAT or

@@ -6,8 +6,9 @@ use quorate_protocol::types::WriteId;
 use quorate_protocol::wire::FailureCode;
 use serde_json::json;
 
-use super::TestServer;
 use super::client::call;
+use super::{TestServer, open_config};
+use crate::ListenerConfig;
 use crate::routes::kv::new_write_id;
 
 const ID: &str = "000102030405060708090a0b0c0d0e0f";
@@ -121,4 +122,21 @@ fn context_or_write_id_that_a_route_cannot_use_is_rejected() {
         server.send(&call(method, target).body("[]").header(name, ID)).assert_error(400, "bad_input", &[name]);
     }
     assert_eq!(server.backend.request_count(), 0);
+}
+
+/// Regression test: a foreign page could tell from the load event of a prefetch link whether a key exists.
+#[test]
+fn open_listener_rejects_browsers_at_addresses_without_fetch_metadata() {
+    let open = TestServer::with(&ListenerConfig { hosts: vec!["devbox".to_owned()], ..open_config() });
+    let closed = TestServer::with(&ListenerConfig { default_principal: None, ..open_config() });
+    let request = |path, host, agent| call("GET", path).header("Host", host).header("User-Agent", agent);
+    for host in ["0.0.0.0:7480", "[::ffff:7f00:1]:7480", "[::]", "192.168.1.7", "devbox"] {
+        open.send(&request("/v1/kv/t/k", host, "Mozilla/5.0")).assert_error(403, "not_allowed", &["localhost"]);
+        open.send(&request("/v1/kv/t/k", host, "curl/8.5.0")).assert_status(404);
+    }
+    // PowerShell also calls itself Mozilla.
+    for host in ["localhost:7480", "127.0.0.2", "[::1]:7480"] {
+        open.send(&request("/v1/kv/t/k", host, "Mozilla/5.0")).assert_status(404);
+    }
+    closed.send(&request("/healthz", "192.168.1.7", "Mozilla/5.0")).assert_status(200);
 }
