@@ -15,7 +15,7 @@
 //! | `backend` | The interface to the node |
 //! | `shard_client` | Requests to the node's shards, with their checks and retries |
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
-//! | `listener`, `limits` | Sockets, connections, and their memory budgets, limits and timeouts |
+//! | `listener`, `limits` | Sockets, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
 //! | `identity` | The client identity, to which quotas apply |
 //! | [`audit`] | Administrative actions in progress |
@@ -45,6 +45,7 @@ pub use listener::bind_error::BindError;
 pub use listener::body_budget::BodyBudget;
 pub use listener::connection::{LINGER, Listener};
 pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+pub use listener::workers::{Worker, WorkerThreads, Workers};
 pub use listener::{BoundSocket, ListenerOptions, Router, Service, TlsSource};
 pub use log_limit::RateLimitedLog;
 pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};

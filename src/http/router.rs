@@ -30,6 +30,10 @@ impl Router for AppState {
         Box::pin(handle(self, request))
     }
 
+    fn is_monitoring_path(&self, path: &str) -> bool {
+        matches!(Route::from_path(path), Some(Route::Health | Route::Readiness | Route::Metrics | Route::Status))
+    }
+
     fn encode_error(&self, failure: Failure) -> Response<Bytes> {
         let error = ApiError::from(failure);
         let body = error.to_body();

@@ -65,6 +65,15 @@ impl Router for S3Service {
         Box::pin(serve(self, peer, request))
     }
 
+    fn is_monitoring_path(&self, path: &str) -> bool {
+        path == HEALTH_PATH
+    }
+
+    fn is_monitoring(&self, request: &Request) -> bool {
+        // With a bucket in the host name, the path names an object.
+        request.uri().path() == HEALTH_PATH && self.address(request).is_err()
+    }
+
     fn encode_error(&self, failure: Failure) -> Response<Bytes> {
         listener_error(&failure)
     }
@@ -98,11 +107,15 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
 }
 
 impl S3Service {
+    fn address(&self, request: &Request) -> S3Result<S3Address> {
+        let domain = self.shared.config.as_ref().and_then(|config| config.domain.as_deref());
+        S3Address::parse(domain, request.headers(), request.uri().path())
+    }
+
     async fn handle(&self, peer: &HttpPeer, mut request: Request, context: &mut RequestContext) -> S3Result<Response> {
         let method = request.method().clone();
         auth::join_repeated_headers(request.headers_mut());
-        let domain = self.shared.config.as_ref().and_then(|config| config.domain.as_deref());
-        let mut address = match S3Address::parse(domain, request.headers(), request.uri().path()) {
+        let mut address = match self.address(&request) {
             Err(_) if request.uri().path() == HEALTH_PATH && matches!(method, Method::GET | Method::HEAD) => {
                 context.route = HEALTH_PATH;
                 return self.health();

@@ -2,12 +2,18 @@
 //!
 //! ```text
 //!   per listener:    accept -> acquire a permit -> spawn a task
-//!   per connection:  TLS handshake -> hyper serves requests in sequence -> linger -> close
+//!   per connection:  TLS handshake -> choose a thread -> hyper serves requests in sequence -> linger -> close
 //!   shutdown:        close listeners and idle connections -> wait up to HttpTimeouts::shutdown -> abort the rest
 //! ```
 //!
 //! At the connection limit, another connection is evicted in favor of the new one
 //! ([`super::connection_limit`]), so idle connections cannot lock other clients out.
+//!
+//! # Threads
+//!
+//! A connection moves to a worker ([`super::workers`]) unless its first request is a health check or a scrape. The
+//! listener's own thread thus handles no stored values, and answers those requests even if every worker is busy. If a
+//! connection that stayed sends a data request later, that request alone is passed to a worker.
 //!
 //! # Unread request bodies
 //!
@@ -28,10 +34,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::Request;
 use axum::http::header::{CONNECTION, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -40,10 +48,10 @@ use quorate_pki::{CertTime, Validity, chain_identity};
 use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_transport::session_lifetime::SESSION_AGE_MAX;
 use rustls_pki_types::CertificateDer;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::select;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -55,10 +63,11 @@ use super::connection_limit::ConnectionLimit;
 use super::header_budget::{HEADER_BYTES_TOTAL_MAX, HeaderBudgetStream};
 use super::memory_budget::HttpMemoryBudget;
 use super::unix_socket::SocketFile;
+use super::workers::MovableStream;
 use super::write_timeout::WriteTimeoutStream;
 use super::{BoundSocket, ListenerOptions, Router, Service, SocketKind, TlsSource};
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
-use crate::{ClientIdentity, HttpPeer, HttpTimeouts, RateLimitedLog};
+use crate::{ClientIdentity, HttpPeer, HttpTimeouts, RateLimitedLog, Workers};
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -69,6 +78,11 @@ const LINGER_BYTES_MAX: u64 = 6 << 30;
 /// The most unsent data in a socket; data in flight does not count. By default, Linux accepts megabytes and reports the
 /// socket as writable only after a third of them is sent, so a slow reader would look stalled.
 const UNSENT_BYTES_MAX: u32 = 32 * 1024;
+/// The number of bytes that are read to choose a connection's thread. They hold the method and any monitoring path.
+const REQUEST_PREFIX_BYTES: usize = 32;
+/// The number of evicted connections that busy workers may not have closed yet. Beyond it, the listener waits, so that
+/// it cannot run out of file descriptors.
+const CLOSING_MAX: usize = 4;
 
 /// A [`Service`] with its part of the node's limits, ready to be served.
 pub struct Listener {
@@ -91,6 +105,7 @@ impl Listener {
             logs: Arc::default(),
             draining: options.draining.clone(),
             stop: options.stop.clone(),
+            workers: options.workers.clone(),
         };
         services.into_iter().map(|Service { socket, router }| Self { socket, cx: context(router) }).collect()
     }
@@ -189,6 +204,7 @@ struct ListenerContext {
     logs: Arc<ListenerLogs>,
     draining: Arc<AtomicBool>,
     stop: watch::Receiver<bool>,
+    workers: Workers,
 }
 
 /// The rate limiters for the log lines that unauthenticated clients can trigger on a listener.
@@ -202,6 +218,7 @@ impl ListenerContext {
     /// Accepts connections until shutdown, then drains them. Returns the number of connections that were aborted.
     async fn accept_loop(self, acceptor: Acceptor) -> usize {
         let limit = ConnectionLimit::new(self.connections_max);
+        let sockets = Arc::new(Semaphore::new(self.connections_max + CLOSING_MAX));
         let mut stop = self.stop.clone();
         let mut connections = JoinSet::new();
         loop {
@@ -225,15 +242,16 @@ impl ListenerContext {
                     continue;
                 }
             };
-            let permit = select! {
+            let (permit, socket) = select! {
                 () = wait_for_stop(&mut stop) => break,
-                permit = limit.acquire() => permit,
+                permits = async { (limit.acquire().await, sockets.clone().acquire_owned().await) } => permits,
             };
+            let socket = socket.expect("the semaphore is never closed");
             let cx = self.clone();
             connections.spawn(async move {
                 let activity = permit.activity();
                 select! {
-                    () = cx.handle_connection(stream, activity.clone()) => {}
+                    () = cx.handle_connection(stream, activity.clone(), socket) => {}
                     () = activity.evicted() => {}
                 }
                 drop(permit);
@@ -254,17 +272,23 @@ impl ListenerContext {
         aborted
     }
 
-    async fn handle_connection(self, stream: AcceptedStream, activity: Arc<ConnectionActivity>) {
+    async fn handle_connection(
+        self,
+        stream: AcceptedStream,
+        activity: Arc<ConnectionActivity>,
+        socket: OwnedSemaphorePermit,
+    ) {
         let peer = |identity| HttpPeer { identity, activity };
         match stream {
             AcceptedStream::Tcp(stream, remote) => {
                 configure_socket(&stream);
-                self.serve_http(stream, peer(ClientIdentity::from_ip(remote)), ConnectionLifetime::Unbounded).await;
+                self.dispatch(stream, peer(ClientIdentity::from_ip(remote)), ConnectionLifetime::Unbounded, socket)
+                    .await;
             }
             AcceptedStream::Unix(stream) => match stream.peer_cred() {
                 Ok(user) => {
                     let client = ClientIdentity::UnixUser(user.uid());
-                    self.serve_http(stream, peer(client), ConnectionLifetime::Unbounded).await;
+                    self.dispatch(stream, peer(client), ConnectionLifetime::Unbounded, socket).await;
                 }
                 Err(error) => tracing::debug!(%error, "cannot identify the Unix socket client"),
             },
@@ -275,17 +299,18 @@ impl ListenerContext {
                 match handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                     Ok(stream) if stream.get_ref().1.peer_certificates().is_none() => {
                         let client = ClientIdentity::from_ip(remote);
-                        self.serve_http(stream, peer(client), ConnectionLifetime::Unbounded).await;
+                        self.dispatch(stream, peer(client), ConnectionLifetime::Unbounded, socket).await;
                     }
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
                         Ok(identity) => {
                             tracing::debug!(%identity, "HTTP client authenticated");
                             let expires_at = connection_deadline(stream.get_ref().1.peer_certificates());
                             let client = ClientIdentity::Principal(identity.role);
-                            self.serve_http(
+                            self.dispatch(
                                 stream,
                                 peer(client),
                                 ConnectionLifetime::ClientCert { expires_at, reloads },
+                                socket,
                             )
                             .await;
                         }
@@ -299,6 +324,49 @@ impl ListenerContext {
                 }
             }
         }
+    }
+
+    /// Waits for the start of the first request, and serves the connection on the thread that suits it.
+    async fn dispatch<T>(
+        mut self,
+        stream: T,
+        peer: HttpPeer,
+        mut lifetime: ConnectionLifetime,
+        socket: OwnedSemaphorePermit,
+    ) where
+        T: AsyncRead + AsyncWrite + MovableStream + Unpin + Send + 'static,
+    {
+        let started = Instant::now();
+        // Larger reads bypass the buffer once it is empty.
+        let mut stream = BufReader::with_capacity(REQUEST_PREFIX_BYTES, stream);
+        let is_monitoring = select! {
+            biased;
+            () = lifetime.wait_expired() => return,
+            prefix = timeout(self.timeouts.first_request.min(self.timeouts.header), stream.fill_buf()) => match prefix {
+                Ok(Ok(prefix)) => path_of(prefix).is_some_and(|path| self.router.is_monitoring_path(path)),
+                _ => return,
+            },
+            () = wait_for_stop(&mut self.stop) => return,
+        };
+        peer.activity.touch();
+        self.timeouts.first_request = self.timeouts.first_request.saturating_sub(started.elapsed());
+        if is_monitoring {
+            self.router = Arc::new(MonitoringRouter { inner: self.router, workers: self.workers.clone() });
+            return Box::pin(self.serve_http(stream, peer, lifetime)).await;
+        }
+        let worker = self.workers.least_loaded();
+        let serve = async move {
+            match stream.get_mut().register_here().await {
+                Ok(()) => self.serve_http(stream, peer, lifetime).await,
+                Err(error) => {
+                    if let Some(times) = self.logs.accept_failed.record() {
+                        tracing::warn!(%error, times, "failed to move an HTTP connection to a worker");
+                    }
+                }
+            }
+            drop(socket);
+        };
+        worker.run(Box::pin(serve)).await;
     }
 
     /// Serves requests on one connection until either side closes it.
@@ -350,6 +418,40 @@ impl ListenerContext {
         let linger = ended_by_itself || activity.closes_after_response();
         close_stream(stream, rejection.map(|failure| self.router.encode_error(failure)), linger).await;
     }
+}
+
+/// The router of a connection on the listener's thread. It passes data requests to a worker.
+struct MonitoringRouter {
+    inner: Arc<dyn Router>,
+    workers: Workers,
+}
+
+impl Router for MonitoringRouter {
+    fn route(self: Arc<Self>, peer: HttpPeer, request: Request) -> BoxFuture<'static, Response> {
+        let is_monitoring = self.inner.is_monitoring(&request);
+        let response = self.inner.clone().route(peer, request);
+        if is_monitoring {
+            return response;
+        }
+        Box::pin(self.workers.least_loaded().run(response).map(move |response| {
+            response.unwrap_or_else(|| {
+                self.encode_error(Failure::new(FailureCode::Stopping, "this node is shutting down")).map(Body::from)
+            })
+        }))
+    }
+
+    fn is_monitoring_path(&self, path: &str) -> bool {
+        self.inner.is_monitoring_path(path)
+    }
+
+    fn encode_error(&self, failure: Failure) -> Response<Bytes> {
+        self.inner.encode_error(failure)
+    }
+}
+
+/// Returns the path in the first bytes of a request, or as much of it as they contain.
+fn path_of(prefix: &[u8]) -> Option<&str> {
+    str::from_utf8(prefix.split(|byte| b" ?".contains(byte)).nth(1)?).ok()
 }
 
 /// Sets the options of an accepted socket. That fails only if the connection is already closed.

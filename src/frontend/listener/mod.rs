@@ -4,7 +4,7 @@
 //! before the node has done anything else.
 //!
 //! Each front end contributes one [`Service`] per socket. The node turns all of them into [`Listener`]s with shared
-//! limits, and spawns each listener on the thread of its choice.
+//! limits, and spawns each listener on the thread that serves monitoring. Data requests run on the [`Workers`].
 //!
 //! [`Listener`]: crate::Listener
 
@@ -16,6 +16,7 @@ mod connection_limit;
 mod header_budget;
 pub(crate) mod memory_budget;
 mod unix_socket;
+pub(crate) mod workers;
 mod write_timeout;
 
 use std::io;
@@ -33,7 +34,7 @@ use quorate_protocol::wire::Failure;
 use tokio::sync::watch;
 
 use self::unix_socket::SocketFile;
-use crate::{BindError, HttpPeer, HttpTimeouts};
+use crate::{BindError, HttpPeer, HttpTimeouts, Workers};
 
 /// A channel with the current TLS configuration. Sending a new one renews the certificate for later connections.
 pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
@@ -42,6 +43,15 @@ pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
 pub trait Router: Send + Sync {
     /// Serves one request.
     fn route(self: Arc<Self>, peer: HttpPeer, request: Request) -> BoxFuture<'static, Response>;
+
+    /// Returns whether a request for `path` is normally a health check or a scrape. Its connection stays on the
+    /// listener's thread.
+    fn is_monitoring_path(&self, path: &str) -> bool;
+
+    /// Returns whether `request` is a health check or a scrape. It must touch no stored value.
+    fn is_monitoring(&self, request: &Request) -> bool {
+        self.is_monitoring_path(request.uri().path())
+    }
 
     /// Encodes an error that occurs before routing: `BadInput` for plain HTTP on a TLS port, or `Overloaded` for
     /// headers that exceed their memory budget.
@@ -70,6 +80,8 @@ pub struct ListenerOptions {
     pub draining: Arc<AtomicBool>,
     /// Stops the listeners when it becomes true or its sender is dropped.
     pub stop: watch::Receiver<bool>,
+    /// The threads that serve data requests.
+    pub workers: Workers,
 }
 
 /// A listening socket that is not yet registered with a runtime.

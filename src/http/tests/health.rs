@@ -1,12 +1,15 @@
 //! Tests of health, readiness, metrics, status and unknown paths.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::sync::mpsc;
+
 use quorate_frontend::Backend as _;
 use quorate_frontend::fake_node::{FakeBackend, node};
 use quorate_protocol::wire::FailureCode;
 use serde_json::json;
 
-use super::client::{call, get, put};
-use super::{TestServer, open_config};
+use super::client::{call, connect, get, put, read_reply};
+use super::{TestServer, WORKERS, open_config};
 
 #[test]
 fn unready_node_is_healthy_and_readyz_gives_the_reason() {
@@ -84,4 +87,45 @@ fn arbitrary_paths_map_to_a_fixed_set_of_routes() {
     assert_eq!(stats.keys().copied().collect::<Vec<_>>(), ["(other)", "/metrics", "/v1/kv", "/v1/range"]);
     assert_eq!(stats["/v1/kv"].responses, [0, 0, 0, 2, 1]);
     assert_eq!(stats["/v1/kv"].times.count(), 3);
+}
+
+/// Blocks the thread of `worker` until the returned sender is dropped.
+fn block(worker: &quorate_frontend::Worker) -> mpsc::Sender<()> {
+    let (blocked_tx, blocked) = mpsc::channel();
+    let (release, released) = mpsc::channel();
+    worker.runtime().spawn(async move {
+        blocked_tx.send(()).unwrap();
+        released.recv().unwrap_or_default();
+    });
+    blocked.recv().unwrap();
+    release
+}
+
+#[test]
+fn health_and_metrics_answer_while_every_worker_is_blocked() {
+    let server = TestServer::open();
+    let workers: [_; WORKERS] = std::array::from_fn(|_| server.threads.workers().least_loaded());
+    let blocked = workers.each_ref().map(block);
+    let mut data = connect(server.address);
+    data.write_all(&put("/v1/kv/t/a", "x").to_bytes()).unwrap();
+    // A health check must not get a later data request onto the listener's thread.
+    let mut mixed = connect(server.address);
+    mixed.write_all(&get("/healthz").header("Connection", "keep-alive").to_bytes()).unwrap();
+    assert!(BufReader::new(&mixed).lines().any(|line| line.unwrap() == "ok"));
+    mixed.write_all(&put("/v1/kv/t/b", "x").to_bytes()).unwrap();
+    for path in ["/healthz", "/readyz?verbose", "/metrics", "/v1/cluster/status"] {
+        get(path).send_to(server.address).assert_status(200);
+    }
+    assert_eq!(server.backend.request_count(), 0);
+    drop(blocked);
+    read_reply(&mut data).assert_status(200);
+    read_reply(&mut mixed).assert_status(200);
+}
+
+#[test]
+fn data_requests_use_another_worker_while_one_is_occupied() {
+    let server = TestServer::open();
+    let worker = server.threads.workers().least_loaded();
+    let _blocked = block(&worker);
+    server.send(&put("/v1/kv/t/k", "x")).assert_status(200);
 }

@@ -23,7 +23,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use quorate_frontend::fake_node::FakeBackend;
-use quorate_frontend::{Backend as _, BindError, CONNECTIONS_MAX, HttpTimeouts, Listener, ListenerOptions, Service};
+use quorate_frontend::{
+    Backend as _, BindError, CONNECTIONS_MAX, HttpTimeouts, Listener, ListenerOptions, Service, WorkerThreads,
+};
 use quorate_pki::Role;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -34,11 +36,13 @@ use self::fake_monitor::FakeMonitor;
 use crate::ListenerConfig;
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const WORKERS: usize = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running HTTP server backed by a `FakeBackend`.
 struct TestServer {
     runtime: Runtime,
+    threads: WorkerThreads,
     backend: FakeBackend,
     monitor: Arc<FakeMonitor>,
     address: SocketAddr,
@@ -58,22 +62,24 @@ impl TestServer {
     }
 
     fn with_backend(backend: FakeBackend, config: &ListenerConfig) -> Self {
-        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let monitor = Arc::new(FakeMonitor { view: backend.view(), ..FakeMonitor::default() });
         let services = config.bind(Arc::new(backend.clone()), monitor.clone()).unwrap();
         let address = services[0].socket.address().unwrap();
         let tls_address = services.get(1).and_then(|service| service.socket.address());
         let stop = watch::Sender::new(false);
+        let threads = WorkerThreads::start(WORKERS.try_into().unwrap()).unwrap();
         let options = ListenerOptions {
             connections_max: CONNECTIONS_MAX,
             timeouts: config.timeouts,
             rejected: Arc::default(),
             draining: Arc::default(),
             stop: stop.subscribe(),
+            workers: threads.workers(),
         };
         let listeners = Listener::for_services(services, &options).into_iter();
         let tasks = runtime.block_on(async { listeners.map(|listener| listener.spawn().unwrap()).collect() });
-        Self { runtime, backend, monitor, address, tls_address, stop, tasks }
+        Self { runtime, threads, backend, monitor, address, tls_address, stop, tasks }
     }
 
     fn send(&self, call: &TestRequest) -> TestResponse {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `backend` | The node's implementation of `quorate_frontend::Backend` |
 //! | `monitor` | Cached status and metrics for the HTTP API |
-//! | `thread` | The HTTP thread, which keeps API load off the control thread |
+//! | `thread` | The HTTP thread and its workers, which keep API load off the control thread |
 
 mod backend;
 mod monitor;

@@ -60,7 +60,7 @@ impl<T> Default for TtlCache<T> {
 
 impl<T: Clone> TtlCache<T> {
     fn get_or_refresh(&self, now: Instant, validator: CacheValidator, make: impl FnOnce() -> T) -> T {
-        // Only the HTTP thread takes this lock, so holding it during the refresh blocks no other thread.
+        // Concurrent requests wait for one refresh instead of repeating it.
         let mut entry = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((cached_at, cached_validator, value)) = &*entry
             && now < *cached_at + CACHE_TTL

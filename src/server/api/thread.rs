@@ -1,12 +1,16 @@
-//! The thread that serves the HTTP and S3 APIs. It is separate from the control thread so that API load cannot delay
+//! The threads that serve the HTTP and S3 APIs. They are separate from the control thread so that API load cannot delay
 //! replies to the failure detector's probes.
+//!
+//! The HTTP thread accepts connections, and answers health checks and scrapes. Its workers run everything that handles
+//! stored values: data requests, the console and object GC.
 
 use std::io;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource};
+use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
 use quorate_s3::S3Shared;
@@ -19,6 +23,8 @@ use crate::shard::driver::STOP_TIMEOUT;
 
 /// Maximum time to wait for the HTTP thread to stop: slightly more than its own timeout for draining requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(STOP_TIMEOUT.as_secs() + 1);
+/// Maximum number of workers. One thread accepts the connections of all of them.
+const WORKERS_MAX: usize = 8;
 
 /// A handle to the thread that serves the HTTP and S3 APIs.
 #[derive(Debug)]
@@ -28,7 +34,7 @@ pub(crate) struct HttpThread {
 }
 
 impl HttpThread {
-    /// Binds the listeners, and spawns the thread that serves them, samples process metrics and runs object GC.
+    /// Binds the listeners, and spawns the threads that serve them, sample process metrics and run object GC.
     pub(crate) fn start(
         cx: &ControlContext,
         default_principal: Option<Role>,
@@ -49,12 +55,14 @@ impl HttpThread {
             services.push(Service { socket, router: s3.router(Box::new(move || monitor.readiness().is_ok())) });
         }
         let stop = watch::Sender::new(false);
+        let threads = WorkerThreads::start(worker_count())?;
         let options = ListenerOptions {
             connections_max,
             timeouts: http.timeouts,
             rejected: shared.http.rejected().clone(),
             draining: shared.readiness.drain_flag(),
             stop: stop.subscribe(),
+            workers: threads.workers(),
         };
         let listeners = Listener::for_services(services, &options);
 
@@ -63,13 +71,14 @@ impl HttpThread {
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
             runtime.block_on(async {
                 tokio::spawn(async move { shared.process.run().await });
-                s3.spawn_tasks();
+                threads.workers().least_loaded().runtime().spawn(async move { s3.spawn_tasks() });
                 match serve(listeners).await {
                     Ok(aborted) => tracing::debug!(aborted, "the HTTP server stopped"),
                     Err(error) => tracing::error!(%error, "the HTTP server stopped unexpectedly"),
                 }
             });
             drop(runtime);
+            drop(threads);
             // Dropping the sender wakes `shutdown`. This also happens if the thread panics.
             drop(done_tx);
         })?;
@@ -83,6 +92,12 @@ impl HttpThread {
             tracing::warn!("timed out waiting for the HTTP server to stop; continuing the shutdown");
         }
     }
+}
+
+/// Returns one worker for every two cores, which leaves the others to the shards and the storage engine.
+pub(crate) fn worker_count() -> NonZeroUsize {
+    let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    NonZeroUsize::new((cores / 2).min(WORKERS_MAX)).unwrap_or(NonZeroUsize::MIN)
 }
 
 /// Serves `listeners` on this thread until they stop. Returns the number of connections that had to be aborted.

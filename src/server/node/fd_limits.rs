@@ -12,6 +12,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::api::thread::worker_count;
 use crate::error::NodeError;
 
 /// File descriptors reserved per node for RocksDB's log, manifest, locks and flush or compaction outputs, for the
@@ -19,6 +20,8 @@ use crate::error::NodeError;
 const NODE_RESERVED_FDS: u64 = 64;
 /// File descriptors reserved per shard, for its socket and the three descriptors of its runtime.
 const SHARD_RESERVED_FDS: u64 = 6;
+/// File descriptors reserved per HTTP worker, for its runtime and for a connection that is moving to it.
+const WORKER_RESERVED_FDS: u64 = 5;
 /// Minimum number of SST files that RocksDB must be able to keep open. It reopens the others on demand.
 const TABLE_FILES_MIN: u64 = 64;
 /// Minimum number of HTTP connections: enough for a scrape, a health probe and a few clients.
@@ -62,7 +65,7 @@ impl FdLimits {
 }
 
 fn reserved_fds(shards: u16) -> u64 {
-    NODE_RESERVED_FDS + SHARD_RESERVED_FDS * u64::from(shards)
+    NODE_RESERVED_FDS + SHARD_RESERVED_FDS * u64::from(shards) + WORKER_RESERVED_FDS * worker_count().get() as u64
 }
 
 /// Returns the smallest open file limit that [`FdLimits::divide`] accepts.
