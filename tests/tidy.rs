@@ -312,3 +312,38 @@ fn retired_words_are_found_in_any_case_but_not_inside_other_words() {
     assert_eq!(retired_words("/// in two GC\n/// rounds"), ["gc-round"]);
     assert!(retired_words("the protocol rotates keys on the control plane").is_empty());
 }
+
+/// Returns the rows of `limits.md` that lack one of the page's sharing rules. A row that claims a client quota must
+/// cite a file that applies it. The tables with the heading "Quantity" describe single requests and values.
+fn limits_without_a_sharing_rule(page: &str) -> Vec<String> {
+    let rules: Vec<_> = page.lines().filter_map(|line| Some(line.strip_prefix("- **")?.split_once("**:")?.0)).collect();
+    let applies_quota = |cited: &str| {
+        let source = fs::read_to_string(root().join("src").join(cited)).unwrap_or_default();
+        ["within_fair_share", "MemoryBudget"].iter().any(|name| source.contains(name))
+    };
+    let mut violations = Vec::new();
+    for section in page.split("\n## ") {
+        let is_exempt = |table: &str| section.starts_with("Size limits") && table.starts_with("| Quantity |");
+        for table in section.split("\n\n").filter(|block| block.starts_with('|') && !is_exempt(block)) {
+            for row in table.lines().skip(2) {
+                let rule = row.trim_end_matches([' ', '|']).rsplit("| ").next().unwrap_or_default();
+                if !rules.contains(&rule) {
+                    violations.push(format!("the last cell must be one of {rules:?}: {row}"));
+                } else if rule == "client quota" && !row.split('`').any(applies_quota) {
+                    violations.push(format!("no cited file applies the client quota: {row}"));
+                }
+            }
+        }
+    }
+    violations
+}
+
+#[test]
+fn every_limit_has_a_sharing_rule() {
+    let page = read("src/docs/limits.md");
+    assert_none(&limits_without_a_sharing_rule(&page));
+    for row in ["| Widgets | 8 | 429 |", "| Widgets (`main.rs`) | 8 | 429 | client quota |"] {
+        let extended = page.replace("\n| Fsyncs |", &format!("\n{row}\n| Fsyncs |"));
+        assert_eq!(limits_without_a_sharing_rule(&extended).len(), 1, "{row}");
+    }
+}

@@ -20,6 +20,7 @@ use quorate_protocol::wire::{
 };
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
+use quorate_transport::client_quota::ClientUsage;
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::oneshot;
 
@@ -88,6 +89,8 @@ pub(crate) struct NodeShared {
     pub(crate) readiness: Readiness,
     /// The node-wide limit on requests in flight.
     pub(crate) admission: Admission,
+    /// The unanswered requests of each client on the control port.
+    pub(crate) control_requests: ClientUsage<()>,
     /// The access policy in effect.
     pub(crate) access: Arc<AccessControl>,
     /// The number of other members whose access policy this node has merged, counted until it is synchronized.
@@ -153,6 +156,7 @@ impl NodeShared {
             reachability: Arc::default(),
             readiness: Readiness::default(),
             admission: Admission::default(),
+            control_requests: ClientUsage::default(),
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
             format_gate: FormatGate::default(),

@@ -64,7 +64,9 @@ mod replica;
 mod requests;
 mod transfer;
 
-pub use env::{CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId};
+pub use env::{
+    CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId, deadline_of,
+};
 pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
 pub use rebalance::MoveStatus;
@@ -219,6 +221,18 @@ impl Shard {
             + self.dispatcher.scans.len()
             + self.dispatcher.ranges.len()
             + self.dispatcher.registers.len()
+    }
+
+    /// Returns the memory budget of the gets, puts and forwarded requests in flight.
+    #[must_use]
+    pub const fn request_bytes_max(&self) -> usize {
+        self.dispatcher.requests.replicator.in_flight.bytes_max()
+    }
+
+    /// Returns whether that budget has room for another request.
+    #[must_use]
+    pub fn has_request_memory(&self) -> bool {
+        self.dispatcher.requests.replicator.in_flight.bytes() < self.request_bytes_max()
     }
 
     /// Returns the bytes of memory that in-flight requests hold.

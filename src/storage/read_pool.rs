@@ -206,7 +206,8 @@ fn stopped_error() -> ReadError {
     ReadError("the storage engine is shutting down".to_owned())
 }
 
-/// Maximum number of queued reads. With four threads and 0.1 ms per read, the last one waits for 25 ms.
-pub(crate) const JOBS_MAX: usize = 1024;
+/// Maximum number of queued reads. It exceeds what the fair queues of several nodes let one client start. With four
+/// threads and 0.1 ms per read, the last one waits for 0.4 s.
+pub(crate) const JOBS_MAX: usize = 16_384;
 /// Maximum number of read threads. More would not increase a disk's throughput.
 const THREADS_MAX: usize = 64;

@@ -9,7 +9,7 @@ use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Address, Consistency, Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, WriteMode, decode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, WriteMode, decode_control,
 };
 use tokio::runtime::Runtime;
 
@@ -383,4 +383,38 @@ fn requests_that_expire_in_the_queue_fail_without_effect() {
     for key in dropped.iter().step_by(dropped.len().div_ceil(20)) {
         http.get(&item_path("flood", &key.to_string())).expect(404);
     }
+}
+
+/// Regression test: the shard's slots for range reads went to the first requests, of whichever client.
+#[test]
+fn range_reads_of_one_client_leave_slots_for_others() {
+    const REQUESTS: u64 = 2_000;
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    let runtime = Runtime::new().expect("create a runtime");
+    let range = |correlation, r| {
+        let request = RangeRequest { consistency: Consistency::strict(r), ..RangeRequest::from(address("key")) };
+        frame_of(Kind::Range, correlation, 60_000, request.to_body().into())
+    };
+    let [mut greedy, mut other] = ["app", "ops"].map(|name| {
+        let credentials = cluster.credentials(name);
+        runtime.block_on(RawConnection::connect(&credentials, shard_address(&cluster, 0))).expect("connect")
+    });
+    // While another owner is paused, reads from all three hold their slots.
+    cluster.nodes[2].signal(Signal::STOP);
+    let burst = (0..REQUESTS).map(|n| range(n, 3)).chain([get(REQUESTS, "key")]);
+    runtime.block_on(greedy.send_raw(&burst.flat_map(|frame| frame.to_bytes()).collect::<Vec<u8>>()));
+    // The reply to the get shows that the shard has received the burst.
+    loop {
+        let response = runtime.block_on(greedy.next()).expect("receive a reply");
+        assert!(failure_of(&response).is_none_or(|it| it.code != FailureCode::Overloaded), "a burst must wait");
+        if response.header.correlation == REQUESTS {
+            break;
+        }
+    }
+    for correlation in 0..20 {
+        runtime.block_on(other.send(&range(correlation, 2)));
+        let response = runtime.block_on(other.next()).expect("receive a reply");
+        assert_eq!(response.kind(), Some(Kind::RangeReply), "{:?}", failure_of(&response));
+    }
+    cluster.nodes[2].signal(Signal::CONT);
 }

@@ -7,6 +7,7 @@
 //!
 //! A new entry always gets a later timestamp than the one that it replaces. A clock that runs ahead can therefore win a
 //! race, but cannot block later changes. A dropped table keeps a tombstone entry, so that older settings cannot return.
+//! Tombstones do not count toward the limit on tables with settings.
 //! A table without an entry keeps siblings and has no default TTL.
 
 use core::time::Duration;
@@ -55,10 +56,16 @@ pub enum TablesError {
     /// The number of cell versions to keep is zero or too large.
     #[error("cannot keep {0} versions of a cell; use 1 to {VERSIONS_KEPT_MAX}")]
     Versions(u16),
-    /// The limit on table entries is reached. Dropped tables count, because their entries prevent an outdated node from
-    /// restoring old settings.
-    #[error("cannot configure more than {TABLES_MAX} tables, including dropped ones; reuse an existing table name")]
+    /// Too many tables have settings.
+    #[error("cannot configure more than {} tables; drop a table", Tables::CONFIGURED_MAX)]
     Full,
+    /// Too many names have an entry. Dropped tables count, because their entries prevent an outdated node from
+    /// restoring old settings.
+    #[error(
+        "cannot configure more than {} different table names; reuse the name of a dropped table",
+        Tables::NAMES_MAX
+    )]
+    TooManyNames,
     /// The table's entry has the maximum timestamp, so no change can supersede it.
     #[error("cannot change the table: its last change has the maximum possible timestamp; use another table name")]
     LastStamp,
@@ -67,9 +74,6 @@ pub enum TablesError {
     Malformed,
 }
 
-/// Maximum number of tables that can ever have settings. Members exchange all entries together, which takes a few
-/// hundred kilobytes at this limit.
-const TABLES_MAX: usize = 4_096;
 /// Maximum number of versions per cell that a table can keep, which is the most that one page of a range read holds.
 const VERSIONS_KEPT_MAX: u16 = 1_000;
 /// Maximum length in bytes of an administrator's name, which matches the limit for names in certificates.
@@ -94,6 +98,12 @@ impl TableSettings {
 }
 
 impl Tables {
+    /// Maximum number of tables that have settings at the same time.
+    pub const CONFIGURED_MAX: usize = 4_096;
+    /// Maximum number of entries, including those of dropped tables. Members exchange all entries in one control frame
+    /// of up to 4 MiB, and the longest names and authors take 2.3 MiB at this limit.
+    pub const NAMES_MAX: usize = 16_384;
+
     /// Creates the entries for the tables that are defined when a cluster is created.
     #[must_use]
     pub fn initial(tables: impl IntoIterator<Item = (String, ConflictPolicy)>) -> Self {
@@ -153,7 +163,11 @@ impl Tables {
     ) -> Result<Self, TablesError> {
         settings.map_or(Ok(()), |settings| settings.validate())?;
         let known = self.entry(name.as_str());
-        if known.is_none() && self.0.len() >= TABLES_MAX {
+        if known.is_none() && self.0.len() >= Self::NAMES_MAX {
+            return Err(TablesError::TooManyNames);
+        }
+        let needs_slot = settings.is_some() && known.is_none_or(|entry| entry.settings.is_none());
+        if needs_slot && self.iter().count() >= Self::CONFIGURED_MAX {
             return Err(TablesError::Full);
         }
         let known = known.map_or(Hlc::ZERO, |entry| entry.stamp);

@@ -94,7 +94,13 @@ impl TableName {
     /// The name decides because it needs no agreement. A setting would spread by gossip, and a node that had not yet
     /// received it would acknowledge ordinary writes.
     pub fn is_linearizable(&self) -> bool {
-        self.0.ends_with(b".cas")
+        Self::is_linearizable_name(&self.0)
+    }
+
+    /// Like [`Self::is_linearizable`], for a name that has not been validated.
+    #[must_use]
+    pub fn is_linearizable_name(name: &[u8]) -> bool {
+        name.ends_with(b".cas")
     }
 
     /// Checks that the table supports conditions, counters and locks.

@@ -18,6 +18,7 @@ use quorate_protocol::wire::{
     NodeState, RekeyRequest, TableAdminCheck, TableChange, decode_control, decode_with_layout, encode_control,
     encode_with_layout,
 };
+use quorate_transport::client_quota::within_fair_share;
 use quorate_transport::{
     AuthPolicy as _, CloseCode, ConnectOptions, ConnectionPurpose, FrameSender, Link, LinkOptions, LinkOwner, Peer,
     ReadGate, RequestHandler, SegmentationOffload, Session, SessionError, SessionOptions, client_config,
@@ -54,8 +55,8 @@ pub(crate) enum ControlCommand {
     EpochCheckReply(NodeId, EpochCheckReply),
     /// Apply new members or a new layout, provided that the current layout has the given ID.
     ChangeLayout(LayoutId, Box<ClusterMetadata>, oneshot::Sender<Result<(), Failure>>),
-    /// Change a table's settings on behalf of the named author. The reply has the settings of all tables.
-    ChangeTable(String, TableChange, oneshot::Sender<Result<Tables, Failure>>),
+    /// Change a table's settings on behalf of a principal. The reply has the settings of all tables.
+    ChangeTable(Role, TableChange, oneshot::Sender<Result<Tables, Failure>>),
     /// Merge and persist a member's cluster metadata. The optional reply is the merged metadata.
     Metadata(Box<ClusterMetadata>, Option<oneshot::Sender<Bytes>>),
     /// Merge and persist the cluster metadata with which a member replied to this node's.
@@ -146,7 +147,10 @@ impl RequestHandler for ControlHandler {
 
     fn on_frame(&self, peer: &Peer, sender: &FrameSender, frame: Frame) {
         let shared = &self.0.shared;
-        let mut responder = Responder { sender: sender.clone(), correlation: frame.header.correlation, audit: None };
+        let role = &peer.identity().role;
+        let client = (!matches!(role, Role::Node(_))).then(|| shared.control_requests.get_or_create(role));
+        let correlation = frame.header.correlation;
+        let mut responder = Responder { sender: sender.clone(), correlation, audit: None, client };
         if let Err(failure) = shared.access.authorize_frame(&peer.identity().role, &frame) {
             self.on_denied(peer, &frame);
             return responder.send(shared, Err(failure));
@@ -163,12 +167,19 @@ struct Responder {
     sender: FrameSender,
     correlation: u64,
     audit: Option<PendingActions>,
+    /// The reference count is the number of the client's unanswered requests. Members have no quota.
+    client: Option<Arc<()>>,
 }
 
 impl Responder {
     /// Returns the responder for a task that replies later.
     fn defer(&mut self) -> Self {
-        Self { sender: self.sender.clone(), correlation: self.correlation, audit: self.audit.take() }
+        Self {
+            sender: self.sender.clone(),
+            correlation: self.correlation,
+            audit: self.audit.take(),
+            client: self.client.take(),
+        }
     }
 
     fn send(self, shared: &NodeShared, reply: Result<(Kind, Bytes), Failure>) {
@@ -215,10 +226,7 @@ impl ControlHandler {
             }
             Some(Kind::ChangeTable) => {
                 let change: TableChange = decode_control(&frame.body, "table change").map_err(bad_input)?;
-                let (Role::Admin(author) | Role::Client(author)) = role.clone() else {
-                    return Err(Failure::new(FailureCode::NotAllowed, "nodes cannot change tables"));
-                };
-                let command = |reply_tx| ControlCommand::ChangeTable(author, change, reply_tx);
+                let command = |reply_tx| ControlCommand::ChangeTable(role.clone(), change, reply_tx);
                 let (access, role) = (shared.access.clone(), role.clone());
                 self.submit(responder, command, move |tables| {
                     Ok((Kind::TablesReply, access.visible_tables(&role, &tables?)))
@@ -385,13 +393,21 @@ impl ControlHandler {
         encode_reply: impl FnOnce(T) -> Result<(Kind, Bytes), Failure> + Send + 'static,
     ) {
         let (reply_tx, reply_rx) = oneshot::channel();
-        let sent = self.0.commands.try_send(command(reply_tx));
+        let queued = COMMAND_QUEUE_MAX - self.0.commands.capacity();
+        let own = responder.client.as_ref().map_or(0, |client| Arc::strong_count(client) - 1);
+        let sent = match within_fair_share(own, queued, COMMAND_QUEUE_MAX) {
+            true => self.0.commands.try_send(command(reply_tx)),
+            false => Err(mpsc::error::TrySendError::Full(command(reply_tx))),
+        };
         let (shared, responder) = (self.0.shared.clone(), responder.defer());
         tokio::spawn(async move {
             let stopping = || Failure::new(FailureCode::Stopping, "this node is shutting down");
             let reply = match sent {
                 Err(mpsc::error::TrySendError::Full(_)) => {
-                    let text = format!("the node's control queue is full ({COMMAND_QUEUE_MAX} commands); retry later");
+                    let text = format!(
+                        "the node's control queue is full ({COMMAND_QUEUE_MAX} commands, of which a client may use \
+                         at most as many as remain free); retry later"
+                    );
                     Err(Failure::overloaded(text, COMMAND_RETRY_AFTER))
                 }
                 Err(mpsc::error::TrySendError::Closed(_)) => Err(stopping()),

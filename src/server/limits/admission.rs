@@ -36,7 +36,7 @@ pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum total size of partially received client frames.
 pub(crate) const PARTIAL_FRAME_BYTES_MAX: usize = NODE_REQUEST_BYTES_MAX;
 /// The retry delay suggested to a rejected client. Requests in flight typically finish within milliseconds.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The time for which a client's large requests wait in the admission queue without progress. The timeout restarts
 /// whenever one of them is admitted.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,6 +92,16 @@ pub(crate) struct AdmissionPermit {
     bytes: usize,
 }
 
+/// The identity of a client or member, which is unique for as long as one of its permits exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RequesterId(usize);
+
+impl AdmissionPermit {
+    pub(crate) fn requester(&self) -> RequesterId {
+        RequesterId(Arc::as_ptr(&self.own).addr())
+    }
+}
+
 impl Admission {
     /// Returns the admission handle for a QUIC peer with the given certificate role.
     pub(crate) fn for_role(&self, role: &Role) -> RequesterAdmission {
@@ -121,6 +131,11 @@ impl Admission {
     /// Returns the total number of requests that admission control has rejected.
     pub(crate) fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
+    }
+
+    /// Counts an admitted request that was rejected before it started.
+    pub(crate) fn record_rejection(&self) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the total size in bytes of the requests in flight.

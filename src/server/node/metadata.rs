@@ -11,11 +11,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_pki::Role;
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use quorate_storage::MetaError;
+use quorate_transport::client_quota::within_fair_share;
 use tokio::sync::oneshot;
 
 use super::bootstrap;
@@ -67,7 +69,10 @@ impl ControlPlane {
 
     /// Applies a change of a table's settings, unless they were modified concurrently. Returns the settings
     /// of all tables.
-    pub(super) async fn change_table(&mut self, author: &str, change: &TableChange) -> Result<Tables, Failure> {
+    pub(super) async fn change_table(&mut self, role: &Role, change: &TableChange) -> Result<Tables, Failure> {
+        let (Role::Admin(author) | Role::Client(author)) = role else {
+            return Err(Failure::new(FailureCode::NotAllowed, "nodes cannot change tables"));
+        };
         let bad_input = |error: &dyn std::fmt::Display| Failure::new(FailureCode::BadInput, error.to_string());
         let (Some(metadata), Some(view)) = (self.shared.metadata(), self.shared.view()) else {
             let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
@@ -105,6 +110,9 @@ impl ControlPlane {
         }
         if change.settings.is_some_and(|it| it != TableSettings { ttl_ms: it.ttl_ms, ..TableSettings::default() }) {
             name.require_ordinary("conflict policies or cell versions").map_err(|error| bad_input(&error))?;
+        }
+        if matches!(role, Role::Client(_)) && change.settings.is_some() {
+            check_table_quota(view.tables(), &name, author)?;
         }
         let next =
             view.tables().change(&name, change.settings, author, now.wall_time).map_err(|error| bad_input(&error))?;
@@ -232,6 +240,33 @@ impl ControlPlane {
     }
 }
 
+/// Refuses to give a table settings if the client `author` has used up its quota of tables or of table names.
+/// Administrators have no quota, because they must be able to restore any backup.
+fn check_table_quota(tables: &Tables, name: &TableName, author: &str) -> Result<(), Failure> {
+    let check = |authors: Vec<&str>, limit: usize, what: &str, remedy: &str| {
+        let own = authors.iter().filter(|other| **other == author).count();
+        if within_fair_share(own, authors.len(), limit) {
+            return Ok(());
+        }
+        let text = format!(
+            "cannot configure another table: client {author} has {own} of the {} {what}; the limit is {limit}, and a \
+             client may use at most as many as remain free; {remedy}",
+            authors.len()
+        );
+        Err(Failure::new(FailureCode::BadInput, text))
+    };
+    let entry = tables.entry(name.as_str());
+    if entry.is_none_or(|entry| entry.settings.is_none()) {
+        let authors = tables.iter().map(|(_, entry, _)| entry.author.as_str()).collect();
+        check(authors, Tables::CONFIGURED_MAX, "tables with settings", "drop a table")?;
+    }
+    if entry.is_none() {
+        let authors = tables.entries().map(|(_, entry)| entry.author.as_str()).collect();
+        check(authors, Tables::NAMES_MAX, "names that ever had settings", "reuse the name of a dropped table")?;
+    }
+    Ok(())
+}
+
 /// Refuses to add members by a plan that ignores the current format level, because its author has not checked that they
 /// support the level. The plan is older than the level, or comes from an older command line.
 fn check_new_members(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(), Failure> {
@@ -246,4 +281,34 @@ fn check_new_members(ours: &ClusterMetadata, plan: &ClusterMetadata) -> Result<(
         return Err(Failure::new(FailureCode::Conflict, text));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::WallTime;
+
+    use super::*;
+
+    #[test]
+    fn client_gets_half_of_the_table_settings_and_regains_dropped_ones() {
+        let name = |number: usize| TableName::new(format!("t{number}").into()).unwrap();
+        let change = |tables: Tables, number, settings| {
+            let change = tables.change(&name(number), settings, "greedy", WallTime::from_millis(1)).unwrap();
+            tables.join(change)
+        };
+        let share = Tables::CONFIGURED_MAX / 2;
+        let tables =
+            (0..share).fold(Tables::default(), |tables, number| change(tables, number, Some(TableSettings::default())));
+        let failure = check_table_quota(&tables, &name(share), "greedy").unwrap_err();
+        assert!(failure.message.contains("client greedy has 2048"), "{failure}");
+        assert_eq!(check_table_quota(&tables, &name(share), "other"), Ok(()));
+        assert_eq!(check_table_quota(&tables, &name(0), "greedy"), Ok(()), "existing settings can change");
+        let tables = change(tables, 0, None);
+        assert_eq!(check_table_quota(&tables, &name(share), "greedy"), Ok(()));
+
+        let tables = (0..Tables::NAMES_MAX / 2).fold(tables, |tables, number| change(tables, number, None));
+        assert!(check_table_quota(&tables, &name(Tables::NAMES_MAX), "greedy").is_err());
+        assert_eq!(check_table_quota(&tables, &name(Tables::NAMES_MAX), "other"), Ok(()));
+        assert_eq!(check_table_quota(&tables, &name(0), "greedy"), Ok(()));
+    }
 }

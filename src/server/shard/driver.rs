@@ -27,10 +27,12 @@ use slab::Slab;
 use tokio::time::{Instant as TokioInstant, Sleep};
 
 use super::ack_batch::AckBatch;
+use super::fair_queue::{FairQueue, PoolSlot, QueuedRequest, RequestMemory, expiry_failure};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::ShardLinks;
 use super::status::{PUBLISH_INTERVAL, ShardReport};
 use crate::clock::Clock;
+use crate::limits::admission::Admission;
 use crate::metrics::TurnStats;
 
 /// Maximum number of inputs that a shard handles per event loop iteration. With small requests, this limits the delay
@@ -63,6 +65,8 @@ pub(crate) struct ShardDriver<'db> {
     links: ShardLinks,
     clock: Clock,
     sources: Slab<PendingReply>,
+    queue: FairQueue,
+    admission: Admission,
     acks: AckBatch,
     /// The RocksDB sequence number of the latest commit.
     sequence: u64,
@@ -87,6 +91,8 @@ struct PendingReply {
     reply_to: ReplyTo,
     /// Whether the requester accepts one frame that acknowledges several replica writes.
     accepts_batched_acks: bool,
+    /// The request's claim on the fair queue, once it has started.
+    slot: Option<PoolSlot>,
 }
 
 impl<'db> ShardDriver<'db> {
@@ -97,9 +103,12 @@ impl<'db> ShardDriver<'db> {
         inboxes: Vec<Arc<Inbox>>,
         links: ShardLinks,
         clock: Clock,
+        admission: Admission,
     ) -> Self {
         let inbox = inboxes.get(number).cloned().expect("a node has an inbox per shard");
         Self {
+            queue: FairQueue::new(shard.request_bytes_max()),
+            admission,
             shard,
             storage,
             inbox,
@@ -132,7 +141,8 @@ impl<'db> ShardDriver<'db> {
             let mut rest = inputs.drain(..);
             loop {
                 let now = self.clock.now();
-                let mut handled = 0_u64;
+                let mut handled = self.poll_queue(now);
+                self.report_stale |= handled > 0;
                 for input in rest.by_ref().take(INPUTS_PER_TURN) {
                     handled += 1;
                     if let Err(exit) = self.handle_input(now, input) {
@@ -165,8 +175,12 @@ impl<'db> ShardDriver<'db> {
 
     /// Waits for new input or for the next deadline.
     async fn wait(&mut self, mut timer: Pin<&mut Sleep>) {
+        if self.queue.is_ready(self.request_memory()) {
+            return tokio::task::yield_now().await;
+        }
         let publish_at = self.report_stale.then(|| self.published_at.after(PUBLISH_INTERVAL));
-        let due = self.shard.next_deadline().into_iter().chain(self.stop_at).chain(publish_at).min();
+        let due = self.shard.next_deadline().into_iter().chain(self.stop_at).chain(publish_at);
+        let due = due.chain(self.queue.next_deadline()).min();
         let Some(due) = due else { return self.inbox.notified().await };
         // Reuse one timer: postponing it is an atomic store, while creating and dropping one locks the runtime twice.
         timer.as_mut().reset(TokioInstant::now() + due.since(self.clock.instant()));
@@ -239,12 +253,48 @@ impl<'db> ShardDriver<'db> {
         idle || self.clock.now().instant >= stop_at
     }
 
+    fn request_memory(&self) -> RequestMemory {
+        if self.shard.has_request_memory() { RequestMemory::Available } else { RequestMemory::Full }
+    }
+
+    /// Rejects the requests that have waited too long, and starts those that now fit. Returns the number started.
+    fn poll_queue(&mut self, now: Now) -> u64 {
+        for QueuedRequest { source, frame } in self.queue.take_expired(now.instant) {
+            self.admission.record_rejection();
+            let bytes = failure_frame(frame.header.correlation, &expiry_failure());
+            match take_source(&mut self.sources, &mut self.queue, source).map(|pending| pending.reply_to) {
+                Some(ReplyTo::Stream(sender, _permit)) => send_reply(&sender, bytes),
+                Some(ReplyTo::Local(reply_tx, _permit)) => drop(reply_tx.send(Frame::from_trusted(bytes))),
+                None => {}
+            }
+        }
+        let mut started = 0;
+        while started < INPUTS_PER_TURN && self.shard.turn_bytes() <= TURN_BYTES_MAX {
+            let memory = self.request_memory();
+            let Some((request, slot)) = self.queue.pop(memory) else { break };
+            self.start_request(now, request, Some(slot));
+            started += 1;
+        }
+        started as u64
+    }
+
+    fn start_request(&mut self, now: Now, QueuedRequest { source, frame }: QueuedRequest, slot: Option<PoolSlot>) {
+        let index = usize::try_from(source.id.as_u64()).expect("a source ID is an index");
+        self.sources[index].slot = slot;
+        self.shard.handle_request(now, source, frame, &mut self.storage);
+    }
+
     fn handle_input(&mut self, now: Now, input: ShardInput) -> Result<(), ShardExit> {
         match input {
             ShardInput::Request { reply_to, frame, arrived } => {
-                let pending = PendingReply { reply_to, accepts_batched_acks: frame.header.accepts_batched_acks() };
-                let id = SourceId::new(self.sources.insert(pending) as u64);
-                self.shard.handle_request(now, Source { id, arrived }, frame, &mut self.storage);
+                let requester = reply_to.requester();
+                let accepts_batched_acks = frame.header.accepts_batched_acks();
+                let id = self.sources.insert(PendingReply { reply_to, accepts_batched_acks, slot: None });
+                let request = QueuedRequest { source: Source { id: SourceId::new(id as u64), arrived }, frame };
+                let memory = self.request_memory();
+                if let Some((request, slot)) = self.queue.push(now.instant, requester, request, memory) {
+                    self.start_request(now, request, slot);
+                }
             }
             ShardInput::Reply { peer, frame } => self.shard.handle_response(now, peer, frame, &mut self.storage),
             ShardInput::Completed(ReadCompletion::Read { id, result }) => {
@@ -347,7 +397,7 @@ impl<'db> ShardDriver<'db> {
                     }
                 }
                 Output::Reply { source, bytes } => {
-                    let Some(pending) = take_source(&mut self.sources, source) else { continue };
+                    let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { continue };
                     match pending.reply_to {
                         ReplyTo::Stream(sender, _permit) if pending.accepts_batched_acks => {
                             if let Some(bytes) = self.acks.push(&sender, bytes) {
@@ -359,7 +409,10 @@ impl<'db> ShardDriver<'db> {
                     }
                 }
                 Output::Forward { shard, source, frame } => {
-                    let Some(PendingReply { reply_to, .. }) = take_source(&mut self.sources, source) else { continue };
+                    let Some(PendingReply { reply_to, .. }) = take_source(&mut self.sources, &mut self.queue, source)
+                    else {
+                        continue;
+                    };
                     if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
                         inbox.push(ShardInput::Request { reply_to, frame, arrived: source.arrived });
                     }
@@ -395,8 +448,13 @@ fn dropped_reply_failure(kind: Option<Kind>) -> Failure {
     }
 }
 
-fn take_source(sources: &mut Slab<PendingReply>, source: Source) -> Option<PendingReply> {
-    sources.try_remove(usize::try_from(source.id.as_u64()).ok()?)
+/// Removes the reply destination of a request, and releases its slot.
+fn take_source(sources: &mut Slab<PendingReply>, queue: &mut FairQueue, source: Source) -> Option<PendingReply> {
+    let pending = sources.try_remove(usize::try_from(source.id.as_u64()).ok()?)?;
+    if let Some(slot) = &pending.slot {
+        queue.release(slot);
+    }
+    Some(pending)
 }
 
 fn class_of(bytes: usize) -> StreamClass {

@@ -17,7 +17,7 @@ use quorate_transport::{FrameSender, Peer, ReadGate};
 use tokio::sync::{Notify, oneshot};
 
 use super::status::{ShardReport, StatusCache};
-use crate::limits::admission::AdmissionPermit;
+use crate::limits::admission::{AdmissionPermit, RequesterId};
 
 /// The size in bytes of a shard's input queue above which reading from the network is paused. It is eight times the
 /// queue limit of one QUIC stream.
@@ -33,6 +33,13 @@ pub(crate) enum ReplyTo {
     Stream(FrameSender, AdmissionPermit),
     /// A task in this process, such as an HTTP handler.
     Local(oneshot::Sender<Frame>, AdmissionPermit),
+}
+
+impl ReplyTo {
+    pub(super) fn requester(&self) -> RequesterId {
+        let (Self::Stream(_, permit) | Self::Local(_, permit)) = self;
+        permit.requester()
+    }
 }
 
 /// A message in a shard's input queue.

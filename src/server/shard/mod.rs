@@ -5,6 +5,7 @@
 //! | `thread` | The thread of a shard, with its runtime and UDP port |
 //! | `driver` | The turn loop: handles inputs, commits the batch and sends the outputs |
 //! | `inbox` | The queue of inputs from other tasks and threads, drained once per turn |
+//! | `fair_queue` | The sharing of a shard's slots and memory among its requesters |
 //! | `links` | Links to the shards of peers |
 //! | `ack_batch` | Batching of a turn's merge acknowledgments into one frame per peer and outcome |
 //! | `reachability` | The members that the shards can reach, for status and readiness |
@@ -14,6 +15,7 @@
 
 pub(crate) mod ack_batch;
 pub(crate) mod driver;
+mod fair_queue;
 pub(crate) mod inbox;
 pub(crate) mod links;
 pub(crate) mod orphan_log;

@@ -177,7 +177,8 @@ async fn serve(options: ShardThreadOptions, endpoint: quinn::Endpoint, startup: 
     };
     let accepting = tokio::spawn(acceptor.run(handler.clone()));
     let links = ShardLinks::new(cx, &view);
-    let driver = ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock);
+    let driver =
+        ShardDriver::new(shard, storage, number, options.inboxes.clone(), links, options.clock, options.admission);
     drop(ready.send(Ok(handler)));
     let exit = Box::pin(driver.run()).await;
     accepting.abort();

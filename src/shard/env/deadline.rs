@@ -63,6 +63,7 @@ pub(super) fn budget_of(header: &Header) -> std::time::Duration {
 }
 
 /// Returns the time at which a request's time budget runs out.
-pub(crate) fn deadline_of(source: Source, header: &Header) -> Instant {
+#[must_use]
+pub fn deadline_of(source: Source, header: &Header) -> Instant {
     source.arrived.after(budget_of(header))
 }

@@ -33,7 +33,7 @@ use crate::requests::forward_after;
 /// Maximum number of keys in a scan page. That is about 64 KiB of typical keys, and bounds the work of the read pool.
 const SCAN_KEYS_MAX: usize = 1_024;
 /// Maximum number of concurrent scans per shard, counting both coordinated scans and local reads.
-const SCANS_MAX: usize = 256;
+const SCANS_MAX: usize = 512;
 
 /// The state machine that coordinates and serves listings of a partition's keys.
 #[derive(Debug, Default)]

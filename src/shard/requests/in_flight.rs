@@ -75,6 +75,10 @@ impl InFlightRequests {
         self.bytes
     }
 
+    pub(crate) const fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// Fails as overloaded if the shard has reached its request limit or its memory budget.
     pub(super) fn check_capacity(&self) -> Result<(), Failure> {
         if self.len() >= OPERATIONS_MAX {

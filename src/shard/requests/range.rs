@@ -65,9 +65,9 @@ use crate::local::{ShardContext, ShardEvent};
 use crate::quorum::{Slot, SlotSet};
 use crate::registers::confirms_read;
 
-/// Limit on a shard's range queries plus its pending range reads from storage, including reads for peers. Each one
-/// holds a page in memory.
-const RANGES_MAX: usize = 256;
+/// Limit on a shard's range queries plus its pending range reads from storage, including reads for peers. A query
+/// counts twice until it has read its page.
+const RANGES_MAX: usize = 512;
 /// Maximum number of items in one page of range results that the client must fetch with individual gets. The page ends
 /// early at this limit.
 const POINT_READS_MAX: usize = 256;

@@ -373,11 +373,11 @@ fn full_read_queue_fails_reads_without_blocking() {
     for n in 1..=u64::try_from(JOBS_MAX).unwrap() {
         assert_eq!(storage.read(ReadId::new(n), ZERO, &key), Lookup::Pending);
     }
-    let Lookup::Ready(Err(error)) = storage.read(ReadId::new(9999), ZERO, &key) else {
+    let Lookup::Ready(Err(error)) = storage.read(ReadId::new(u64::MAX), ZERO, &key) else {
         unreachable!("the queue is full")
     };
-    assert!(error.0.contains("1024 reads wait"), "{error}");
-    storage.scan(ReadId::new(9999), ZERO, range);
+    assert!(error.0.contains(&format!("{JOBS_MAX} reads wait")), "{error}");
+    storage.scan(ReadId::new(u64::MAX), ZERO, range);
     let rejected = next_event(&events);
     assert!(matches!(&rejected, Event::Completed(ReadCompletion::Scan { result: Err(_), .. })), "{rejected:?}");
     release.send(()).unwrap();

@@ -91,7 +91,20 @@ fn out_of_range_settings_are_rejected_with_the_limit() {
     assert_eq!(ttl, "invalid TTL of 0 ms; use 1 ms to 3653 days, or omit it");
     let versions = change(TableSettings { versions: Some(VERSIONS_KEPT_MAX + 1), ..TableSettings::default() });
     assert_eq!(versions, "cannot keep 1001 versions of a cell; use 1 to 1000");
-    let many = Tables::initial((0..TABLES_MAX).map(|at| (format!("t{at}"), ConflictPolicy::Siblings)));
-    assert_eq!(many.change(&name("new"), None, "ann", NOW), Err(TablesError::Full));
-    assert!(many.change(&name("t1"), None, "ann", NOW).is_ok());
+}
+
+#[test]
+fn dropped_table_frees_its_slot_but_keeps_its_name() {
+    let tables = |count| Tables::initial((0..count).map(|at| (format!("t{at}"), ConflictPolicy::Siblings)));
+    let create = |tables: &Tables, text| tables.change(&name(text), Some(TableSettings::default()), "ann", NOW);
+    let full = tables(Tables::CONFIGURED_MAX);
+    assert_eq!(create(&full, "new"), Err(TablesError::Full));
+    let freed = full.clone().join(full.change(&name("t1"), None, "ann", NOW).unwrap());
+    let refilled = freed.clone().join(create(&freed, "new").unwrap());
+    assert_eq!(create(&refilled, "t1"), Err(TablesError::Full));
+
+    let mut many = tables(Tables::NAMES_MAX);
+    many.0.values_mut().for_each(|entry| entry.settings = None);
+    assert_eq!(create(&many, "new"), Err(TablesError::TooManyNames));
+    assert!(create(&many, "t1").is_ok());
 }
