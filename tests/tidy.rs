@@ -156,6 +156,21 @@ fn data_models_name_no_system_module_but_tokio_channels() {
 }
 
 /// nextest accepts a filter that matches nothing, so a renamed test would silently leave the quick tier.
+/// `output` escapes what a user may have written. The other two files pass their text through the same function.
+#[test]
+fn commands_write_to_the_standard_streams_only_through_output() {
+    let writers = ["src/cli/output.rs", "src/cli/log.rs", "src/cli/top/terminal.rs"];
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let text = text.replace("io::stdout().is_terminal()", "").replace("io::stderr().is_terminal()", "");
+        let writes = ["io::stdout", "io::stderr", "print!(", "println!("].iter().any(|call| text.contains(call));
+        if writes && path.starts_with("src/cli/") && !writers.contains(&path.as_str()) {
+            violations.push(format!("{path}: use the functions of src/cli/output.rs"));
+        }
+    }
+    assert_none(&violations);
+}
+
 #[test]
 fn process_tests_of_the_quick_tier_exist() {
     let config = read(".config/nextest.toml");

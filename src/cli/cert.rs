@@ -6,7 +6,6 @@ mod lifetime;
 mod renew;
 mod show;
 
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -112,9 +111,9 @@ struct IssueArgs {
 /// Fails without changing any file if the CA rejects the operation.
 pub(crate) fn run(args: CertArgs) -> anyhow::Result<()> {
     let report = execute(args, CertTime::now())?;
-    match io::stdout().lock().write_all(report.as_bytes()) {
+    match super::output::print(report.as_bytes()) {
         // The files are written, so a closed pipe (`quorate cert ... | head -1`) is not a failure.
-        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        Err(error) if super::exit_code::is_broken_pipe(&error) => Ok(()),
         written => written.context("the files were written, but printing the report failed"),
     }
 }

@@ -1,6 +1,6 @@
 //! Confirmation prompts for irreversible actions.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
+use std::io::{self, BufRead as _, IsTerminal as _};
 
 use anyhow::bail;
 
@@ -18,9 +18,7 @@ pub(super) fn confirm(prompt: &str, yes: bool) -> anyhow::Result<bool> {
              proceed"
         );
     }
-    let mut out = io::stderr().lock();
-    write!(out, "{prompt}. Continue? [y/N] ")?;
-    out.flush()?;
+    super::output::write_stderr(&format!("{prompt}. Continue? [y/N] "))?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
     Ok(is_yes(&answer))

@@ -81,9 +81,7 @@ pub(super) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyh
 /// The part of [`block_on`] that is not generic, so that the scheduler is not compiled again for each command.
 fn run_to_completion(work: LocalBoxFuture<'_, ()>) -> anyhow::Result<()> {
     let filter = EnvFilter::builder().with_env_var(LOG_VARIABLE).with_default_directive(tracing::Level::ERROR.into());
-    let log = tracing_subscriber::fmt().with_env_filter(filter.from_env_lossy()).with_writer(std::io::stderr);
-    // Keep the existing subscriber if one is already installed.
-    log.try_init().unwrap_or_default();
+    super::log::init_client(filter.from_env_lossy());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("cannot start the async runtime")?.block_on(work);
     Ok(())

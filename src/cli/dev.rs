@@ -1,7 +1,6 @@
 //! `quorate dev`: runs a development cluster in a single process.
 
 use std::fmt::Write as _;
-use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -242,8 +241,7 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
 
 /// Writes to standard output. A write error is only logged, so that it does not stop the cluster.
 fn print(text: &str) {
-    let mut out = std::io::stdout().lock();
-    if write!(out, "{text}").and_then(|()| out.flush()).is_err() {
+    if super::output::print(text.as_bytes()).is_err() {
         tracing::debug!("failed to write to standard output");
     }
 }

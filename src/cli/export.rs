@@ -82,7 +82,7 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
             async move { client.pending_hints().await }
         });
         let stats = match &args.output {
-            None => export(client, args.table, in_flight, &mut BufWriter::new(io::stdout().lock())).await?,
+            None => export(client, args.table, in_flight, &mut BufWriter::new(output::DataWriter::new())).await?,
             Some(path) => {
                 let partial = partial_path(path);
                 let write_error = || format!("cannot write {}", partial.display());

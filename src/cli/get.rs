@@ -57,7 +57,7 @@ pub(crate) fn run(args: &GetArgs, connector: &Connector) -> anyhow::Result<Comma
     if args.request.json {
         output::print_json(&output::versions_json(&read))?;
     } else {
-        output::print(&format_values(&read.values, io::stdout().is_terminal()))?;
+        output::print_data(&format_values(&read.values, io::stdout().is_terminal()))?;
         for line in diagnostics(args, &read, &label) {
             output::print_stderr(&line);
         }

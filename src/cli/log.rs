@@ -17,6 +17,7 @@ use std::io::IsTerminal as _;
 use std::time::SystemTime;
 
 use quorate_config::server::LogFormat;
+use quorate_report::escape::escape_output;
 use serde_json::Value as Json;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -90,6 +91,12 @@ pub(super) fn init(node: Option<&str>, level: &str, format: LogFormat) -> LogHan
     )
 }
 
+/// Starts the text log of a client command, unless the process already has a log.
+pub(super) fn init_client(filter: EnvFilter) {
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    log.event_format(EventFormatter::new(None, LogFormat::Text)).try_init().unwrap_or_default();
+}
+
 /// The format of log lines, after the `auto` setting has been resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LineFormat {
@@ -134,7 +141,7 @@ impl EventFormatter {
 
     fn format_line(&self, at: SystemTime, level: Level, event_fields: &EventFields) -> String {
         match self.format {
-            LineFormat::Json => self.format_json(at, level, event_fields),
+            LineFormat::Json => escape_output(self.format_json(at, level, event_fields).as_bytes()),
             LineFormat::Text { colors } => {
                 let time = humantime::format_rfc3339_millis(at);
                 match colors {
@@ -160,7 +167,7 @@ impl EventFormatter {
             };
             write!(line, " {name}={value}").expect("writing to a String cannot fail");
         }
-        line
+        escape_output(line.as_bytes())
     }
 
     /// Formats an event as a JSON object, with the timestamp, level, node and message first.
@@ -293,6 +300,17 @@ mod tests {
         assert_eq!(line(LineFormat::Journal, Some("n1")), format!("<4>n1 {expected}"));
         assert_eq!(line(LineFormat::Journal, None), format!("<4>{expected}"));
         assert!(line(LineFormat::Text { colors: true }, None).contains("\x1b[33m WARN\x1b[0m slow"));
+    }
+
+    #[test]
+    fn no_format_passes_on_control_or_bidi_characters() {
+        let text = "\x1b[2J\u{9b}2J\u{202e}\x7f";
+        let fields = vec![("quoted", Json::from(text)), ("plain", Json::from("\u{202e}"))];
+        let event = EventFields { message: text.to_owned(), fields };
+        for format in [LineFormat::Text { colors: false }, LineFormat::Json, LineFormat::Journal] {
+            let line = EventFormatter { node: None, format }.format_line(UNIX_EPOCH, Level::WARN, &event);
+            assert!(line.chars().all(|c| matches!(c, ' '..='~')), "{line:?}");
+        }
     }
 
     #[test]

@@ -19,7 +19,6 @@
 //! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
 //! `NO_COLOR` is set.
 
-use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -138,10 +137,15 @@ pub(crate) fn run() -> ExitCode {
     let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = match parsed {
         Ok(cli) => cli,
-        Err(error) => {
+        // The message quotes the arguments.
+        Err(error) if error.use_stderr() => {
+            output::print_stderr(error.to_string().trim_end());
+            return exit_code::EXIT_USAGE.into();
+        }
+        Err(help) => {
             // clap reports `--help` as an error, but prints it to standard output. A closed pipe is ignored.
-            error.print().unwrap_or_default();
-            return if error.use_stderr() { exit_code::EXIT_USAGE.into() } else { ExitCode::SUCCESS };
+            help.print().unwrap_or_default();
+            return ExitCode::SUCCESS;
         }
     };
     let result = if std::process::id() == 1 { connection::block_on(init_process::run()) } else { dispatch(cli) };
@@ -149,7 +153,7 @@ pub(crate) fn run() -> ExitCode {
         Ok(outcome) => outcome.into(),
         Err(error) if exit_code::is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            writeln!(io::stderr(), "error: {}", output::error_text(&error)).unwrap_or_default();
+            output::print_stderr(&format!("error: {}", output::error_text(&error)));
             exit_code::exit_code_for(&error).into()
         }
     }

@@ -1,6 +1,6 @@
 //! `quorate object`: uploads, downloads, lists and deletes objects.
 
-use std::io::{self, SeekFrom};
+use std::io::SeekFrom;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
 use super::progress_bar::ProgressReporter;
-use super::{escape, output, units};
+use super::{output, units};
 
 /// Store and fetch large objects in buckets.
 ///
@@ -193,12 +193,11 @@ async fn get(client: &Client, args: &ObjectGetArgs) -> anyhow::Result<CommandOut
         found => found?,
     };
     if args.file == Path::new("-") {
-        let mut out = tokio::io::stdout();
         let mut bytes = Box::pin(object.read(0..u64::MAX));
         while let Some(chunk) = bytes.try_next().await? {
-            out.write_all(&chunk).await?;
+            // The connections must be served while a pipe is full.
+            tokio::task::spawn_blocking(move || output::print_data(&chunk)).await??;
         }
-        out.flush().await?;
         return Ok(CommandOutcome::Success);
     }
     // The partial file's name includes the ETag, so that a download never resumes from another version.
@@ -292,18 +291,14 @@ fn print_page(page: &ObjectListing, as_json: bool) -> anyhow::Result<()> {
     let objects = page.objects.iter().map(|info| (info.name.as_str(), Some(info)));
     let mut all: Vec<_> = objects.chain(page.common_prefixes.iter().map(|group| (group.as_str(), None))).collect();
     all.sort_unstable_by_key(|(name, _)| *name);
-    let is_terminal = io::IsTerminal::is_terminal(&io::stdout());
-    let line = |(name, info): (&str, Option<&ObjectInfo>)| {
-        let display_name = if is_terminal { escape::escape_bytes(name.as_bytes()) } else { name.to_owned() };
-        match (info, as_json) {
-            (Some(info), true) => format!("{}\n", info_json(info)),
-            (None, true) => format!("{}\n", json!({ "prefix": name })),
-            (Some(info), false) => format!("{}\t{}\t{display_name}\n", output::format_time(info.modified), info.size),
-            (None, false) => format!("\t\t{display_name}\n"),
-        }
+    let line = |(name, info): (&str, Option<&ObjectInfo>)| match (info, as_json) {
+        (Some(info), true) => format!("{}\n", info_json(info)),
+        (None, true) => format!("{}\n", json!({ "prefix": name })),
+        (Some(info), false) => format!("{}\t{}\t{name}\n", output::format_time(info.modified), info.size),
+        (None, false) => format!("\t\t{name}\n"),
     };
     let lines: Vec<String> = all.into_iter().map(line).collect();
-    output::print(lines.concat().as_bytes())
+    output::print_data(lines.concat().as_bytes())
 }
 
 async fn usage(client: &Client, args: &ObjectUsageArgs) -> anyhow::Result<CommandOutcome> {
@@ -360,10 +355,9 @@ async fn info(client: &Client, args: &ObjectInfoArgs) -> anyhow::Result<CommandO
         ("etag", info.etag.clone()),
     ];
     lines.extend(info.labels.headers.iter().map(|(name, value)| (name.as_str(), value.clone())));
-    let escape = |value: &str| escape::escape_bytes(value.as_bytes());
-    let lines = lines.iter().map(|(name, value)| format!("{name}: {}", escape(value)));
-    let metadata = info.labels.metadata.iter().map(|(name, value)| format!("meta {}={}", escape(name), escape(value)));
-    let tags = info.labels.tags.iter().map(|(name, value)| format!("tag {}={}", escape(name), escape(value)));
+    let lines = lines.iter().map(|(name, value)| format!("{name}: {value}"));
+    let metadata = info.labels.metadata.iter().map(|(name, value)| format!("meta {name}={value}"));
+    let tags = info.labels.tags.iter().map(|(name, value)| format!("tag {name}={value}"));
     let text: Vec<String> = lines.chain(metadata).chain(tags).collect();
     output::print(format!("{}\n", text.join("\n")).as_bytes())?;
     Ok(CommandOutcome::Success)

@@ -1,6 +1,14 @@
 //! Output helpers for all commands: standard streams, colors, timestamps and JSON.
+//!
+//! Commands write to the standard streams only through this module, which escapes all control characters but newlines
+//! and tabs. No caller needs to know which part of its text came from a user. The only exception is stored data that
+//! goes to a file or pipe ([`DataWriter`]).
+//!
+//! The program's own escape sequences begin with [`ESCAPE_TOKEN`], which [`render`] replaces after it has escaped the
+//! text.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _, Write};
+use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,6 +21,45 @@ pub(super) use quorate_report::cell::TextStyle;
 use serde_json::{Value as Json, json};
 
 use super::escape;
+
+/// The placeholder for the escape character. It is random and never printed, so a user's text cannot contain it.
+static ESCAPE_TOKEN: LazyLock<String> = LazyLock::new(|| {
+    format!("<{:016x}>", getrandom::u64().expect("the OS random number generator is available after boot"))
+});
+
+/// Returns text that [`render`] turns into the ANSI control sequence with these parameters and final letter.
+pub(super) fn control_sequence(code: &str) -> String {
+    format!("{}[{code}", *ESCAPE_TOKEN)
+}
+
+/// Returns `text` as it may be shown. Its only escape sequences are those from [`control_sequence`].
+pub(super) fn render(text: &[u8]) -> String {
+    escape::escape_output(text).replace(ESCAPE_TOKEN.as_str(), "\x1b")
+}
+
+/// Standard output for stored data. A file or pipe receives the exact bytes, and a terminal escaped text.
+pub(super) struct DataWriter {
+    is_terminal: bool,
+}
+
+impl DataWriter {
+    pub(super) fn new() -> Self {
+        Self { is_terminal: io::stdout().is_terminal() }
+    }
+}
+
+impl Write for DataWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.is_terminal {
+            true => io::stdout().write_all(render(bytes).as_bytes()).map(|()| bytes.len()),
+            false => io::stdout().write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stdout().flush()
+    }
+}
 
 /// A setting that enables or disables ANSI colors in the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,13 +84,13 @@ impl Colors {
             return text.to_owned();
         }
         let code = match style {
-            TextStyle::Bold => "1",
-            TextStyle::Dim => "2",
-            TextStyle::Good => "32",
-            TextStyle::Warn => "33",
-            TextStyle::Bad => "31",
+            TextStyle::Bold => "1m",
+            TextStyle::Dim => "2m",
+            TextStyle::Good => "32m",
+            TextStyle::Warn => "33m",
+            TextStyle::Bad => "31m",
         };
-        format!("\x1b[{code}m{text}\x1b[0m")
+        control_sequence(code) + text + &control_sequence("0m")
     }
 }
 
@@ -65,23 +112,28 @@ pub(super) fn terminal_width() -> Option<usize> {
 /// Prints one value per line. With `json_name`, each line is a JSON object with the value as base64 in that field.
 /// Otherwise values are escaped on a terminal and unchanged in a file or pipe.
 pub(super) fn print_lines<'a>(all: impl Iterator<Item = &'a Bytes>, json_name: Option<&str>) -> anyhow::Result<()> {
-    let is_terminal = io::stdout().is_terminal();
     let mut text = Vec::new();
     for bytes in all {
         match json_name {
             Some(name) => text.extend(json!({ name: STANDARD.encode(bytes) }).to_string().into_bytes()),
-            None if is_terminal => text.extend(escape::escape_bytes(bytes).into_bytes()),
             None => text.extend_from_slice(bytes),
         }
         text.push(b'\n');
     }
-    print(&text)
+    print_data(&text)
 }
 
-/// Writes to standard output and flushes it.
-pub(super) fn print(bytes: &[u8]) -> anyhow::Result<()> {
-    let mut out = io::stdout().lock();
+/// Writes stored data to standard output with a [`DataWriter`], and flushes it.
+pub(super) fn print_data(bytes: &[u8]) -> anyhow::Result<()> {
+    let mut out = DataWriter::new();
     out.write_all(bytes)?;
+    Ok(out.flush()?)
+}
+
+/// Writes text to standard output and flushes it. It is escaped even for a file or pipe, which may be shown later.
+pub(super) fn print(text: &[u8]) -> anyhow::Result<()> {
+    let mut out = io::stdout().lock();
+    out.write_all(render(text).as_bytes())?;
     Ok(out.flush()?)
 }
 
@@ -93,7 +145,12 @@ pub(super) fn print_json(json: &Json) -> anyhow::Result<()> {
 /// Writes a diagnostic line to standard error.
 pub(super) fn print_stderr(text: &str) {
     // There is nowhere to report a failure of standard error.
-    writeln!(io::stderr(), "{text}").unwrap_or_default();
+    write_stderr(&format!("{text}\n")).unwrap_or_default();
+}
+
+/// Writes text to standard error without ending the line.
+pub(super) fn write_stderr(text: &str) -> io::Result<()> {
+    io::stderr().write_all(render(text.as_bytes()).as_bytes())
 }
 
 /// Formats a causal context as the line that `--print-context` writes to standard error.

@@ -1,7 +1,5 @@
 //! `quorate range`: reads the items of one key in sort-key order.
 
-use std::io::{self, IsTerminal as _};
-
 use clap::Args;
 use quorate_client::{Cursor, Page, RangeItem};
 use quorate_protocol::types::{Address, TableName};
@@ -11,7 +9,7 @@ use super::address::{from_base64, parse_table_name};
 use super::connection::Connector;
 use super::exit_code::{CommandOutcome, UsageError};
 use super::request::{RequestArgs, replica_count_parser};
-use super::{escape, jsonl, output};
+use super::{jsonl, output};
 
 /// Read the items of a key in sort-key order.
 ///
@@ -91,9 +89,9 @@ pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<Com
     let Page { items, next } = page?;
     let text = match args.request.json {
         true => items.iter().map(|item| args.item_json(item)).collect::<anyhow::Result<String>>()?.into_bytes(),
-        false => format_items(&items, io::stdout().is_terminal()),
+        false => format_items(&items),
     };
-    output::print(&text)?;
+    output::print_data(&text)?;
     if let Some(next) = next {
         output::print_stderr(&format!("more results: continue with --after {next}"));
     }
@@ -124,18 +122,10 @@ impl RangeArgs {
     }
 }
 
-/// Formats one `SORT<tab>[REVISION<tab>]VALUE` line per value, escaping control characters only for a terminal.
-fn format_items(items: &[RangeItem], is_terminal: bool) -> Vec<u8> {
-    let display = |bytes: &[u8]| match is_terminal {
-        true => escape::escape_bytes(bytes).into_bytes(),
-        false => bytes.to_vec(),
-    };
+/// Formats one `SORT<tab>[REVISION<tab>]VALUE` line per value.
+fn format_items(items: &[RangeItem]) -> Vec<u8> {
     let lines = items.iter().flat_map(|item| item.versions.values.iter().map(move |value| (item, &value.bytes)));
     let separator =
         |item: &RangeItem| item.versions.revision().map_or_else(|| "\t".to_owned(), |it| format!("\t{it}\t"));
-    lines
-        .flat_map(|(item, value)| {
-            [display(&item.sort), separator(item).into_bytes(), display(value), b"\n".to_vec()].concat()
-        })
-        .collect()
+    lines.flat_map(|(item, value)| [&item.sort[..], separator(item).as_bytes(), value, b"\n"].concat()).collect()
 }

@@ -124,7 +124,7 @@ fn get(args: &RecordGetArgs, connector: &Connector) -> anyhow::Result<CommandOut
     };
     if args.request.json {
         let record = RecordJson { expires_at: attributes.expires_at().map(output::format_time), attributes };
-        output::print(format!("{}\n", serde_json::to_string(&record)?).as_bytes())?;
+        output::print_data(format!("{}\n", serde_json::to_string(&record)?).as_bytes())?;
     } else {
         let lines: Vec<_> = attributes.iter().map(|(name, value)| format_attribute(name, value).into()).collect();
         output::print_lines(lines.iter(), None)?;

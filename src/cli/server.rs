@@ -1,6 +1,5 @@
 //! `quorate server`: runs one node in the foreground, under systemd or in a container.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use quorate_server::node::{Node, NodeOptions};
 
 use super::config::source_name;
 use super::log::{self, LogHandle};
+use super::output;
 
 /// The pause between lookups of a `listen` name that does not resolve.
 const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ fn load_when_resolved(path: Option<&Path>) -> Result<LoadedConfig, ConfigError> 
         };
         if reason != reported {
             // There is no log yet, because the configuration sets its format.
-            writeln!(std::io::stderr(), "waiting: {reason}").unwrap_or_default();
+            output::print_stderr(&format!("waiting: {reason}"));
             reported = reason;
         }
         std::thread::sleep(LOOKUP_RETRY_INTERVAL);
@@ -81,8 +81,7 @@ fn load_when_resolved(path: Option<&Path>) -> Result<LoadedConfig, ConfigError> 
 
 /// Writes a line to standard output. A write error is only logged, so that it does not stop the node.
 fn print_line(line: &str) {
-    let mut out = std::io::stdout().lock();
-    if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
+    if output::print(format!("{line}\n").as_bytes()).is_err() {
         tracing::debug!("failed to write to standard output");
     }
 }

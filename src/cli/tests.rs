@@ -157,7 +157,7 @@ fn errors_map_to_documented_exit_codes() {
     assert_eq!(exit_code::exit_code_for(&rejected(FailureCode::BadInput)), 1);
     assert_eq!(exit_code::exit_code_for(&exit_code::UsageError("x".to_owned()).into()), 2);
     assert_eq!(exit_code::exit_code_for(&anyhow::anyhow!("x")), 1);
-    let pipe = io::Error::from(io::ErrorKind::BrokenPipe);
+    let pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
     assert!(exit_code::is_broken_pipe(&anyhow::Error::from(pipe).context("writing")));
 }
 

@@ -9,6 +9,7 @@
 //! Lines are never wrapped, because a wrapped table is unreadable.
 
 pub(super) use quorate_report::cell::{TableCell, TableColumn};
+use quorate_report::escape::escape_output;
 
 use super::output::{Colors, TextStyle};
 
@@ -26,7 +27,11 @@ pub(super) struct TextTable {
 
 impl TextTable {
     /// Creates a table. Every row must have one cell per column.
-    pub(super) fn new(columns: &[TableColumn], rows: Vec<Vec<TableCell>>) -> Self {
+    pub(super) fn new(columns: &[TableColumn], mut rows: Vec<Vec<TableCell>>) -> Self {
+        // A cell must not forge a row, and its width is that of the escaped text.
+        for cell in rows.iter_mut().flatten() {
+            cell.text = escape_output(cell.text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t");
+        }
         Self { columns: columns.to_vec(), rows }
     }
 
@@ -171,10 +176,10 @@ mod tests {
     }
 
     #[test]
-    fn color_codes_do_not_count_toward_width() {
-        let cells = vec![vec![TableCell::styled("alive", TextStyle::Good), TableCell::new("x")]];
+    fn color_codes_have_no_width_and_cannot_come_from_a_cell() {
+        let cells = vec![vec![TableCell::styled("alive", TextStyle::Good), TableCell::new("\x1b[32m\nx")]];
         let columns = [TableColumn::text("STATE", 0), TableColumn::text("B", 0)];
         let (lines, _) = TextTable::new(&columns, cells).render(None, Colors::ALL);
-        assert_eq!(lines[1], "\x1b[32malive\x1b[0m  x");
+        assert_eq!(crate::cli::output::render(lines[1].as_bytes()), "\x1b[32malive\x1b[0m  \\x1b[32m\\nx");
     }
 }

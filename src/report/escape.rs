@@ -8,14 +8,27 @@ use std::fmt::Write as _;
 /// Converts a value to text, escaping control characters and invalid UTF-8 in the form `\x1b` or `\u{202e}`.
 #[must_use]
 pub fn escape_bytes(bytes: &[u8]) -> String {
+    escape(bytes, |out, c| match c.is_ascii() {
+        true => push_hex_escape(out, u32::from(c)),
+        false => out.extend(c.escape_unicode()),
+    })
+}
+
+/// Escapes the complete output of a command or a log like [`escape_bytes`]. JSON keeps its meaning, because the
+/// characters that its strings may contain unescaped get the form `\u202e`.
+#[must_use]
+pub fn escape_output(bytes: &[u8]) -> String {
+    escape(bytes, |out, c| match c < ' ' {
+        true => push_hex_escape(out, u32::from(c)),
+        false => write!(out, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail"),
+    })
+}
+
+fn escape(bytes: &[u8], push_escape: impl Fn(&mut String, char)) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            match c {
-                c if is_printable(c) => out.push(c),
-                c if c.is_ascii() => push_hex_escape(&mut out, u32::from(c)),
-                c => out.extend(c.escape_unicode()),
-            }
+            if is_printable(c) { out.push(c) } else { push_escape(&mut out, c) }
         }
         chunk.invalid().iter().for_each(|byte| push_hex_escape(&mut out, u32::from(*byte)));
     }
@@ -37,6 +50,14 @@ fn is_printable(c: char) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escaped_json_is_printable_and_keeps_its_meaning() {
+        let json = serde_json::json!({ "k\u{7f}": "\\\u{9b}2J\x1b[2J\r\u{202e}" });
+        let escaped = escape_output(json.to_string().as_bytes());
+        assert!(escaped.chars().all(is_printable), "{escaped:?}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), json);
+    }
 
     #[test]
     fn control_characters_are_escaped_and_text_is_unchanged() {

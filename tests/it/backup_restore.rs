@@ -1,10 +1,13 @@
 //! `quorate backup restore`, into empty and into live clusters.
 
-use quorate_model::objects::{BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule};
+use quorate_model::objects::{
+    BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, PublicReadPolicy,
+};
 
 use crate::clock_skew::set_clock;
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
 use crate::wait_for;
 
 #[test]
@@ -275,4 +278,34 @@ fn revisions_increase_although_the_source_clock_was_ahead() {
     let overwritten = revision(&target);
     target.restore(&repository, "latest --existing replace");
     assert!(restored < overwritten && overwritten < revision(&target));
+}
+
+#[test]
+fn text_from_users_is_escaped_unless_it_is_piped_data() {
+    let text = "\x1b[2J\u{9b}2J\u{202e}\nforged";
+    let (site, repository, runtime) = (Site::small(), Repository::local(), runtime());
+    let objects = site.cluster.client(&runtime).objects();
+    site.put_object("photos/a", text.as_bytes());
+    let policy = PublicReadPolicy { document: String::new(), patterns: vec![text.to_owned()] };
+    let bucket = BucketName::new("photos").unwrap();
+    runtime.block_on(objects.configure_bucket(&bucket, |config| config.policy = Some(policy.clone()))).unwrap();
+    site.run(&format!("put k {text}"));
+    site.create(&repository);
+    let assert_escaped = |output: &str| {
+        let is_raw = ["\x1b[2J", "\u{9b}", "\u{202e}"].iter().any(|raw| output.contains(raw));
+        assert!(output.contains("202e") && !is_raw, "{output:?}");
+    };
+
+    let plan = site.backup(&repository, "restore latest --existing replace --dry-run").run().expect_code(0);
+    assert_escaped(&plan.stderr);
+    assert!(!plan.stderr.contains("\nforged"), "{plan}");
+    for failing in ["import", "get k --timeout"] {
+        assert_escaped(&site.command(&format!("{failing} {text}")).run().stderr);
+    }
+    for line in ["get k", "range k", "object get photos/a -", "export --table default"] {
+        assert!(site.run(line).text().contains("\u{9b}2J\u{202e}"), "{line}");
+        let arguments: Vec<_> = ["--profile", "admin.toml"].into_iter().chain(line.split(' ')).collect();
+        let size = TerminalSize { columns: 80, rows: 24 };
+        assert_escaped(&run_on_terminal(size, &site.cluster.path(""), &arguments, &[], TerminalAction::Wait).output);
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -96,17 +95,14 @@ async fn watch(
         let mut text = String::new();
         if output::terminal_width().is_some() {
             // Clear the screen.
-            text.push_str("\x1b[H\x1b[2J");
+            text.extend(["H", "2J"].map(output::control_sequence));
         }
         if !progress.is_done() {
             let done = BAR_WIDTH * progress.moved() / progress.copies.max(1);
             writeln!(text, "[{}{}]", "#".repeat(done), ".".repeat(BAR_WIDTH - done))?;
         }
         text.push_str(&progress.to_text(&metadata, &trend));
-        let mut out = std::io::stdout().lock();
-        out.write_all(text.as_bytes())?;
-        out.flush()?;
-        drop(out);
+        output::print(text.as_bytes())?;
         if progress.is_done() {
             return Ok(CommandOutcome::Success);
         }

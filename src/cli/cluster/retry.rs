@@ -1,6 +1,5 @@
 //! The retry loop of `quorate cluster create --wait`.
 
-use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use crate::cli::exit_code::{CommandOutcome, is_broken_pipe};
@@ -28,7 +27,7 @@ pub(super) async fn retry_for(
             Err(error) if !error.is::<PermanentError>() && !is_broken_pipe(&error) => {
                 let reason = output::error_text(&error);
                 if reason != reported {
-                    writeln!(io::stderr(), "waiting: {reason}").unwrap_or_default();
+                    output::print_stderr(&format!("waiting: {reason}"));
                     reported = reason;
                 }
             }

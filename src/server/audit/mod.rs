@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use quorate_model::json::format_time;
 use quorate_protocol::types::WallTime;
+use quorate_report::escape::escape_output;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -109,7 +110,7 @@ impl AuditLog {
             return;
         }
         // One write keeps the line whole among those of other threads. There is nowhere to report its failure.
-        drop(std::io::stderr().write_all(log_line(&entry).as_bytes()));
+        drop(std::io::stderr().write_all(escape_output(log_line(&entry).as_bytes()).as_bytes()));
         self.lock().enqueue(entry);
         self.appended.notify_one();
     }

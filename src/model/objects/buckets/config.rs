@@ -153,7 +153,7 @@ impl fmt::Display for PublicReadPolicy {
         // The audit log truncates long entries, so the broadest patterns come first.
         let mut patterns = self.patterns.clone();
         patterns.sort_by_key(|pattern| (!pattern.ends_with('*'), pattern.len()));
-        write!(f, "public={}", patterns.join(","))
+        write!(f, "public={}", patterns.join(",").escape_debug())
     }
 }
 
