@@ -143,7 +143,7 @@ pub fn replica_row(replica: &InspectedReplica, merged: &Siblings, now: WallTime)
     let mut cells = vec![TableCell::new(replica.name.clone()), TableCell::new(role), state];
     match &replica.report {
         Ok(ReplicaReport { contents: ReplicaContents::Item(item, lengths), .. }) => {
-            let newest = item.versions().iter().map(|version| version.hlc.wall_time()).max();
+            let newest = item.versions().iter().map(|version| version.write_time().wall_time()).max();
             let age = newest.map_or_else(TableCell::none, |at| TableCell::new(ago(at, now)));
             let bytes = units::bytes(lengths.iter().sum::<usize>() as u64);
             cells.extend([TableCell::new(item.versions().len().to_string()), TableCell::new(bytes), age]);
@@ -172,7 +172,7 @@ pub fn distinct_copies(inspection: &Inspection) -> Vec<(Vec<&str>, &Siblings, &[
 /// Formats the metadata of a version whose value has `bytes` bytes.
 #[must_use]
 pub fn version_row(version: &Version, bytes: usize, now: WallTime) -> Vec<TableCell> {
-    let at = version.hlc.wall_time();
+    let at = version.write_time().wall_time();
     let kind = match version.is_live(now) {
         true => TableCell::new(kind(version, now)),
         false => TableCell::styled(kind(version, now), TextStyle::Warn),
@@ -278,8 +278,8 @@ fn replica_json(replica: &InspectedReplica, merged: &Siblings, now: WallTime) ->
             "dot": version.dot.to_string(),
             "tombstone": version.tombstone,
             "bytes": bytes,
-            "written_at": format_time(version.hlc.wall_time()),
-            "age_ms": u64::try_from(elapsed(version.hlc.wall_time(), now).as_millis()).unwrap_or(u64::MAX),
+            "written_at": format_time(version.write_time().wall_time()),
+            "age_ms": u64::try_from(elapsed(version.write_time().wall_time(), now).as_millis()).unwrap_or(u64::MAX),
             "write_id": version.write_id.to_string(),
             "expires_at": version.expires_at.time().map(format_time),
         })

@@ -88,12 +88,30 @@ impl WriteId {
     /// The bit pattern that identifies a write ID as a time-ordered one from [`WriteId::generate`]. An arbitrary ID has
     /// these bits with a probability of 1 in 65,536.
     const TIME_ORDERED_MARKER: u128 = 0x7a3c;
+    /// The bit pattern of [`WriteId::for_restore`]. No UUID has it, and one random ID in 10^12 does.
+    const RESTORE_MARKER: u128 = 0x0e_5719_c4b6;
+    const LOW_40_BITS: u128 = (1 << 40) - 1;
 
     /// Creates a time-ordered ID: 48 bits of milliseconds since 1970, a 16-bit marker and `unique`, which must be
     /// random or count up from a random number.
     #[must_use]
     pub const fn generate(now: super::WallTime, unique: u64) -> Self {
         Self::new((now.as_millis() as u128) << 80 | Self::TIME_ORDERED_MARKER << 64 | unique as u128)
+    }
+
+    /// Creates the ID of a *restoring put*, which loses to the live versions of its item: 48 bits of the time at which
+    /// the restore or import started, a 40-bit marker and the lower 40 bits of `unique`.
+    ///
+    /// Nodes of release 0.2 forward such an ID unchanged, and coordinate the put like any other.
+    #[must_use]
+    pub const fn for_restore(start: super::WallTime, unique: u64) -> Self {
+        Self::new((start.as_millis() as u128) << 80 | Self::RESTORE_MARKER << 40 | unique as u128 & Self::LOW_40_BITS)
+    }
+
+    /// Returns the start of the restore or import, or `None` if the ID is not from [`WriteId::for_restore`].
+    #[must_use]
+    pub fn restore_start(self) -> Option<super::WallTime> {
+        (self.as_u128() >> 40 & Self::LOW_40_BITS == Self::RESTORE_MARKER).then_some(self.time())
     }
 
     /// Creates the ID of a write to a linearizable item.

@@ -38,6 +38,10 @@ pub enum InjectedBug {
     StampAboveItem,
     /// An overwrite is not stamped above a version that its pre-read found, if another write has replaced that since.
     StampBelowPreRead,
+    /// A restoring put is stamped like an ordinary one, and outranks a write that its coordinator has missed.
+    StampRestoreAtArrival,
+    /// A restoring put is stored although the item was written or deleted during the restore.
+    RestoreOverLiveVersions,
     /// Violates I3 (retries are idempotent): an overwrite that read no quorum of owners replaces newer versions.
     UncheckedFollowsAll,
     /// Violates I3 (retries are idempotent): a sloppy put is stored although no other node answered its pre-read.
@@ -212,7 +216,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 86] = [
+    pub const ALL: [Self; 88] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -226,6 +230,8 @@ impl InjectedBug {
         Self::StampCheckedWithIdTime,
         Self::StampAboveItem,
         Self::StampBelowPreRead,
+        Self::StampRestoreAtArrival,
+        Self::RestoreOverLiveVersions,
         Self::UncheckedFollowsAll,
         Self::WriteAlone,
         Self::KeepReceiptsOpen,

@@ -16,10 +16,10 @@ use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::replica::{HintId, ItemKey};
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::limits::REPLICAS_MAX;
-use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, Strictness};
+use quorate_protocol::types::{Address, ConflictPolicy, Consistency, Hlc, Instant, PartitionId, Strictness, WallTime};
 use quorate_protocol::version::{CausalContext, Dot, RequestFingerprint, Siblings, Version, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest};
+use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, WriteMode};
 
 use super::stats::Verb;
 use super::timings::RequestTimings;
@@ -342,6 +342,11 @@ impl PutState {
     /// Returns the fingerprint that distinguishes a retry of this request from another request with the same write ID.
     pub(super) fn fingerprint(&self) -> RequestFingerprint {
         RequestFingerprint::new(self.request.checksum, self.context.fingerprint())
+    }
+
+    /// Returns the start of the restore or import if this is a restoring put (see `write_order`).
+    pub(super) fn restore_start(&self) -> Option<WallTime> {
+        self.request.write_id.restore_start().filter(|_| self.request.mode == WriteMode::Put)
     }
 
     /// Returns whether the put supersedes versions that its client has not seen.

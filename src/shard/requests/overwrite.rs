@@ -52,7 +52,11 @@ pub(super) fn needs_pre_read(cx: &ShardContext<'_>, put: &PutState, policy: Conf
         WriteMode::Patch => request.token.is_empty(),
         _ => put.context.has_open_receipt,
     };
-    put.is_overwrite(policy) || put.is_repeat || needs_receipts || id_time(cx, request.write_id).is_none()
+    put.is_overwrite(policy)
+        || put.restore_start().is_some()
+        || put.is_repeat
+        || needs_receipts
+        || id_time(cx, request.write_id).is_none()
 }
 
 /// Sets the time at which a sloppy-quorum put stops waiting for replies to its pre-read.

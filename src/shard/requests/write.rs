@@ -119,7 +119,10 @@ pub(super) fn apply_write(
     let arrival =
         Now { wall_time: cx.env().corrected_wall_time(cx.now()), ..cx.now() }.wall_time_at(operation.arrived_at);
     let order = WriteOrder::new(cx, put, arrival, policy)?;
+    order.check_restore(item, arrival)?;
     let hlc = order.timestamp(item)?;
+    // The timestamp of a restoring put is not a time that users should see.
+    let preserved_time = request.preserved_time.or_else(|| put.restore_start().map(|_| Hlc::ZERO.tick(arrival)));
     validate_vector_size(item)?;
     validate_item_limits(item, |version| order.replaces(version), request, policy)?;
     let partition = operation.partition;
@@ -153,7 +156,7 @@ pub(super) fn apply_write(
         context_hash: put.context.fingerprint(),
         policy_flipped: policy != initial_policy,
         replaceable,
-        preserved_time: request.preserved_time,
+        preserved_time,
         checksum: request.checksum,
         value: request.value.clone(),
     };

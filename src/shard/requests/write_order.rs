@@ -24,11 +24,24 @@
 //! overwrites. If such a write began after the acknowledgment of this one, its own pre-read found the receipt. Items
 //! are replicated whole, so the coordinator would have that receipt too, and would have recognized a retry.
 //!
+//! # Restoring puts
+//!
+//! A restore or import that does not replace marks its puts with [`WriteId::for_restore`]. Such a put must lose to the
+//! writes of applications, whichever comes first:
+//!
+//! - The coordinator refuses it if the pre-read or the local copy has a version that the client has not seen, or a
+//!   delete from after the start of the restore ([`WriteOrder::check_restore`]).
+//! - It gets the lowest timestamp that is allowed, just above the cut and the item, and is replaceable. A write that
+//!   the coordinator has missed therefore wins the join of a last-writer-wins table, and keeps its place in any other.
+//!
 //! # Limitations
+//!
+//! A restoring put outranks a write from before the cut that is still in a hint or on fewer than W owners.
 //!
 //! The client's clock orders an unchecked attempt, and the coordinator's clock a checked one. In a last-writer-wins
 //! table or a record, a late attempt can win by as much as that clock is ahead.
 
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{ConflictPolicy, Hlc, WallTime, WriteId};
 use quorate_protocol::version::{Receipt, Siblings, Version, VersionVector};
 use quorate_protocol::wire::{Failure, FailureCode, WriteMode};
@@ -71,6 +84,9 @@ impl<'a> WriteOrder<'a> {
         let write_id = put.request.write_id;
         let id_time = id_time(cx, write_id).map(|time| time.min(arrival));
         let (time, predecessors) = match (put.stage.checked_pre_read(), id_time) {
+            _ if put.restore_start().is_some() && !env.has_bug(InjectedBug::StampRestoreAtArrival) => {
+                (env.purge.cut.wall_time(), Predecessors::None)
+            }
             (Some(pre_read), Some(time)) if env.has_bug(InjectedBug::StampCheckedWithIdTime) => {
                 (time, Predecessors::Read(&pre_read.found))
             }
@@ -116,10 +132,31 @@ impl<'a> WriteOrder<'a> {
         item.versions().iter().any(|version| is_unseen(version) && self.replaces(version))
     }
 
+    /// Fails if this is a restoring put and `item` has a version to which it must lose.
+    pub(super) fn check_restore(&self, item: &Siblings, now: WallTime) -> Result<(), Failure> {
+        let Some(start) = self.put.restore_start() else { return Ok(()) };
+        // An earlier run may have written some siblings of the item.
+        let is_restored = |version: &Version| match self.policy {
+            ConflictPolicy::Siblings => version.preserved_time.is_some(),
+            ConflictPolicy::LastWriterWins => version.write_id.restore_start() == Some(start),
+        };
+        // A timestamp from a wrong clock does not tell when the item was deleted.
+        let is_new_delete = |version: &Version| {
+            version.tombstone && version.hlc >= Hlc::at(start) && version.hlc.ahead_of(now) <= HLC_AHEAD_MAX
+        };
+        let wins = |it: &Version| !is_restored(it) && (!self.put.context.covers(it.dot) || is_new_delete(it));
+        if item.versions().iter().any(wins) && !self.env.has_bug(InjectedBug::RestoreOverLiveVersions) {
+            let message = "the item was written or deleted during the restore or import; nothing was written";
+            return Err(Failure::new(FailureCode::Conflict, message));
+        }
+        Ok(())
+    }
+
     /// Returns the timestamp of the attempt's version.
     pub(super) fn timestamp(&self, item: &Siblings) -> Result<Hlc, Failure> {
         let is_outranked = |version: &&Version| {
             self.replaces(version)
+                || self.put.restore_start().is_some()
                 || self.policy == ConflictPolicy::LastWriterWins && self.follows(version)
                 || self.env.has_bug(InjectedBug::StampAboveItem)
         };
@@ -135,8 +172,10 @@ impl<'a> WriteOrder<'a> {
 
     /// Returns whether concurrent overwrites may replace the attempt's version.
     pub(super) fn is_replaceable(&self) -> bool {
-        let is_checked = matches!(self.predecessors, Predecessors::Read(_));
-        (self.put.is_overwrite(self.policy) || self.env.has_bug(InjectedBug::ReplaceableWithContext))
+        let is_checked = self.put.stage.checked_pre_read().is_some();
+        (self.put.is_overwrite(self.policy)
+            || self.put.restore_start().is_some()
+            || self.env.has_bug(InjectedBug::ReplaceableWithContext))
             && (is_checked || self.env.has_bug(InjectedBug::ReplaceableWithoutQuorum))
     }
 }

@@ -630,6 +630,14 @@ const BUGS_UNDER_REGISTERS: &[(SimBug, &[Checker], u64, u64)] = &[
 /// If a seed does detect one, move it to `INJECTED_BUGS`.
 const UNDETECTED_BUGS: &[(SimBug, &str)] = &[
     (
+        SimBug::Shard(InjectedBug::StampRestoreAtArrival),
+        "`restoring_put_loses_the_join_to_a_write_that_it_has_missed`: the simulator runs no restores",
+    ),
+    (
+        SimBug::Shard(InjectedBug::RestoreOverLiveVersions),
+        "`restoring_put_is_refused_after_a_write_or_a_new_delete`: the simulator runs no restores",
+    ),
+    (
         SimBug::Shard(InjectedBug::KeepActorOnMove),
         "`owner_uses_a_new_actor_after_a_move`: \
          a fallback must write one item for two owners in turn, which none of 4,000 seeds does",
