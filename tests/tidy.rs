@@ -159,13 +159,30 @@ fn data_models_name_no_system_module_but_tokio_channels() {
 /// `output` escapes what a user may have written. The other two files pass their text through the same function.
 #[test]
 fn commands_write_to_the_standard_streams_only_through_output() {
-    let writers = ["src/cli/output.rs", "src/cli/log.rs", "src/cli/top/terminal.rs"];
+    let allowed = ["src/cli/output.rs", "src/cli/log.rs", "src/cli/top/terminal.rs"];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
         let text = text.replace("io::stdout().is_terminal()", "").replace("io::stderr().is_terminal()", "");
         let writes = ["io::stdout", "io::stderr", "print!(", "println!("].iter().any(|call| text.contains(call));
-        if writes && path.starts_with("src/cli/") && !writers.contains(&path.as_str()) {
+        if writes && path.starts_with("src/cli/") && !allowed.contains(&path.as_str()) {
             violations.push(format!("{path}: use the functions of src/cli/output.rs"));
+        }
+    }
+    assert_none(&violations);
+}
+
+/// The exceptions have no cluster, or only show the time.
+#[test]
+fn commands_take_the_time_from_the_cluster() {
+    let exceptions = ["cli/log.rs", "cli/top/frame.rs", "cli/backup.rs", "backup/prune.rs", "repository/marker.rs", "client/clock.rs"];
+    let mut violations = Vec::new();
+    for (path, text) in texts(".rs") {
+        let is_checked = ["src/cli/", "src/backup/", "src/client/"].iter().any(|folder| path.starts_with(folder))
+            && !path.contains("test")
+            && !exceptions.iter().any(|file| path.ends_with(file));
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        if is_checked && (code.contains("wall_clock_now()") || code.contains("SystemTime::now()")) {
+            violations.push(format!("{path}: use `Client::now` or `PolicySession::now`"));
         }
     }
     assert_none(&violations);

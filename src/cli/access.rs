@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use quorate_client::{PolicySession, wall_clock_now};
+use quorate_client::PolicySession;
 use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_protocol::access::{
     AccessKey, AccessLevel, AccessPolicy, AccessSecret, CredentialKind, Principal, ResourcePattern,
@@ -234,7 +234,7 @@ async fn set_level(
         return Ok(CommandOutcome::NotFound);
     }
     let is_reduction = patterns.iter().any(|pattern| level < policy.level(principal, pattern));
-    let change = policy.grant_change(principal, patterns, level, wall_clock_now());
+    let change = policy.grant_change(principal, patterns, level, session.now());
     session::apply(session, &change).await?;
     for pattern in patterns {
         anyhow::ensure!(
@@ -275,7 +275,7 @@ fn add_chosen_key(key: &AccessKey, args: AddArgs, connector: &Connector) -> anyh
         let created = !session.policy().contains_key(&principal, key)?;
         if created {
             let change =
-                AccessPolicy::new_access_key(principal.clone(), id.to_owned(), key.secret().clone(), wall_clock_now());
+                AccessPolicy::new_access_key(principal.clone(), id.to_owned(), key.secret().clone(), session.now());
             session::apply(session, &change).await?;
             session.policy().contains_key(&principal, key).context("the key was changed concurrently")?;
         }
@@ -302,32 +302,31 @@ fn add_random_key(args: AddArgs, connector: &Connector) -> anyhow::Result<Comman
         true => json!({ "principal": args.principal, "access_key": id, "secret_key": secret.expose() }).to_string(),
         false => format!("access key  {id}\nsecret key  {}", secret.expose()),
     };
-    let change = AccessPolicy::new_access_key(args.principal.clone(), id, secret, wall_clock_now());
-    add_credential(args, connector, &change, &text)
+    add_credential(args, connector, |principal, now| AccessPolicy::new_access_key(principal, id, secret, now), &text)
 }
 
 fn add_token(args: AddArgs, lifetime: Option<Duration>, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (token, now) = (generate_token()?, wall_clock_now());
+    let token = generate_token()?;
     let hash = hash_token(token.expose());
     let lifetime_ms = lifetime.map(|lifetime| u64::try_from(lifetime.as_millis())).transpose()?;
-    let expires = lifetime_ms.map(|millis| WallTime::from_millis(now.as_millis() + millis));
+    let expires = |now: WallTime| lifetime_ms.map(|millis| WallTime::from_millis(now.as_millis() + millis));
     let text = match args.json {
         true => json!({ "principal": args.principal, "id": hash.id(), "token": token.expose() }).to_string(),
         false => token.expose().to_owned(),
     };
-    let change = AccessPolicy::new_token(args.principal.clone(), hash, now, expires);
-    add_credential(args, connector, &change, &text)
+    add_credential(args, connector, |principal, now| AccessPolicy::new_token(principal, hash, now, expires(now)), &text)
 }
 
 /// Applies a change that adds a credential, and then prints `secret_text`.
 fn add_credential(
     AddArgs { principal, member, .. }: AddArgs,
     connector: &Connector,
-    change: &AccessPolicy,
+    change: impl FnOnce(Principal, WallTime) -> AccessPolicy,
     secret_text: &str,
 ) -> anyhow::Result<CommandOutcome> {
     session::run(member, connector, async |session| {
-        session::apply(session, change).await?;
+        let change = change(principal.clone(), session.now());
+        session::apply(session, &change).await?;
         output::print(format!("{secret_text}\n").as_bytes())?;
         for (id, _) in change.credentials() {
             let kind = CredentialKind::of_id(id).as_str();

@@ -23,7 +23,7 @@ use super::output;
 pub(crate) struct AuditArgs {
     /// Start this long ago, such as 7d, or at a UTC time, such as 2027-01-04T09:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
-    since: Option<WallTime>,
+    since: Option<Since>,
     /// Print only the actions of this principal.
     #[arg(long, value_name = "NAME")]
     principal: Option<String>,
@@ -34,14 +34,30 @@ pub(crate) struct AuditArgs {
     member: MemberArgs,
 }
 
-fn parse_since(text: &str) -> Result<WallTime, &'static str> {
-    let (time, ago) = match (humantime::parse_duration(text), humantime::parse_rfc3339(text)) {
-        (Ok(ago), _) => (SystemTime::now(), ago),
-        (_, Ok(time)) => (time, Duration::ZERO),
-        _ => return Err("expected a duration such as 7d, or a UTC time such as 2027-01-04T09:00:00Z"),
-    };
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().saturating_sub(ago);
-    Ok(WallTime::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX)))
+/// The start of the listing.
+#[derive(Debug, Clone, Copy)]
+enum Since {
+    Ago(Duration),
+    /// The time since the Unix epoch.
+    At(Duration),
+}
+
+impl Since {
+    fn resolve(self, now: WallTime) -> WallTime {
+        let since = match self {
+            Self::Ago(ago) => Duration::from_millis(now.as_millis()).saturating_sub(ago),
+            Self::At(time) => time,
+        };
+        WallTime::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+fn parse_since(text: &str) -> Result<Since, &'static str> {
+    match (humantime::parse_duration(text), humantime::parse_rfc3339(text)) {
+        (Ok(ago), _) => Ok(Since::Ago(ago)),
+        (_, Ok(time)) => Ok(Since::At(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())),
+        _ => Err("expected a duration such as 7d, or a UTC time such as 2027-01-04T09:00:00Z"),
+    }
 }
 
 /// Runs `quorate audit`.
@@ -56,7 +72,8 @@ pub(crate) fn run(args: AuditArgs, connector: &Connector) -> anyhow::Result<Comm
     block_on(async {
         let client = Client::connect(options).await?;
         let mut open = OpenLines::default();
-        let result = read_entries(&client, args.since.unwrap_or_default(), |entry| {
+        let since = args.since.map(|since| since.resolve(client.now())).unwrap_or_default();
+        let result = read_entries(&client, since, |entry| {
             if args.principal.as_ref().is_some_and(|name| *name != entry.event.principal) {
                 return Ok(());
             }

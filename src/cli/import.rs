@@ -9,8 +9,8 @@
 //! ID, so completed writes are recognized and not duplicated. Repeating a finished import starts a new run, which
 //! stores the items that are missing.
 //!
-//! Two entries with the same address are never written concurrently, so they are applied in file order. The check for
-//! an existing item is not atomic with the write: a concurrent write by another client becomes a sibling.
+//! Two entries with the same address are never written concurrently, so they are applied in file order. An import
+//! that skips existing items loses to the writes and deletes that other clients make meanwhile (`RestoreRun`).
 //!
 //! Items of linearizable tables are written with a condition instead of these write IDs; see `store`.
 
@@ -29,9 +29,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::Args;
 use progress::{ImportCheckpoint, LineTracker};
-use quorate_client::{Client, ClientError, wall_clock_now};
+use quorate_client::{Client, ClientError};
 use quorate_model::item_store::Attempt;
-use quorate_protocol::types::{Address, TableName, WriteId, plural};
+use quorate_protocol::ring::Tables;
+use quorate_protocol::types::{Address, ConflictPolicy, TableName, WallTime, WriteId, plural};
 use source::{ImportEntry, ImportItem, ImportReader};
 use store::{ExistingPolicy, WriteCounts, WriteOptions, store};
 use tokio::task::JoinSet;
@@ -109,13 +110,35 @@ impl ImportStats {
 
     /// Formats the counts, as in `12 stored, 3 skipped (existing), 0 stored by an earlier run, 1 error`.
     fn summary(&self) -> String {
-        let WriteCounts { written, skipped, already_stored, expired } = self.stored;
+        let WriteCounts { written, skipped, already_stored, expired, .. } = self.stored;
         let expired = if expired > 0 { format!(", {expired} expired") } else { String::new() };
         format!(
             "{written} stored, {skipped} skipped (existing), {already_stored} stored by an earlier run{expired}, \
              {}",
             plural(self.errors(), "error")
         )
+    }
+}
+
+/// The counts for which an import or a restore prints a warning. `RestoreStats` describes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct RestoreWarnings {
+    pub(super) concurrent: u64,
+    pub(super) locks: u64,
+    pub(super) adjusted_times: u64,
+}
+
+impl RestoreWarnings {
+    pub(super) fn print(self) {
+        for (verb, count, noun, rest) in [
+            ("skipped", self.concurrent, "item", "that changed meanwhile; a new run brings back the deleted ones"),
+            ("kept", self.locks, "lock", "that may be held"),
+            ("replaced", self.adjusted_times, "write time", "in the future with the current time"),
+        ] {
+            if count > 0 {
+                output::print_stderr(&format!("warning: {verb} {} {rest}", plural(count, noun)));
+            }
+        }
     }
 }
 
@@ -139,15 +162,21 @@ pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<Co
         if !args.skip_settings && !summary.tables.is_empty() {
             settings::restore(client, &summary.tables).await.with_context(not_imported)?;
         }
-        let (checkpoint, attempt) = resume_or_start(&checkpoint_path, summary.digest)?;
+        let run = client.start_restore().await.with_context(not_imported)?;
+        let tables = match args.existing {
+            ExistingPolicy::Add => client.tables().all().await.with_context(not_imported)?,
+            ExistingPolicy::Replace | ExistingPolicy::Skip => Tables::default(),
+        };
+        let (checkpoint, attempt) = resume_or_start(&checkpoint_path, summary.digest, run.deletes().since)?;
+        let options = WriteOptions { existing: args.existing, attempt, run: run.resume(checkpoint.run_id.time()) };
         let source = ImportReader::new(reader, checkpoint.run_id, args.table.clone(), checkpoint.line);
         let progress_bar = ProgressReporter::new("importing", "lines", summary.lines, checkpoint.line);
-        Importer::new(args, client, attempt, checkpoint_path, checkpoint, progress_bar).run(source).await
+        Importer::new(args, client, options, tables, checkpoint_path, checkpoint, progress_bar).run(source).await
     })
 }
 
 /// Loads the checkpoint of an interrupted import of the same input, or saves the initial checkpoint of a new import.
-fn resume_or_start(path: &Path, digest: u128) -> anyhow::Result<(ImportCheckpoint, Attempt)> {
+fn resume_or_start(path: &Path, digest: u128, start: WallTime) -> anyhow::Result<(ImportCheckpoint, Attempt)> {
     match ImportCheckpoint::load(path)? {
         Some(checkpoint) if checkpoint.digest == digest => return Ok((checkpoint, Attempt::Repeat)),
         Some(_) => output::print_stderr(&format!(
@@ -158,7 +187,7 @@ fn resume_or_start(path: &Path, digest: u128) -> anyhow::Result<(ImportCheckpoin
     }
     let random = getrandom::u64().map_err(|error| anyhow::anyhow!("failed to generate a random import ID: {error}"))?;
     // The top bit stays clear, so that adding a line number does not carry into the rest of the ID.
-    let checkpoint = ImportCheckpoint::new(digest, WriteId::generate(wall_clock_now(), random >> 1));
+    let checkpoint = ImportCheckpoint::new(digest, WriteId::generate(start, random >> 1));
     // Saved before the first write, because a resumed run has to use the same write IDs.
     checkpoint.save(path)?;
     Ok((checkpoint, Attempt::First))
@@ -169,6 +198,8 @@ struct Importer<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
     options: WriteOptions,
+    /// The table settings, which only `--existing add` needs.
+    tables: Tables,
     checkpoint_path: PathBuf,
     tracker: LineTracker,
     last_checkpoint: Instant,
@@ -193,7 +224,8 @@ impl<'a> Importer<'a> {
     fn new(
         args: &'a ImportArgs,
         client: &'a Client,
-        attempt: Attempt,
+        options: WriteOptions,
+        tables: Tables,
         checkpoint_path: PathBuf,
         checkpoint: ImportCheckpoint,
         progress_bar: ProgressReporter,
@@ -202,7 +234,8 @@ impl<'a> Importer<'a> {
         Self {
             args,
             client,
-            options: WriteOptions { existing: args.existing, attempt },
+            options,
+            tables,
             checkpoint_path,
             // Invalid lines that an earlier run reported still count as errors.
             stats: ImportStats { invalid: checkpoint.invalid, ..ImportStats::default() },
@@ -260,7 +293,12 @@ impl<'a> Importer<'a> {
     }
 
     fn spawn(&mut self, item: ImportItem) {
-        let (client, options) = (self.client.clone(), self.options);
+        let client = self.client.clone();
+        let mut options = self.options;
+        // An added value would replace the live one.
+        if self.tables.settings(item.address().table().as_str()).conflicts == ConflictPolicy::LastWriterWins {
+            options.existing = ExistingPolicy::Skip;
+        }
         let (address, lines, bytes) = (item.address().clone(), item.lines(), item.bytes());
         self.in_flight.insert(address.clone());
         self.bytes_in_flight += bytes;
@@ -291,7 +329,7 @@ impl<'a> Importer<'a> {
 
     fn report_progress(&mut self) -> anyhow::Result<()> {
         let stats = self.stats;
-        let WriteCounts { written, skipped, already_stored, expired } = stats.stored;
+        let WriteCounts { written, skipped, already_stored, expired, .. } = stats.stored;
         let done = self.lines_seen + written + skipped + already_stored + expired + stats.errors();
         self.progress.update(done, || stats.summary());
         if self.last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
@@ -320,6 +358,7 @@ impl<'a> Importer<'a> {
                 self.tracker.checkpoint().line
             )?;
         }
+        self.stats.stored.warnings.print();
         output::print_stderr(&report);
         Ok(if self.stats.errors() == 0 { CommandOutcome::Success } else { CommandOutcome::Failed })
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::inspect::Inspection;
-use quorate_client::{Client, ClientError, wall_clock_now};
+use quorate_client::{Client, ClientError};
 use quorate_protocol::types::Address;
 
 use super::address::AddressArgs;
@@ -61,11 +61,10 @@ pub(crate) fn run(args: &KeyArgs, connector: &Connector) -> anyhow::Result<Comma
 
 fn inspect(args: &InspectArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let address = args.address.validate()?;
-    let (inspection, partitions) = connector.with_client(args.timeout, async |client| {
+    let (inspection, partitions, now) = connector.with_client(args.timeout, async |client| {
         let inspection = fetch_inspection(client, &address, args.node.as_deref()).await?;
-        Ok((inspection, client.view().parameters.partitions))
+        Ok((inspection, client.view().parameters.partitions, client.now()))
     })?;
-    let now = wall_clock_now();
     if args.json {
         output::print_json(&quorate_report::inspection::to_json(&address, &inspection, now))?;
     } else {

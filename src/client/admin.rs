@@ -11,7 +11,7 @@ use quorate_pki::Credentials;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
-use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::types::{HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Hello, Kind, NodeMoves,
     NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
@@ -97,6 +97,13 @@ impl AdminClient {
     /// Sends a ping to the node and waits for the reply.
     pub async fn ping(&self) -> Result<(), ClientError> {
         self.call(Kind::Ping, Bytes::new(), Kind::Pong).await.map(drop)
+    }
+
+    /// Returns the time of the node's own wall clock.
+    pub(crate) async fn wall_time(&self) -> Result<WallTime, ClientError> {
+        let body = self.call(Kind::Ping, Bytes::new(), Kind::Pong).await?;
+        let millis = body.first_chunk().ok_or_else(|| self.malformed(WireError::Control("pong")))?;
+        Ok(WallTime::from_millis(u64::from_be_bytes(*millis)))
     }
 
     /// Fetches the cluster's member list, quorum settings and partition layout ID, as known to the node.

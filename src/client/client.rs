@@ -26,7 +26,7 @@ use crate::register::Add;
 use crate::request::{Get, Put};
 use crate::scan::Scan;
 use crate::set::ValueSet;
-use crate::shared::{ClientInner, refresh_while_disconnected};
+use crate::shared::{ClientInner, refresh_periodically};
 
 /// The time to wait for a member's hint count, so that an unreachable member does not delay the caller.
 const HINT_COUNT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ impl Client {
     /// must keep running while the client is in use. Requests can be sent from other runtimes.
     pub async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
         let inner = Arc::new(ClientInner::connect(options).await?);
-        tokio::spawn(refresh_while_disconnected(Arc::downgrade(&inner)));
+        tokio::spawn(refresh_periodically(Arc::downgrade(&inner)));
         Ok(Self(inner))
     }
 

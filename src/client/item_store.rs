@@ -17,7 +17,6 @@ use quorate_protocol::wire::{
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::wall_clock_now;
 use crate::connection::RequestKind;
 use crate::error::ClientError;
 use crate::request::{check_size, verify_checksums, write};
@@ -101,7 +100,7 @@ impl ItemStore for ClientItemStore {
     }
 
     fn now(&self) -> WallTime {
-        wall_clock_now()
+        self.shared.clock.now()
     }
 
     fn instant(&self) -> types::Instant {

@@ -8,10 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use crate::admin::AdminClient;
 use crate::client::Client;
+use crate::clock::{ClockReading, ClusterClock};
 use crate::error::ClientError;
 
 /// The interval at which a member is asked whether it has received a change. It stays below the control rate limit.
@@ -26,6 +28,7 @@ pub struct PolicySession {
     first: AdminClient,
     others: Vec<(String, AdminClient)>,
     failed: Vec<(String, ClientError)>,
+    clock: ClusterClock,
 }
 
 impl Client {
@@ -50,6 +53,7 @@ impl PolicySession {
     /// Reads the policy from `first`, and from the other members through the same UDP socket.
     pub async fn open(first: AdminClient) -> Result<Self, ClientError> {
         let metadata = first.metadata().await?;
+        let clock = ClusterClock::new(ClockReading::fetch(&first).await?.cluster_time());
         let roster = metadata.roster();
         let others = roster.members().iter().filter(|member| Some(member.id) != first.node());
         let replies = join_all(others.map(|member| async {
@@ -60,7 +64,8 @@ impl PolicySession {
             (member.name.clone(), fetch.await)
         }))
         .await;
-        let mut session = Self { policy: metadata.access().clone(), first, others: Vec::new(), failed: Vec::new() };
+        let mut session =
+            Self { policy: metadata.access().clone(), first, others: Vec::new(), failed: Vec::new(), clock };
         session.record(replies);
         Ok(session)
     }
@@ -69,6 +74,12 @@ impl PolicySession {
     #[must_use]
     pub const fn policy(&self) -> &AccessPolicy {
         &self.policy
+    }
+
+    /// Returns the cluster's time, with which changes are stamped and from which expiry times count.
+    #[must_use]
+    pub fn now(&self) -> WallTime {
+        self.clock.now()
     }
 
     /// Applies a change, and waits until every reachable member has persisted it.

@@ -107,7 +107,11 @@ impl<'a> Add<'a> {
     /// addition may have been applied only if the error is [`ClientError::OutcomeUnknown`].
     pub async fn send(self) -> Result<AddResult, ClientError> {
         self.address.table().require_linearizable()?;
-        let change = Change::Add { delta: self.delta, bounds: self.min..=self.max, expires_at: self.ttl.expiry()? };
+        let change = Change::Add {
+            delta: self.delta,
+            bounds: self.min..=self.max,
+            expires_at: self.ttl.expiry(&self.shared.clock)?,
+        };
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
         let Decision { outcome, revision, write_id, .. } =
             apply(&store, self.address, self.write_id, self.condition, change, None).await?;

@@ -13,7 +13,7 @@ use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
 };
 
-use crate::clock::wall_clock_now;
+use crate::clock::ClusterClock;
 use crate::connection::RequestKind;
 use crate::error::ClientError;
 use crate::retry::{RequestSpec, RetryableFailure, RetryingRequest};
@@ -146,11 +146,11 @@ pub(crate) enum Ttl {
 }
 
 impl Ttl {
-    pub(crate) fn expiry(self) -> Result<Expiry, ExpiryError> {
+    pub(crate) fn expiry(self, clock: &ClusterClock) -> Result<Expiry, ExpiryError> {
         match self {
             Self::TableDefault => Ok(Expiry::NEVER),
             Self::For(ttl) => Expiry::relative(ttl),
-            Self::Until(end) => Expiry::until(end, wall_clock_now()),
+            Self::Until(end) => Expiry::until(end, clock.now()),
             Self::Forever => Ok(Expiry::EXPLICIT_NEVER),
         }
     }
@@ -344,7 +344,7 @@ impl<'a> Put<'a> {
             (None, condition) if self.token.is_empty() => condition,
             (None, _) => return invalid("the context is not from a .cas table; use one from a read of this item"),
         };
-        let change = match self.ttl.expiry()? {
+        let change = match self.ttl.expiry(&self.shared.clock)? {
             Expiry::NEVER if is_delete => Change::Delete,
             _ if is_delete => return invalid("a delete cannot have a TTL"),
             expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
@@ -362,7 +362,7 @@ impl<'a> Put<'a> {
     }
 
     fn into_request(self) -> Result<PutRequest, ExpiryError> {
-        let expires_at = self.ttl.expiry()?;
+        let expires_at = self.ttl.expiry(&self.shared.clock)?;
         let write_id = self.write_id.unwrap_or_else(|| self.shared.next_write_id());
         Ok(PutRequest {
             checksum: checksum(&self.address, write_id, self.mode.is_delete(), &self.value),

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::AdminClient;
-use crate::clock::wall_clock_now;
+use crate::client::Client;
+use crate::clock::{ClockReading, ClusterClock};
 use crate::cluster_map::ClusterMap;
 use crate::connection::random_seed;
 use crate::dialer::Dialer;
@@ -29,6 +30,10 @@ const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum interval between the refreshes while a node stays unreachable. Each one costs another node a handshake.
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(16);
+
+/// The interval at which the cluster's time is read again while the local wall clock disagrees with it. The monotonic
+/// clock drifts, and stops while the machine is suspended.
+const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The routing table, sockets and request defaults that all clones of a `Client` share.
 pub(crate) struct ClientInner {
@@ -48,6 +53,7 @@ pub(crate) struct ClientInner {
     pub(crate) register_session: RegisterSession,
     /// The origin of the monotonic clock that the data models read.
     pub(crate) created_at: Instant,
+    pub(crate) clock: ClusterClock,
 }
 
 impl ClientInner {
@@ -69,6 +75,7 @@ impl ClientInner {
             refresh_pending: AtomicBool::new(false),
             register_session: RegisterSession::default(),
             created_at: Instant::now(),
+            clock: ClusterClock::new(fetched.clock.cluster_time()),
             write_counter: AtomicU64::new(random_seed()),
         })
     }
@@ -84,7 +91,7 @@ impl ClientInner {
     }
 
     pub(crate) fn next_write_id(&self) -> WriteId {
-        WriteId::generate(wall_clock_now(), self.write_counter.fetch_add(1, Ordering::Relaxed))
+        WriteId::generate(self.clock.now(), self.write_counter.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Fetches the cluster's member list and partition layout again. If a refresh is already running, waits for its
@@ -143,11 +150,13 @@ impl ClientInner {
     }
 }
 
-/// Refreshes the routing table while a node is unreachable, until the client is closed or dropped.
+/// Refreshes the routing table while a node is unreachable, and the cluster's time while the local clock disagrees with
+/// it, until the client is closed or dropped.
 ///
 /// The node may have a new address. Replies do not reveal that, because an address is not part of the layout.
-pub(crate) async fn refresh_while_disconnected(client: Weak<ClientInner>) {
+pub(crate) async fn refresh_periodically(client: Weak<ClientInner>) {
     let (mut failed_before, mut refreshes, mut due) = (Vec::new(), 0, Instant::now());
+    let mut clock_due = Instant::now() + CLOCK_REFRESH_INTERVAL;
     loop {
         tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
         let Some(client) = client.upgrade().filter(|client| !client.dialer.is_closed()) else { return };
@@ -161,6 +170,12 @@ pub(crate) async fn refresh_while_disconnected(client: Weak<ClientInner>) {
             refreshes = refreshes.saturating_add(1);
         }
         failed_before = failed;
+        if clock_due <= Instant::now() && client.clock.confirmed_local_time().is_none() {
+            clock_due = Instant::now() + CLOCK_REFRESH_INTERVAL;
+            if let Err(error) = Client(client).read_member_clocks().await {
+                tracing::debug!(%error, "failed to read the cluster's time");
+            }
+        }
     }
 }
 
@@ -169,6 +184,7 @@ pub(crate) struct FetchedView {
     pub(crate) admin: AdminClient,
     view: ViewReply,
     layout: Layout,
+    clock: ClockReading,
 }
 
 /// Fetches the cluster's member list and partition layout from the first node that provides them. Tries the next node
@@ -220,6 +236,6 @@ async fn fetch_first_view(
 
 async fn fetch_view(dialer: Arc<Dialer>, address: HostPort, timeout: Duration) -> Result<FetchedView, ClientError> {
     let admin = AdminClient::connect_with(dialer, address, None, timeout).await?;
-    let (view, layout) = admin.ring().await?;
-    Ok(FetchedView { admin, view, layout })
+    let ((view, layout), clock) = tokio::try_join!(admin.ring(), ClockReading::fetch(&admin))?;
+    Ok(FetchedView { admin, view, layout, clock })
 }

@@ -386,7 +386,7 @@ impl FakeCluster {
     fn handle_control(&self, node: &FakeNode, sender: &FrameSender, frame: &Frame) {
         let state = |spec: Option<ClusterSpec>| NodeState { node: node.id, name: node.name.clone(), spec };
         let (kind, body) = match frame.kind().unwrap() {
-            Kind::Ping => (Kind::Pong, Bytes::new()),
+            Kind::Ping => (Kind::Pong, wall_clock_now().as_millis().to_be_bytes().to_vec().into()),
             Kind::View => {
                 let view = self.view.lock().unwrap();
                 let layout = Layout::initial(&view.roster, view.parameters).unwrap();

@@ -1,12 +1,15 @@
 //! `quorate backup restore`, into empty and into live clusters.
 
+use quorate_client::{Address, wall_clock_now};
 use quorate_model::objects::{
     BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, PublicReadPolicy,
 };
 
-use crate::clock_skew::set_clock;
+use crate::clock_skew::{clock_shim, set_clock};
 use crate::support::backup::{LARGE_OBJECT_BYTES, Repository, Site, assert_counts, assert_same, random_bytes};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::command::CliCommand;
+use crate::support::process::Signal;
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
 use crate::wait_for;
 
@@ -305,7 +308,90 @@ fn text_from_users_is_escaped_unless_it_is_piped_data() {
     for line in ["get k", "range k", "object get photos/a -", "export --table default"] {
         assert!(site.run(line).text().contains("\u{9b}2J\u{202e}"), "{line}");
         let arguments: Vec<_> = ["--profile", "admin.toml"].into_iter().chain(line.split(' ')).collect();
-        let size = TerminalSize { columns: 80, rows: 24 };
-        assert_escaped(&run_on_terminal(size, &site.cluster.path(""), &arguments, &[], TerminalAction::Wait).output);
+        let terminal = TerminalSize { columns: 80, rows: 24 };
+        assert_escaped(
+            &run_on_terminal(terminal, &site.cluster.path(""), &arguments, &[], TerminalAction::Wait).output,
+        );
+    }
+}
+
+/// The expected state is the same if the restore is faster than the application. The rate limit makes that unlikely.
+#[test]
+fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
+    let (site, repository) = (Site::small(), Repository::local());
+    site.run("table create lww --conflicts lww");
+    let items = ["t", "lww", "t.cas"].map(|table| ["a", "b"].map(|key| format!("{key} --table {table}"))).concat();
+    for item in &items {
+        site.run(&format!("put {item} saved"));
+    }
+    let objects = ["photos/a", "photos/b"];
+    for path in objects {
+        site.put_object(path, b"saved");
+    }
+    site.create(&repository);
+
+    let mut restore = site.backup(&repository, "restore latest --existing skip --yes --rate 2KiB").spawn();
+    restore.wait_for_log("restoring backup");
+    restore.signal(Signal::STOP);
+    for line in items.iter().map(|item| format!("delete {item}")).chain(objects.map(|it| format!("object rm {it}"))) {
+        site.run(&line);
+    }
+    restore.signal(Signal::CONT);
+    assert!(restore.wait().success(), "{}", restore.log());
+    for item in &items {
+        site.command(&format!("get {item}")).run().expect_code(4);
+    }
+    assert!(site.objects("photos").is_empty());
+    assert_counts(&site.restore(&repository, "latest --existing skip"), &[("restored", 8), ("concurrent", 0)]);
+
+    let line = br#"{"table":"lww","key":"a","value":"imported"}"#;
+    site.command("import - --existing add").stdin(line).run().expect_code(0).expect_stderr(&["1 skipped"]);
+}
+
+#[test]
+fn no_restore_or_import_replaces_or_deletes_a_held_lock() {
+    let (site, repository, runtime) = (Site::small(), Repository::local(), runtime());
+    let client = site.cluster.client(&runtime);
+    for line in ["put saved v", "put released v", "delete released"] {
+        site.run(&format!("{line} --table t.cas"));
+    }
+    let export = site.run("export --table t.cas").stdout;
+    site.create(&repository);
+    site.run("delete saved --table t.cas");
+    let addresses =
+        ["saved", "released", "new"].map(|key| Address::new("t.cas".into(), key.into(), "".into()).unwrap());
+    let _guards = addresses.clone().map(|address| runtime.block_on(client.lock(address).acquire()).unwrap());
+
+    let summary = site.restore(&repository, "latest --existing replace --delete-others");
+    assert_counts(&summary, &[("locks", 3), ("restored", 0), ("deleted", 0)]);
+    site.command("import - --existing replace").stdin(&export).run().expect_code(0).expect_stderr(&["kept 1 lock"]);
+    for address in addresses {
+        let read = runtime.block_on(client.get(address).send()).unwrap();
+        assert!(read.single().is_some_and(|value| quorate_model::registers::is_lock(&value.bytes)), "{read:?}");
+    }
+}
+
+#[test]
+fn commands_use_the_clusters_time_whatever_the_local_clock() {
+    let (site, repository) = (Site::small(), Repository::local());
+    let run_ahead = |command: CliCommand| {
+        let command = command.env("LD_PRELOAD", clock_shim(&site.cluster));
+        command.env("WALL_CLOCK_AHEAD", (2 * 24 * 3600).to_string()).run().expect_code(0)
+    };
+    run_ahead(site.command("put k v --ttl 1d"));
+    let export = run_ahead(site.command("export --table default")).stdout;
+    run_ahead(site.backup(&repository, "create"));
+    run_ahead(site.backup(&repository, "restore latest --existing replace --delete-others --yes"));
+    site.run("get k");
+    site.run("delete k");
+    run_ahead(site.command("import -").stdin(&export)).expect_stderr(&["1 stored"]);
+
+    run_ahead(site.command("access token add app --expires 1h"));
+    assert!(run_ahead(site.command("audit --since 1h")).text().contains("token"));
+    // No date is that of the wrong clock.
+    let wrong = quorate_protocol::types::WallTime::from_millis(wall_clock_now().as_millis() + 2 * 24 * 3_600_000);
+    let date = quorate_model::json::format_time(wrong)[..10].to_owned();
+    for listing in [site.run("access token list --json"), repository.run("list --json")] {
+        assert!(!listing.text().contains(&date) && !listing.text().contains(&date.replace('-', "")), "{listing}");
     }
 }

@@ -249,3 +249,17 @@ fn piped_export_is_imported_only_if_it_is_intact() {
     import("-", &export).expect_code(0);
     assert_same_items(&exported(&cluster), &items(export.as_bytes()));
 }
+
+#[test]
+fn future_write_times_are_replaced_in_their_order() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let line = |year| format!(r#"{{"key":"k","value":"{year}","context":"c","written_at":"{year}-01-01T00:00:00Z"}}"#);
+    let input = [2300, 2020, 2200].map(line).join("\n");
+    let import = cluster.quorate().args(["import", "-"]).stdin(input.as_bytes()).run();
+    import.expect_code(0).expect_stderr(&["3 stored", "replaced 2 write times"]);
+    let lines = cluster.quorate().arg("export").run().expect_code(0).item_lines();
+    let mut versions: Vec<Json> = lines.iter().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    versions.retain(|version| version["key"] == "k");
+    versions.sort_by_key(|version| (version["written_at"].to_string(), version["write_counter"].as_u64()));
+    assert_eq!(versions.iter().map(|version| &version["value"]).collect::<Vec<_>>(), ["2020", "2200", "2300"]);
+}

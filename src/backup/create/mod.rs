@@ -13,7 +13,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::wall_clock_now;
 use quorate_model::objects::ObjectError;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::types::{TableOwner, plural};
@@ -103,7 +102,7 @@ async fn start<'a>(
         let parent = repository.latest(&mut defects).await?;
         let parent_id = parent.as_ref().map(|parent| parent.id);
         let above = unfinished().await?.map(|marker| marker.id).max().max(parent_id);
-        let id = BackupId::generate(wall_clock_now(), above).with_slot_after(parent_id);
+        let id = BackupId::generate(cluster.client.now(), above).with_slot_after(parent_id);
         let marker = MarkerGuard::for_backup(repository, id, parent_id).await?;
         if repository.manifest_names().await? == names {
             let resumes = unfinished().await?.filter(|other| other.id < id && other.content.parent == parent_id);
@@ -129,8 +128,8 @@ impl<'a> BackupJob<'a> {
         let manifest = RefCell::new(BackupManifest {
             id,
             cluster: cluster_id.to_string(),
-            started: wall_clock_now(),
-            finished: wall_clock_now(),
+            started: cluster.client.now(),
+            finished: cluster.client.now(),
             pending_hints: 0,
             changed: 0,
             deleted: 0,
@@ -170,7 +169,7 @@ impl<'a> BackupJob<'a> {
             )));
         }
         let [manifest] = manifest;
-        Ok(BackupManifest { finished: wall_clock_now(), ..manifest })
+        Ok(BackupManifest { finished: self.cluster.client.now(), ..manifest })
     }
 
     /// Adds the table settings and the buckets to the manifest.

@@ -49,9 +49,16 @@ impl RestorePlan<'_> {
     /// Writes the planned configurations. This follows the objects, so that a policy does not publish replaced ones.
     pub(super) async fn restore_bucket_configs(&self) -> Result<()> {
         let objects = self.cluster.client.objects();
+        let is_exact = self.options.exact_bucket_config;
         for (collection, target) in &self.targets {
             let (Collection::Bucket(bucket), Some(new)) = (collection, &target.new_config) else { continue };
-            self.cluster.retry(async || Ok(objects.configure_bucket(bucket, |it| it.clone_from(new)).await?)).await?;
+            // The bucket may have been configured since the plan.
+            let edit = |config: &mut BucketConfig| {
+                if is_exact || config.is_default() {
+                    config.clone_from(new);
+                }
+            };
+            self.cluster.retry(async || Ok(objects.configure_bucket(bucket, edit).await?)).await?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::hash::Hash as _;
 
+use quorate_client::{RegisterOutcome, RestoreRun};
 use quorate_model::objects::{ObjectCondition, object_at};
 use quorate_protocol::types::Address;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -52,18 +53,25 @@ impl RestorePlan<'_> {
         Ok(())
     }
 
+    /// Deletes an item or an object, unless it is a lock.
     pub(super) async fn delete(&self, address: &Address) -> Result<()> {
         let client = self.cluster.client;
         self.cluster.throttle(0).await;
+        let request = || client.delete(address.clone()).strict();
         let delete = async || {
             match object_at(address) {
                 Some((bucket, name)) => drop(client.objects().delete(&bucket, &name, &ObjectCondition::None).await?),
-                None => drop(client.delete(address.clone()).strict().send().await?),
+                None if address.table().is_linearizable() => {
+                    let outcome = RestoreRun::replace_register(client, address, request).await?;
+                    return Ok(matches!(outcome, RegisterOutcome::Locked));
+                }
+                None => drop(request().send().await?),
             }
-            Ok(())
+            Ok(false)
         };
-        self.cluster.retry(delete).await?;
-        self.stats.borrow_mut().deleted += 1;
+        let is_locked = self.cluster.retry(delete).await?;
+        let stats = &mut *self.stats.borrow_mut();
+        *if is_locked { &mut stats.locks } else { &mut stats.deleted } += 1;
         Ok(())
     }
 }

@@ -3,6 +3,8 @@
 //! [`RestorePlan::new`] examines the backup and the cluster without changing anything. [`RestorePlan::execute`] then
 //! writes the settings, the items and objects, and last the grants, so that applications get access to complete data.
 //!
+//! Unless it replaces, a restore loses to the writes and deletes that applications make meanwhile ([`RestoreRun`]).
+//!
 //! A restore keeps no state. To resume, it compares each entry with what the cluster has. A saved position would be
 //! faster, but it would be wrong if the cluster had lost data in the meantime.
 
@@ -10,7 +12,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::{ScanEntry, wall_clock_now};
+use quorate_client::{RestoreRun, ScanEntry};
 use quorate_model::objects::BucketConfig;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
@@ -79,6 +81,8 @@ pub struct RestoreTarget {
     pub existing: u64,
     /// The settings that the table gets, unless it keeps its own.
     pub new_settings: Option<TableSettings>,
+    /// The settings that the table had at the time of the plan.
+    old_settings: Option<TableSettings>,
     /// The configuration that the bucket gets, unless it keeps its own.
     pub new_config: Option<BucketConfig>,
     /// The creation time of a bucket.
@@ -100,6 +104,10 @@ pub struct RestoreStats {
     pub expired: u64,
     /// Those that were deleted because the backup does not have them.
     pub deleted: u64,
+    /// The skipped ones that were written or deleted between the start of the restore and its write.
+    pub concurrent: u64,
+    /// The number of locks that were neither replaced nor deleted, because they may be held.
+    pub locks: u64,
     /// The number of write times that were in the future, and were replaced by the current time.
     pub adjusted_times: u64,
 }
@@ -110,6 +118,7 @@ pub struct RestorePlan<'a> {
     repository: &'a Repository,
     manifest: BackupManifest,
     options: RestoreOptions,
+    run: RestoreRun,
     targets: BTreeMap<Collection, RestoreTarget>,
     access_additions: AccessPolicy,
     /// The sizes of the selected records that the cluster had at the time of the plan.
@@ -158,7 +167,14 @@ impl RestorePlan<'_> {
             Collection::Bucket(bucket) => client.objects().restore_bucket(bucket, target.created).await?,
             Collection::Table(table) if target.new_settings.is_some() => {
                 let current = client.tables().all().await?;
-                let changed = client.tables().change(table, current.entry(table.as_str()), target.new_settings).await?;
+                let entry = current.entry(table.as_str());
+                let is_changed =
+                    ![target.old_settings, target.new_settings].contains(&entry.and_then(|it| it.settings));
+                if is_changed && !self.options.existing.replaces() {
+                    self.cluster.progress.warn(format!("{collection} keeps the settings that it got after the plan"));
+                    return Ok(());
+                }
+                let changed = client.tables().change(table, entry, target.new_settings).await?;
                 if !changed.lagging.is_empty() {
                     let members = changed.lagging.join(", ");
                     self.cluster.progress.warn(format!("the settings of {collection} have not yet reached {members}"));
@@ -190,7 +206,7 @@ impl RestorePlan<'_> {
         };
         let apply = async || {
             let mut session = self.cluster.client.policy_session().await?;
-            let change = access.additions(session.policy(), wall_clock_now());
+            let change = access.additions(session.policy(), session.now());
             if !change.is_empty() {
                 session.apply(&change).await?;
             }

@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use quorate_client::wall_clock_now;
 use quorate_model::objects::BucketName;
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
@@ -36,8 +35,19 @@ impl<'a> RestorePlan<'a> {
         let targets = select_targets(&manifest, &options)?;
         let (access_additions, defects, stats) = Default::default();
         let existing_sizes = RefCell::new(RecordSizes::new());
-        let mut plan =
-            Self { cluster, repository, manifest, options, targets, access_additions, existing_sizes, defects, stats };
+        let run = cluster.retry(async || Ok(cluster.client.start_restore().await?)).await?;
+        let mut plan = Self {
+            cluster,
+            repository,
+            manifest,
+            options,
+            run,
+            targets,
+            access_additions,
+            existing_sizes,
+            defects,
+            stats,
+        };
         plan.check_access().await?;
         plan.check_backup().await?;
         plan.check_existing().await?;
@@ -54,7 +64,7 @@ impl<'a> RestorePlan<'a> {
         let Cluster { client, progress, .. } = self.cluster;
         if let (None, Some(access)) = (&self.options.selection, &self.manifest.access) {
             let session = self.cluster.retry(async || Ok(client.policy_session().await?)).await?;
-            let change = access.additions(session.policy(), wall_clock_now());
+            let change = access.additions(session.policy(), session.now());
             self.access_additions = change.clone();
             for entry in access.absent_from(&change.join(session.policy().clone())) {
                 progress.warn(format!("{entry} is not restored, because the cluster has changed or revoked it"));
@@ -159,6 +169,7 @@ impl<'a> RestorePlan<'a> {
             let Collection::Table(table) = collection else { continue };
             let (saved, current) =
                 (target.new_settings.take(), tables.entry(table.as_str()).and_then(|it| it.settings));
+            target.old_settings = current;
             let (wanted, effective) = (saved.unwrap_or_default(), current.unwrap_or_default());
             if is_whole && (target.existing == 0 || self.options.existing.replaces()) {
                 target.new_settings = (wanted != effective || saved.is_some() && current.is_none()).then_some(wanted);

@@ -4,10 +4,11 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_client::{ClientError, Context, Put, Revision, Value, wall_clock_now};
+use quorate_client::{ClientError, Context, Put, RegisterOutcome, RestoreRun, Revision, Value};
 use quorate_model::objects::{CHUNK_BYTES, ObjectCondition, ObjectError, ObjectSnapshot, object_at};
-use quorate_protocol::types::limits::{HLC_AHEAD_MAX, TTL_MAX};
+use quorate_protocol::types::limits::TTL_MAX;
 use quorate_protocol::types::{Address, Hlc, WallTime};
+use quorate_protocol::wire::FailureCode;
 use tokio::sync::mpsc;
 
 use super::{ExistingPolicy, RestorePlan, RestoreTarget};
@@ -21,6 +22,10 @@ enum EntryOutcome {
     Restored,
     Unchanged,
     Skipped,
+    /// Skipped because of a write or a delete during the restore.
+    Concurrent,
+    /// Skipped because the item is a lock.
+    Locked,
     Expired,
 }
 
@@ -33,24 +38,17 @@ pub(super) struct EntryWriter<'a> {
     pub(super) entry: &'a IndexEntry,
 }
 
-impl StoredValue {
-    fn is_live(&self) -> bool {
-        self.expires_at.is_none_or(|end| end > wall_clock_now())
-    }
-
-    /// Returns whether a value in the cluster is this one, or the result of restoring it.
-    fn matches(&self, value: &Value) -> bool {
-        let has_same_times = (self.write_time, self.expires_at) == (value.hlc, value.expires_at);
-        self.bytes == value.bytes && (has_same_times || is_future(self.write_time))
-    }
-}
-
-/// Returns whether nodes may refuse a write time. Half of their tolerance is left for the skew of the local clock.
-fn is_future(time: Hlc) -> bool {
-    time.ahead_of(wall_clock_now()) > HLC_AHEAD_MAX / 2
-}
-
 impl EntryWriter<'_> {
+    fn is_live(&self, value: &StoredValue) -> bool {
+        value.expires_at.is_none_or(|end| end > self.plan.cluster.client.now())
+    }
+
+    /// Returns whether a value in the cluster is the saved one, or the result of restoring it.
+    fn matches(&self, saved: &StoredValue, value: &Value) -> bool {
+        let has_same_times = (saved.write_time, saved.expires_at) == (value.hlc, value.expires_at);
+        saved.bytes == value.bytes && (has_same_times || self.plan.run.is_future(saved.write_time))
+    }
+
     pub(super) async fn write(&self, data: EntryData) -> Result<()> {
         self.plan.cluster.throttle(self.entry.inline_bytes()).await;
         let existing_bytes = self.plan.existing_sizes.borrow().upper_bound(self.address);
@@ -73,10 +71,12 @@ impl EntryWriter<'_> {
             self.entry.counts().bytes
         });
         let stats = &mut *self.plan.stats.borrow_mut();
+        stats.concurrent += u64::from(matches!(outcome, EntryOutcome::Concurrent));
+        stats.locks += u64::from(matches!(outcome, EntryOutcome::Locked));
         *match outcome {
             EntryOutcome::Restored => &mut stats.restored,
             EntryOutcome::Unchanged => &mut stats.unchanged,
-            EntryOutcome::Skipped => &mut stats.skipped,
+            EntryOutcome::Skipped | EntryOutcome::Concurrent | EntryOutcome::Locked => &mut stats.skipped,
             EntryOutcome::Expired => &mut stats.expired,
         } += self.entry.counts().items;
         Ok(())
@@ -94,15 +94,15 @@ impl EntryWriter<'_> {
 
     async fn write_siblings(&self, mut values: Vec<StoredValue>) -> Result<EntryOutcome> {
         let (cluster, existing) = (self.plan.cluster, self.plan.options.existing);
-        values.retain(StoredValue::is_live);
+        values.retain(|value| self.is_live(value));
         if values.is_empty() {
             return Ok(EntryOutcome::Expired);
         }
         let mut context = Context::none();
         if self.target.has_records || existing != ExistingPolicy::Refuse {
             let found = Box::pin(cluster.read(self.address)).await?;
-            let is_found = |value: &StoredValue| found.values.iter().any(|it| value.matches(it));
-            let is_subset = found.values.iter().all(|it| values.iter().any(|value| value.matches(it)));
+            let is_found = |value: &StoredValue| found.values.iter().any(|it| self.matches(value, it));
+            let is_subset = found.values.iter().all(|it| values.iter().any(|value| self.matches(value, it)));
             if is_subset && values.iter().all(is_found) {
                 return Ok(EntryOutcome::Unchanged);
             } else if found.is_absent() || existing.replaces() {
@@ -117,51 +117,75 @@ impl EntryWriter<'_> {
         let mut time = Hlc::ZERO;
         for value in &values {
             time = self.write_time(value.write_time, time);
-            let (id, mut is_first) = (cluster.client.next_write_id(), true);
+            let unique = cluster.client.next_write_id();
+            let id = if existing.replaces() { unique } else { self.plan.run.write_id(unique) };
+            let mut is_first = true;
             let attempt = async || {
                 // All siblings have the same context, so they do not replace each other.
                 let put = self.put(value, time).sibling().context(&context);
-                Ok(if std::mem::take(&mut is_first) { put.unused_write_id(id) } else { put.write_id(id) }
-                    .send()
-                    .await?)
+                let put = if std::mem::take(&mut is_first) { put.unused_write_id(id) } else { put.write_id(id) };
+                match put.send().await {
+                    Err(error) if !existing.replaces() && error.code() == Some(FailureCode::Conflict) => Ok(false),
+                    result => Ok(result.map(|_| true)?),
+                }
             };
-            cluster.retry(attempt).await?;
+            if !cluster.retry(attempt).await? {
+                return Ok(EntryOutcome::Concurrent);
+            }
         }
         Ok(EntryOutcome::Restored)
     }
 
     /// Writes a linearizable item. Without a live value, it only raises the revision of an absent item.
     async fn write_register(&self, revision: Revision, value: Option<StoredValue>) -> Result<EntryOutcome> {
-        let value = value.filter(StoredValue::is_live).map(|it| (self.write_time(it.write_time, Hlc::ZERO), it));
-        let attempt = async || {
-            let write = match &value {
-                Some((time, value)) if self.plan.options.existing.replaces() => self.put(value, *time),
-                Some((time, value)) => self.put(value, *time).if_absent(),
-                None => self.plan.cluster.client.delete(self.address.clone()).if_absent(),
+        let RestorePlan { cluster, options, run, .. } = self.plan;
+        let Some(value) = value.filter(|value| self.is_live(value)) else {
+            let raise = async || match cluster
+                .client
+                .delete(self.address.clone())
+                .if_absent()
+                .above_revision(revision)
+                .send()
+                .await
+            {
+                Ok(_) | Err(ClientError::ConditionFailed(_)) => Ok(EntryOutcome::Expired),
+                Err(error) => Err(error.into()),
             };
-            match (write.above_revision(revision).send().await, &value) {
-                (Ok(_) | Err(ClientError::ConditionFailed(_)), None) => Ok(EntryOutcome::Expired),
-                (Ok(_), Some(_)) => Ok(EntryOutcome::Restored),
-                (Err(ClientError::ConditionFailed(failure)), Some((_, value))) => {
-                    let is_same = failure.current.single().is_some_and(|current| value.matches(current));
-                    Ok(if is_same { EntryOutcome::Unchanged } else { EntryOutcome::Skipped })
-                }
-                (Err(error), _) => Err(error.into()),
-            }
+            return cluster.retry(raise).await;
         };
-        self.plan.cluster.retry(attempt).await
+        let time = self.write_time(value.write_time, Hlc::ZERO);
+        let put = || self.put(&value, time).above_revision(revision);
+        let attempt = async || match options.existing.replaces() {
+            true => Ok(RestoreRun::replace_register(cluster.client, self.address, put).await?),
+            false => Ok(run.create_register(cluster.client, self.address, put).await?),
+        };
+        Ok(match cluster.retry(attempt).await? {
+            RegisterOutcome::Written => EntryOutcome::Restored,
+            RegisterOutcome::Exists(found) if found.single().is_some_and(|it| self.matches(&value, it)) => {
+                EntryOutcome::Unchanged
+            }
+            RegisterOutcome::Exists(_) => EntryOutcome::Skipped,
+            RegisterOutcome::Deleted => EntryOutcome::Concurrent,
+            RegisterOutcome::Locked => EntryOutcome::Locked,
+        })
     }
 
     async fn write_object(&self, saved: ObjectSnapshot, inline: Bytes) -> Result<EntryOutcome> {
         let (cluster, existing) = (self.plan.cluster, self.plan.options.existing);
         let (bucket, name) = object_at(self.address).ok_or_else(|| invalid_manifest(self.plan.manifest.id))?;
         let snapshot = ObjectSnapshot { write_time: self.write_time(saved.write_time, Hlc::ZERO), ..saved };
-        let condition = if existing.replaces() { ObjectCondition::None } else { ObjectCondition::Absent };
         let objects = cluster.client.objects();
-        let mut may_exist = self.target.existing > 0;
+        let mut is_retry = false;
         let attempt = async || {
+            let condition = match (existing.replaces(), is_retry) {
+                (true, _) => ObjectCondition::None,
+                (false, false) => ObjectCondition::AbsentSince(self.plan.run.deletes()),
+                // Abandoning the upload of a failed attempt raises the revision, as a delete does.
+                (false, true) => ObjectCondition::Absent,
+            };
+            let may_exist = std::mem::replace(&mut is_retry, true) || self.target.existing > 0;
             // `Replace` writes an object even if it looks unchanged, because the cluster may have lost its chunks.
-            if std::mem::replace(&mut may_exist, true) && existing != ExistingPolicy::Replace {
+            if may_exist && existing != ExistingPolicy::Replace {
                 match objects.open(&bucket, &name).await {
                     Ok(found) if found.snapshot() == snapshot => return Ok(EntryOutcome::Unchanged),
                     Ok(_) if !existing.replaces() => return Ok(EntryOutcome::Skipped),
@@ -174,7 +198,7 @@ impl EntryWriter<'_> {
             let source = stream::poll_fn(move |cx| receiver.poll_recv(cx));
             let store = objects.restore_object((&bucket, &name), &condition, &snapshot, source);
             match tokio::join!(store, self.send_content(inline.clone(), sender)).0 {
-                Err(ObjectError::ConditionFailed(_)) => Ok(EntryOutcome::Skipped),
+                Err(ObjectError::ConditionFailed(_)) => Ok(EntryOutcome::Concurrent),
                 stored => stored.map(|()| EntryOutcome::Restored).map_err(BackupError::from),
             }
         };
@@ -202,16 +226,13 @@ impl EntryWriter<'_> {
         let put = self.plan.cluster.client.put(self.address.clone(), value.bytes.clone()).strict().preserve_time(time);
         let Some(end) = value.expires_at else { return put.no_expiry() };
         // Only a wrong clock in the source cluster produces an expiry beyond the limit.
-        put.expires_at(end.min(WallTime::from_millis(wall_clock_now().as_millis() + TTL_MAX.as_secs() * 1000)))
+        let limit = self.plan.cluster.client.now().as_millis().saturating_add(TTL_MAX.as_secs() * 1000);
+        put.expires_at(end.min(WallTime::from_millis(limit)))
     }
 
-    /// Returns the write time with which a value is restored. One from a wrong clock is replaced by the current time,
-    /// but stays above `previous`, the time of the next older sibling.
+    /// Calls [`RestoreRun::write_time`], and counts the times that it replaces.
     fn write_time(&self, saved: Hlc, previous: Hlc) -> Hlc {
-        if !is_future(saved) {
-            return saved;
-        }
-        self.plan.stats.borrow_mut().adjusted_times += 1;
-        previous.tick(wall_clock_now())
+        self.plan.stats.borrow_mut().adjusted_times += u64::from(self.plan.run.is_future(saved));
+        self.plan.run.write_time(saved, previous)
     }
 }

@@ -8,13 +8,14 @@ use quorate_backup::{
 };
 use quorate_client::Client;
 use quorate_model::objects::BucketName;
-use quorate_protocol::types::{TableName, plural};
+use quorate_protocol::types::TableName;
 use serde_json::{Value as Json, json};
 
 use super::{BackupArgs, BackupName, LimitArgs, defects_json, render, require_intact, show_progress};
 use crate::cli::address::{from_base64, invalid_base64, parse_table_name};
 use crate::cli::confirm::confirm;
 use crate::cli::exit_code::UsageError;
+use crate::cli::import::RestoreWarnings;
 use crate::cli::tables::describe_settings;
 use crate::cli::text_table::TableColumn;
 use crate::cli::{output, units};
@@ -76,9 +77,9 @@ pub(super) struct RestoreArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum ExistingAction {
-    /// Keep them.
+    /// Keep them, and also the writes and deletes that are made during the restore.
     Skip,
-    /// Replace them, and the settings of their table, with those in the backup.
+    /// Replace them, and the settings of their table, with those in the backup. Locks are kept.
     Replace,
 }
 
@@ -168,11 +169,8 @@ impl RestoreArgs {
         }
         let result = show_progress("restoring", &progress, plan.execute()).await;
         let (stats, defects) = result.context(Interrupted)?;
-        let RestoreStats { restored, unchanged, skipped, expired, deleted, adjusted_times } = stats;
-        if adjusted_times > 0 {
-            let times = plural(adjusted_times, "write time");
-            output::print_stderr(&format!("warning: replaced {times} in the future with the current time"));
-        }
+        let RestoreStats { restored, unchanged, skipped, expired, deleted, concurrent, locks, adjusted_times } = stats;
+        RestoreWarnings { concurrent, locks, adjusted_times }.print();
         let mut json = json!(stats);
         (json["id"], json["defects"]) = (id.to_string().into(), defects_json(&defects));
         let text = format!(

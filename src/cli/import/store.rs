@@ -1,22 +1,23 @@
 //! Writes one imported item to the cluster.
 
 use clap::ValueEnum;
-use quorate_client::{Client, ClientError, Context, Put, wall_clock_now};
+use quorate_client::{Client, ClientError, Context, Put, RegisterOutcome, RestoreRun};
 use quorate_model::item_store::Attempt;
-use quorate_protocol::types::{Address, TableKindError};
+use quorate_protocol::types::{Address, Hlc, TableKindError};
 use quorate_protocol::wire::FailureCode;
 
+use super::RestoreWarnings;
 use super::source::{ImportItem, ImportVersion};
 use crate::cli::jsonl::ImportExpiry;
 
 /// The action that an import takes when an item already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum ExistingPolicy {
-    /// Add the imported value as a sibling.
+    /// Add the imported value as a sibling. A last-writer-wins table keeps the existing item.
     Add,
-    /// Replace the existing item.
+    /// Replace the existing item, unless it is a lock.
     Replace,
-    /// Keep the existing item.
+    /// Keep the existing item, and also the writes and deletes that are made during the import.
     Skip,
 }
 
@@ -27,6 +28,7 @@ pub(super) struct WriteOptions {
     /// Whether writes are marked as possible retries. It is `Repeat` in a resumed import, because any remaining line
     /// may have been sent before the interruption.
     pub(super) attempt: Attempt,
+    pub(super) run: RestoreRun,
 }
 
 /// Counts of the values that an import wrote, skipped, found already stored or found expired.
@@ -40,14 +42,18 @@ pub(super) struct WriteCounts {
     pub(super) already_stored: u64,
     /// The number of values in the import file that had already expired.
     pub(super) expired: u64,
+    pub(super) warnings: RestoreWarnings,
 }
 
 impl WriteCounts {
-    pub(super) const fn add(&mut self, other: Self) {
+    pub(super) fn add(&mut self, other: Self) {
         self.written += other.written;
         self.skipped += other.skipped;
         self.already_stored += other.already_stored;
         self.expired += other.expired;
+        self.warnings.concurrent += other.warnings.concurrent;
+        self.warnings.locks += other.warnings.locks;
+        self.warnings.adjusted_times += other.warnings.adjusted_times.min(other.written);
     }
 }
 
@@ -60,14 +66,18 @@ pub(super) async fn store(
 ) -> Result<WriteCounts, ClientError> {
     item.address().table().require_directly_writable()?;
     let mut counts = WriteCounts::default();
-    let (now, count) = (wall_clock_now(), item.versions.len());
+    let (now, count) = (client.now(), item.versions.len());
     item.versions.retain(|version| !matches!(version.expiry, ImportExpiry::At(expiry) if expiry <= now));
     counts.expired = (count - item.versions.len()) as u64;
     if item.versions.is_empty() {
         return Ok(counts);
     }
+    counts.warnings.adjusted_times = adjust_times(options.run, &mut item.versions);
     if item.address().table().is_linearizable() {
         return put_linearizable(client, options, &item, counts).await;
+    }
+    if options.existing == ExistingPolicy::Skip {
+        item.versions.iter_mut().for_each(|version| version.write_id = options.run.write_id(version.write_id));
     }
     let context = match options.existing {
         // The cluster deduplicates by write ID, so no read is needed.
@@ -90,6 +100,20 @@ pub(super) async fn store(
     };
     // All siblings are written with the same context, so they do not replace each other.
     put_all(client, options, item, context.as_ref(), counts, |_| false).await
+}
+
+/// Replaces the write times that are in the future, keeping the order of the siblings. Returns their number.
+fn adjust_times(run: RestoreRun, versions: &mut [ImportVersion]) -> u64 {
+    let mut times: Vec<_> = versions.iter_mut().filter_map(|version| version.write_time.as_mut()).collect();
+    times.sort();
+    let mut previous = Hlc::ZERO;
+    let mut count = 0;
+    for time in times {
+        count += u64::from(run.is_future(*time));
+        *time = run.write_time(*time, previous);
+        previous = *time;
+    }
+    count
 }
 
 /// Writes the values of an imported item that are not stored yet. They replace the versions covered by the causal
@@ -115,6 +139,10 @@ async fn put_all(
         };
         match put.send().await {
             Ok(_) => counts.written += 1,
+            Err(error) if options.existing == ExistingPolicy::Skip && error.code() == Some(FailureCode::Conflict) => {
+                counts.skipped += 1;
+                counts.warnings.concurrent = 1;
+            }
             // The line was written before the interruption, and another client has since replaced or deleted it. Keep
             // that newer state.
             Err(error) if options.attempt == Attempt::Repeat && error.code() == Some(FailureCode::Conflict) => {
@@ -138,19 +166,23 @@ async fn put_linearizable(
 ) -> Result<WriteCounts, ClientError> {
     let no_siblings = || TableKindError::NotOrdinary(item.address().table().clone(), "siblings").into();
     let [version] = item.versions.as_slice() else { return Err(no_siblings()) };
-    let put = new_put(client, item.address(), version);
-    let put = if options.existing == ExistingPolicy::Replace { put } else { put.if_absent() };
-    match put.send().await {
-        Ok(_) => counts.written += 1,
-        Err(ClientError::ConditionFailed(failure)) => {
-            let is_equal = failure.current.single().is_some_and(|current| current.bytes == version.value);
+    let put = || new_put(client, item.address(), version);
+    let outcome = match options.existing {
+        ExistingPolicy::Replace => RestoreRun::replace_register(client, item.address(), put).await?,
+        ExistingPolicy::Add | ExistingPolicy::Skip => options.run.create_register(client, item.address(), put).await?,
+    };
+    match outcome {
+        RegisterOutcome::Written => counts.written += 1,
+        RegisterOutcome::Exists(current) => {
+            let is_equal = current.single().is_some_and(|current| current.bytes == version.value);
             match options.existing {
                 _ if is_equal && options.attempt == Attempt::Repeat => counts.already_stored += 1,
                 ExistingPolicy::Add if !is_equal => return Err(no_siblings()),
                 _ => counts.skipped += 1,
             }
         }
-        Err(error) => return Err(error),
+        RegisterOutcome::Deleted => (counts.skipped, counts.warnings.concurrent) = (1, 1),
+        RegisterOutcome::Locked => (counts.skipped, counts.warnings.locks) = (1, 1),
     }
     Ok(counts)
 }

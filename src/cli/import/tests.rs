@@ -18,12 +18,12 @@ fn entries(text: &str, skip: u64) -> Vec<ImportEntry> {
 fn resumed_run_repeats_its_write_ids_and_a_new_run_does_not() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("progress");
-    let (first, attempt) = resume_or_start(&path, 7).unwrap();
+    let (first, attempt) = resume_or_start(&path, 7, WallTime::default()).unwrap();
     assert_eq!(attempt, Attempt::First);
     assert!(write_id(first.run_id, 1 << 62).created_at().is_some());
-    assert_eq!(resume_or_start(&path, 7).unwrap(), (first, Attempt::Repeat));
+    assert_eq!(resume_or_start(&path, 7, WallTime::default()).unwrap(), (first, Attempt::Repeat));
     ImportCheckpoint::remove(&path).unwrap();
-    assert_ne!(resume_or_start(&path, 7).unwrap().0.run_id, first.run_id);
+    assert_ne!(resume_or_start(&path, 7, WallTime::default()).unwrap().0.run_id, first.run_id);
 }
 
 #[test]

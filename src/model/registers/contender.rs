@@ -69,6 +69,12 @@ impl LockEntry {
     }
 }
 
+/// Returns whether a stored value is a lock that has a holder or a waiter.
+#[must_use]
+pub fn is_lock(value: &[u8]) -> bool {
+    serde_json::from_slice::<LockValue>(value).is_ok_and(|lock| !lock.queue.is_empty())
+}
+
 /// An entry with the local observations of its heartbeat.
 struct ObservedEntry {
     entry: LockEntry,

@@ -8,6 +8,7 @@ mod callers;
 mod contender;
 mod lock;
 mod outcome;
+mod recent_deletes;
 #[cfg(feature = "test-util")]
 pub mod test_util;
 #[cfg(test)]
@@ -22,8 +23,10 @@ use quorate_protocol::types::{Address, Consistency, Hlc, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
+pub use self::contender::is_lock;
 pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
+pub use self::recent_deletes::RecentDeletes;
 use self::update::UpdateQueues;
 pub use self::update::{Edit, UpdateResult, update};
 use crate::item_store::{Attempt, ItemStore, TimedItemStore};
