@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::access::{AccessLevel, AccessPolicy, Credential, Principal, ResourcePattern, Verifier};
+use quorate_protocol::access::{AccessLevel, AccessPolicy, Credential, Principal, ResourcePattern};
 use quorate_protocol::types::WallTime;
 use serde::{Deserialize, Serialize};
 
@@ -39,13 +39,8 @@ impl AccessSnapshot {
             current.grant_change(principal, std::slice::from_ref(pattern), Some(*level), now)
         });
         let known: BTreeSet<_> = current.credential_entries().map(|(id, _)| id).collect();
-        let credentials = self.credentials.iter().filter(|(id, _)| !known.contains(id.as_str())).map(|(id, it)| {
-            let Credential { principal, created, verifier } = it.clone();
-            match verifier {
-                Verifier::Token { hash, expires } => AccessPolicy::new_token(principal, hash, created, expires),
-                Verifier::Key(secret) => AccessPolicy::new_access_key(principal, id.clone(), secret, created),
-            }
-        });
+        let credentials = self.credentials.iter().filter(|(id, _)| !known.contains(id.as_str()));
+        let credentials = credentials.map(|(id, it)| AccessPolicy::new_credential(id.clone(), it.clone()));
         grants.chain(credentials).fold(AccessPolicy::default(), AccessPolicy::join)
     }
 

@@ -10,7 +10,8 @@ use clap::{Args, Subcommand};
 use quorate_client::PolicySession;
 use quorate_pki::secrets::{generate_access_key, generate_token, hash_token};
 use quorate_protocol::access::{
-    AccessKey, AccessLevel, AccessPolicy, AccessSecret, CredentialKind, Principal, ResourcePattern,
+    AccessKey, AccessLevel, AccessPolicy, AccessSecret, Credential, CredentialKind, Principal, ResourcePattern,
+    Verifier,
 };
 use quorate_protocol::types::WallTime;
 use quorate_protocol::types::limits::TTL_MAX;
@@ -80,14 +81,14 @@ enum KeyCommand {
     /// Create an access key and print its secret, which is not shown again.
     ///
     /// With --access-key and --secret-file, adds that key instead of a random one. Repeating the command changes
-    /// nothing. It fails if the ID has another principal or secret, or was revoked.
+    /// nothing. It fails if the ID has another principal or secret, has expired or was revoked.
     Add {
         #[command(flatten)]
         key: AccessKeyArgs,
         #[command(flatten)]
         args: AddArgs,
     },
-    /// List the access keys without their secrets.
+    /// List the access keys without their secrets, including expired ones.
     List(ListArgs),
     /// Revoke an access key permanently.
     Revoke(RevokeArgs),
@@ -98,9 +99,6 @@ enum KeyCommand {
 enum TokenCommand {
     /// Create a token and print it. It cannot be shown again.
     Add {
-        /// Lifetime of the token, such as 90d. Default: until it is revoked.
-        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
-        expires: Option<Duration>,
         #[command(flatten)]
         args: AddArgs,
     },
@@ -116,11 +114,27 @@ struct AddArgs {
     /// Name of the principal whose grants apply.
     #[arg(value_parser = parse_named_principal)]
     principal: Principal,
+    /// Lifetime, such as 90d. Default: until it is revoked.
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+    expires: Option<Duration>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     member: MemberArgs,
+}
+
+impl AddArgs {
+    /// Returns the expiry time of a credential that is created at `now`.
+    fn expiry(&self, now: WallTime) -> Option<WallTime> {
+        let millis = u64::try_from(self.expires?.as_millis()).expect("a lifetime is at most 10 years");
+        Some(WallTime::from_millis(now.as_millis() + millis))
+    }
+
+    /// Returns an access key of the principal that is created now.
+    fn new_key(&self, secret: AccessSecret, created: WallTime) -> Credential {
+        Credential { principal: self.principal.clone(), created, verifier: Verifier::key(secret, self.expiry(created)) }
+    }
 }
 
 /// The arguments with which an operator chooses an access key.
@@ -205,12 +219,12 @@ pub(crate) fn run(args: AccessArgs, connector: &Connector) -> anyhow::Result<Com
             rows.collect()
         }),
         AccessCommand::Key(KeyCommand::Add { key, args }) => match key.read()? {
-            Some(key) => add_chosen_key(&key, args, connector),
-            None => add_random_key(args, connector),
+            Some(key) => add_chosen_key(&key, &args, connector),
+            None => add_random_key(&args, connector),
         },
         AccessCommand::Key(KeyCommand::List(args)) => list_credentials(Key, args, connector),
         AccessCommand::Key(KeyCommand::Revoke(args)) => revoke_credential(Key, args, connector),
-        AccessCommand::Token(TokenCommand::Add { expires, args }) => add_token(args, expires, connector),
+        AccessCommand::Token(TokenCommand::Add { args }) => add_token(&args, connector),
         AccessCommand::Token(TokenCommand::List(args)) => list_credentials(Token, args, connector),
         AccessCommand::Token(TokenCommand::Revoke(args)) => revoke_credential(Token, args, connector),
     }
@@ -269,18 +283,27 @@ fn warn_of_higher_grants(
     }
 }
 
-fn add_chosen_key(key: &AccessKey, args: AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (AddArgs { principal, json, member }, id) = (args, key.id());
-    session::run(member, connector, async |session| {
-        let created = !session.policy().contains_key(&principal, key)?;
+fn add_chosen_key(key: &AccessKey, args: &AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let id = key.id();
+    let principal = args.principal.clone();
+    let json = args.json;
+    session::run(args.member, connector, async |session| {
+        let credential = args.new_key(key.secret().clone(), session.now());
+        let created = session.policy().find_key(&principal, key, credential.created)?.is_none();
         if created {
-            let change =
-                AccessPolicy::new_access_key(principal.clone(), id.to_owned(), key.secret().clone(), session.now());
-            session::apply(session, &change).await?;
-            session.policy().contains_key(&principal, key).context("the key was changed concurrently")?;
+            session::apply(session, &AccessPolicy::new_credential(id.to_owned(), credential.clone())).await?;
         }
+        let stored = session.policy().find_key(&principal, key, credential.created);
+        let expires = stored.context("the key was changed concurrently")?.and_then(Credential::expires);
+        anyhow::ensure!(
+            expires.is_some() == credential.expires().is_some(),
+            "this access key already exists, and its expiry cannot be changed; add a key with a new ID"
+        );
         let text = match (json, created) {
-            (true, _) => json!({ "principal": principal, "access_key": id, "created": created }).to_string(),
+            (true, _) => {
+                let expires = expires.map(output::format_time);
+                json!({ "principal": principal, "access_key": id, "created": created, "expires": expires }).to_string()
+            }
             (false, true) => format!("created key {id}"),
             (false, false) => format!("key {id} already exists with this principal and secret"),
         };
@@ -296,43 +319,47 @@ fn warn_of_missing_grants(policy: &AccessPolicy, principal: &Principal) {
     }
 }
 
-fn add_random_key(args: AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn add_random_key(args: &AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (id, secret) = generate_access_key()?;
-    let text = match args.json {
-        true => json!({ "principal": args.principal, "access_key": id, "secret_key": secret.expose() }).to_string(),
-        false => format!("access key  {id}\nsecret key  {}", secret.expose()),
-    };
-    add_credential(args, connector, |principal, now| AccessPolicy::new_access_key(principal, id, secret, now), &text)
+    add_credential(args, connector, |now| {
+        let credential = args.new_key(secret.clone(), now);
+        let expires = credential.expires().map(output::format_time);
+        let secret = secret.expose();
+        let text = match args.json {
+            true => json!({ "principal": args.principal, "access_key": id, "secret_key": secret, "expires": expires })
+                .to_string(),
+            false => format!("access key  {id}\nsecret key  {secret}"),
+        };
+        (AccessPolicy::new_credential(id, credential), text)
+    })
 }
 
-fn add_token(args: AddArgs, lifetime: Option<Duration>, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+fn add_token(args: &AddArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let token = generate_token()?;
     let hash = hash_token(token.expose());
-    let lifetime_ms = lifetime.map(|lifetime| u64::try_from(lifetime.as_millis())).transpose()?;
-    let expires = |now: WallTime| lifetime_ms.map(|millis| WallTime::from_millis(now.as_millis() + millis));
     let text = match args.json {
         true => json!({ "principal": args.principal, "id": hash.id(), "token": token.expose() }).to_string(),
         false => token.expose().to_owned(),
     };
-    add_credential(args, connector, |principal, now| AccessPolicy::new_token(principal, hash, now, expires(now)), &text)
+    let change = |now| AccessPolicy::new_token(args.principal.clone(), hash, now, args.expiry(now));
+    add_credential(args, connector, |now| (change(now), text))
 }
 
-/// Applies a change that adds a credential, and then prints `secret_text`.
+/// Adds a credential. Given the cluster's time, `create` returns the change and the text that shows the secret.
 fn add_credential(
-    AddArgs { principal, member, .. }: AddArgs,
+    AddArgs { principal, member, .. }: &AddArgs,
     connector: &Connector,
-    change: impl FnOnce(Principal, WallTime) -> AccessPolicy,
-    secret_text: &str,
+    create: impl FnOnce(WallTime) -> (AccessPolicy, String),
 ) -> anyhow::Result<CommandOutcome> {
-    session::run(member, connector, async |session| {
-        let change = change(principal.clone(), session.now());
+    session::run(*member, connector, async |session| {
+        let (change, secret_text) = create(session.now());
         session::apply(session, &change).await?;
         output::print(format!("{secret_text}\n").as_bytes())?;
         for (id, _) in change.credentials() {
             let kind = CredentialKind::of_id(id).as_str();
             output::print_stderr(&format!("created {kind} {id}; save the secret now, because it is not shown again"));
         }
-        warn_of_missing_grants(session.policy(), &principal);
+        warn_of_missing_grants(session.policy(), principal);
         Ok(CommandOutcome::Success)
     })
 }

@@ -35,6 +35,7 @@
 //! | `lock_command` | `quorate lock` |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `rejoin` | Members that return with an empty disk |
+//! | `revocation` | Expired access keys and revoked certificates |
 //! | `readiness` | `/readyz` and rolling restarts |
 //! | `formats` | Format levels and `quorate cluster enable-formats` |
 //! | `upgrade` | Upgrades from the binary of the previous release, and rollbacks to it |
@@ -130,6 +131,7 @@ mod records_rows;
 mod rejoin;
 mod release_artifacts;
 mod release_fixtures;
+mod revocation;
 mod s3;
 mod sd_notify;
 mod sets;

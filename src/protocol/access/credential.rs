@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::grant::Principal;
+use crate::formats::FormatLevel;
 use crate::types::WallTime;
 
 /// The first character of the ID of a bearer token, which 16 hexadecimal digits follow.
@@ -45,6 +46,9 @@ pub enum AccessKeyError {
     /// The ID has another secret.
     #[error("this access key ID already exists with another secret; add a key with a new ID, then revoke the old one")]
     OtherSecret,
+    /// The key with the ID has expired.
+    #[error("this access key has expired; add a key with a new ID")]
+    Expired,
 }
 
 impl AccessKey {
@@ -178,6 +182,24 @@ pub enum Verifier {
     },
     /// The secret of an S3 access key.
     Key(AccessSecret),
+    /// An S3 access key that expires. Needs format level 2.
+    ExpiringKey {
+        /// The secret of the key.
+        secret: AccessSecret,
+        /// The time from which the key is invalid.
+        expires: WallTime,
+    },
+}
+
+impl Verifier {
+    /// Returns the verifier of an S3 access key.
+    #[must_use]
+    pub const fn key(secret: AccessSecret, expires: Option<WallTime>) -> Self {
+        match expires {
+            Some(expires) => Self::ExpiringKey { secret, expires },
+            None => Self::Key(secret),
+        }
+    }
 }
 
 impl Credential {
@@ -187,6 +209,26 @@ impl Credential {
         match self.verifier {
             Verifier::Token { expires, .. } => expires,
             Verifier::Key(_) => None,
+            Verifier::ExpiringKey { expires, .. } => Some(expires),
+        }
+    }
+
+    pub(super) fn is_valid_at(&self, now: WallTime) -> bool {
+        self.expires().is_none_or(|end| now < end)
+    }
+
+    /// Returns the secret if the credential is an S3 access key.
+    pub(super) const fn secret(&self) -> Option<&AccessSecret> {
+        match &self.verifier {
+            Verifier::Key(secret) | Verifier::ExpiringKey { secret, .. } => Some(secret),
+            Verifier::Token { .. } => None,
+        }
+    }
+
+    pub(super) const fn format_level(&self) -> FormatLevel {
+        match self.verifier {
+            Verifier::Token { .. } | Verifier::Key(_) => FormatLevel::V1,
+            Verifier::ExpiringKey { .. } => FormatLevel::V2,
         }
     }
 }

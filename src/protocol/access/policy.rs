@@ -79,10 +79,16 @@ impl AccessPolicy {
         Self::single(hash.id(), Some(Credential { principal, created, verifier: Verifier::Token { hash, expires } }))
     }
 
-    /// Returns a change that adds an S3 access key.
+    /// Returns a change that adds an S3 access key that never expires.
     #[must_use]
     pub fn new_access_key(principal: Principal, id: String, secret: AccessSecret, created: WallTime) -> Self {
         Self::single(id, Some(Credential { principal, created, verifier: Verifier::Key(secret) }))
+    }
+
+    /// Returns a change that adds a credential of any type.
+    #[must_use]
+    pub fn new_credential(id: String, credential: Credential) -> Self {
+        Self::single(id, Some(credential))
     }
 
     /// Returns a change that revokes a token or an access key, and erases everything but its ID.
@@ -127,30 +133,33 @@ impl AccessPolicy {
         let credential = self.credentials.get(&presented.id())?.as_ref()?;
         // The comparison need not take constant time, because knowing a hash does not help to find its token.
         let is_match = matches!(&credential.verifier, Verifier::Token { hash, .. } if hash == presented);
-        (is_match && credential.expires().is_none_or(|end| now < end)).then_some(&credential.principal)
+        (is_match && credential.is_valid_at(now)).then_some(&credential.principal)
     }
 
-    /// Returns the principal and the secret of an S3 access key, unless the key is unknown or revoked.
+    /// Returns the principal and the secret of an S3 access key, unless the key is unknown, revoked or expired.
     #[must_use]
-    pub fn access_key(&self, id: &str) -> Option<(&Principal, &AccessSecret)> {
-        let credential = self.credentials.get(id)?.as_ref()?;
-        match &credential.verifier {
-            Verifier::Key(secret) => Some((&credential.principal, secret)),
-            Verifier::Token { .. } => None,
-        }
+    pub fn access_key(&self, id: &str, now: WallTime) -> Option<(&Principal, &AccessSecret)> {
+        let credential = self.credentials.get(id)?.as_ref().filter(|credential| credential.is_valid_at(now))?;
+        Some((&credential.principal, credential.secret()?))
     }
 
-    /// Returns `true` if `principal` has exactly this key, and `false` if the key's ID is unused.
+    /// Returns the credential if `principal` has exactly this key, and `None` if the key's ID is unused.
     ///
     /// # Errors
-    /// Fails if the ID is or was that of another key.
-    pub fn contains_key(&self, principal: &Principal, key: &AccessKey) -> Result<bool, AccessKeyError> {
-        match self.access_key(key.id()) {
-            None if self.credentials.contains_key(key.id()) => Err(AccessKeyError::Revoked),
-            None => Ok(false),
-            Some((holder, _)) if holder != principal => Err(AccessKeyError::OtherPrincipal(holder.clone())),
-            Some((_, secret)) if secret != key.secret() => Err(AccessKeyError::OtherSecret),
-            Some(_) => Ok(true),
+    /// Fails if the ID is or was that of another key, or if the key has expired.
+    pub fn find_key(
+        &self,
+        principal: &Principal,
+        key: &AccessKey,
+        now: WallTime,
+    ) -> Result<Option<&Credential>, AccessKeyError> {
+        match self.credentials.get(key.id()) {
+            None => Ok(None),
+            Some(None) => Err(AccessKeyError::Revoked),
+            Some(Some(it)) if it.principal != *principal => Err(AccessKeyError::OtherPrincipal(it.principal.clone())),
+            Some(Some(it)) if it.secret() != Some(key.secret()) => Err(AccessKeyError::OtherSecret),
+            Some(Some(it)) if !it.is_valid_at(now) => Err(AccessKeyError::Expired),
+            Some(Some(it)) => Ok(Some(it)),
         }
     }
 
@@ -194,7 +203,8 @@ impl AccessPolicy {
     /// Returns the lowest format level at which every entry can be decoded.
     #[must_use]
     pub fn format_level(&self) -> FormatLevel {
-        self.grants.keys().map(|(_, pattern)| pattern.format_level()).max().unwrap_or_default()
+        let grants = self.grants.keys().map(|(_, pattern)| pattern.format_level());
+        grants.chain(self.credentials().map(|(_, credential)| credential.format_level())).max().unwrap_or_default()
     }
 
     /// Returns a hash of the policy, or 0 if it has no entries.

@@ -80,11 +80,11 @@ fn credentials_are_valid_until_they_expire_or_are_revoked() {
     assert_eq!([9, 10].map(|now| policy.token(&hash, at(now))), [Some(&shop()), None]);
     let same_id = TokenHash::new(std::array::from_fn(|byte| u8::from(byte < 8)));
     assert_eq!((same_id.id(), policy.token(&same_id, at(1))), (hash.id(), None));
-    assert!(policy.access_key("Q1").is_some() && policy.access_key(&hash.id()).is_none());
+    assert!(policy.access_key("Q1", at(1)).is_some() && policy.access_key(&hash.id(), at(1)).is_none());
     assert!(!format!("{policy:?}").contains("hidden"));
     let [token, key] = [hash.id(), "Q1".to_owned()].map(AccessPolicy::credential_revocation);
     let revoked = token.join(policy).join(key);
-    assert!(revoked.token(&hash, at(1)).is_none() && revoked.access_key("Q1").is_none());
+    assert!(revoked.token(&hash, at(1)).is_none() && revoked.access_key("Q1", at(1)).is_none());
 }
 
 #[test]

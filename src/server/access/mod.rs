@@ -119,10 +119,12 @@ impl AccessControl {
     }
 
     /// Returns the principal and the secret of an S3 access key.
-    pub(crate) fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
-        self.check(|| match self.policy().access_key(id) {
+    pub(crate) fn access_key(&self, id: &str, now: WallTime) -> Result<(Role, AccessSecret), Failure> {
+        self.check(|| match self.policy().access_key(id, now) {
             Some((principal, secret)) => Ok((Role::Client(principal.to_string()), secret.clone())),
-            None => Err("the access key does not exist or was revoked; see `quorate access key list`".into()),
+            None => {
+                Err("the access key does not exist, has expired or was revoked; see `quorate access key list`".into())
+            }
         })
     }
 

@@ -67,7 +67,7 @@ impl Backend for NodeShared {
     }
 
     fn access_key(&self, id: &str) -> Result<(Role, AccessSecret), Failure> {
-        self.access.access_key(id)
+        self.access.access_key(id, self.clock.now().wall_time)
     }
 
     fn require_policy(&self) -> Result<(), Failure> {

@@ -423,9 +423,9 @@ fn metadata_reply(shared: &NodeShared, peer: &Peer) -> Result<(Kind, Bytes), Fai
     let metadata = shared.metadata().ok_or_else(uninitialized)?;
     let prepared = metadata.formats().prepared();
     let level = prepared.min(peer.hello().supported_level());
-    // Omitting the newer grants would hide them from an administrator who reviews or revokes access.
+    // Omitting the newer entries would hide them from an administrator who reviews or revokes access.
     if metadata.access().format_level() > level {
-        return Err(outdated_client("read the grants", prepared));
+        return Err(outdated_client("read the access policy", prepared));
     }
     Ok((Kind::MetadataReply, metadata.to_record_at(level).into()))
 }

@@ -37,7 +37,7 @@ impl ControlPlane {
     /// Persists and applies an administrator's change, and sends it to all members.
     pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
-        metadata.formats().require(change.format_level(), "a grant on this kind of resource")?;
+        metadata.formats().require(change.format_level(), "this kind of grant or access key")?;
         let capacity = metadata.access().check_capacity(&change);
         capacity.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
         let next = ClusterMetadata::clone(&metadata).with_access(change);

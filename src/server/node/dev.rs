@@ -333,19 +333,19 @@ impl DevRunner<'_> {
         let all = self.nodes.values().filter_map(Node::metadata);
         let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(uninitialized()))?;
         let (policy, mut change) = (metadata.access(), AccessPolicy::full_access(&Principal::wildcard()));
+        let now = Clock::start().now().wall_time;
         let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);
-        let existing = own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id)?.1.clone())));
+        let existing = own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id, now)?.1.clone())));
         let principal = PRINCIPAL.parse().expect("the name is valid");
         let (id, secret) = match (&self.options.s3_key, existing) {
             (Some(key), _) => {
-                policy.contains_key(&principal, key)?;
+                policy.find_key(&principal, key, now)?;
                 (key.id().to_owned(), key.secret().clone())
             }
             (None, Some(existing)) => existing,
             (None, None) => generate_access_key()?,
         };
-        if policy.access_key(&id).is_none() {
-            let now = Clock::start().now().wall_time;
+        if policy.access_key(&id, now).is_none() {
             change = change.join(AccessPolicy::new_access_key(principal, id.clone(), secret.clone(), now));
         }
         for node in self.nodes.values() {
