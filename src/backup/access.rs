@@ -2,15 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::access::{AccessLevel, AccessPolicy, Credential, Principal, ResourcePattern};
+use quorate_protocol::access::{
+    AccessLevel, AccessPolicy, Credential, Principal, ResourcePattern, RevokedCertificates,
+};
 use quorate_protocol::types::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// The grants, bearer tokens and S3 access keys that were in effect.
+/// The grants, bearer tokens and S3 access keys that were in effect, and the revoked certificates.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AccessSnapshot {
     grants: Vec<(Principal, ResourcePattern, AccessLevel)>,
     credentials: BTreeMap<String, Credential>,
+    /// An identity names its cluster, so these affect only a cluster with the same ID.
+    #[serde(default, skip_serializing_if = "RevokedCertificates::is_empty")]
+    revoked_certificates: RevokedCertificates,
     /// The number of credentials that were left out because the repository is not encrypted.
     pub(crate) omitted_credentials: usize,
 }
@@ -23,6 +28,7 @@ impl AccessSnapshot {
                 .map(|(principal, pattern, level)| (principal.clone(), pattern.clone(), level))
                 .collect(),
             credentials: policy.credentials().map(|(id, credential)| (id.to_owned(), credential.clone())).collect(),
+            revoked_certificates: policy.revoked_certificates().clone(),
             omitted_credentials: 0,
         }
     }
@@ -41,7 +47,10 @@ impl AccessSnapshot {
         let known: BTreeSet<_> = current.credential_entries().map(|(id, _)| id).collect();
         let credentials = self.credentials.iter().filter(|(id, _)| !known.contains(id.as_str()));
         let credentials = credentials.map(|(id, it)| AccessPolicy::new_credential(id.clone(), it.clone()));
-        grants.chain(credentials).fold(AccessPolicy::default(), AccessPolicy::join)
+        let known: BTreeMap<_, _> = current.revoked_certificates().iter().collect();
+        let revoked = self.revoked_certificates.iter().filter(|(identity, cutoff)| known.get(identity) < Some(cutoff));
+        let revoked = revoked.map(|(identity, cutoff)| AccessPolicy::certificate_revocation(identity.into(), cutoff));
+        grants.chain(credentials).chain(revoked).fold(AccessPolicy::default(), AccessPolicy::join)
     }
 
     /// Describes the grants and credentials that `policy` does not have in the same form.
@@ -61,6 +70,15 @@ mod tests {
     use quorate_protocol::access::AccessSecret;
 
     use super::*;
+
+    #[test]
+    fn restore_revokes_the_certificates_that_the_cluster_still_accepts() {
+        let revoked = |cutoff: u64| AccessPolicy::certificate_revocation("ops".to_owned(), cutoff.into());
+        let json = serde_json::to_string(&AccessSnapshot::of(&revoked(5))).unwrap();
+        let snapshot: AccessSnapshot = serde_json::from_str(&json).unwrap();
+        assert_eq!(snapshot.additions(&revoked(4), WallTime::default()), revoked(5));
+        assert!(snapshot.additions(&revoked(5), WallTime::default()).is_empty());
+    }
 
     #[test]
     fn restore_adds_unknown_entries_and_keeps_revocations() {

@@ -1,4 +1,4 @@
-//! `quorate access`: manages grants, bearer tokens and S3 access keys.
+//! `quorate access`: manages grants, bearer tokens, S3 access keys and the revocation of certificates.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -23,9 +23,10 @@ use super::exit_code::CommandOutcome;
 use super::output::{self, Colors};
 use super::text_table::{TableCell, TableColumn, TextTable};
 
+mod certificates;
 mod session;
 
-/// Manage grants, bearer tokens and S3 access keys.
+/// Manage grants, bearer tokens and S3 access keys, and revoke certificates.
 ///
 /// A principal is the name of a client certificate, token or key. It can use only the tables and buckets that it has
 /// been granted. These commands require an administrator certificate.
@@ -73,6 +74,9 @@ enum AccessCommand {
     /// Create, list and revoke bearer tokens for the HTTP API.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Revoke certificates, and list the revocations.
+    #[command(subcommand)]
+    Cert(certificates::CertCommand),
 }
 
 /// The subcommands of `quorate access key`.
@@ -227,6 +231,7 @@ pub(crate) fn run(args: AccessArgs, connector: &Connector) -> anyhow::Result<Com
         AccessCommand::Token(TokenCommand::Add { args }) => add_token(&args, connector),
         AccessCommand::Token(TokenCommand::List(args)) => list_credentials(Token, args, connector),
         AccessCommand::Token(TokenCommand::Revoke(args)) => revoke_credential(Token, args, connector),
+        AccessCommand::Cert(command) => certificates::run(command, connector),
     }
 }
 
@@ -398,7 +403,7 @@ fn list_credentials(kind: CredentialKind, args: ListArgs, connector: &Connector)
     })
 }
 
-/// Prints the entries of the policy that `rows` selects. Each row has the lower-case `headers` as its fields.
+/// Prints the entries of the policy that `rows` selects.
 fn list(
     ListArgs { principal, json, member }: ListArgs,
     connector: &Connector,
@@ -409,6 +414,11 @@ fn list(
     if let Some(principal) = principal {
         rows.retain(|row| row["principal"] == principal.as_str() || row["principal"] == "*");
     }
+    print_rows(&rows, headers, json)
+}
+
+/// Prints rows as JSON lines or as a table. Each row has the lower-case `headers` as its fields.
+fn print_rows(rows: &[Json], headers: &[&'static str], json: bool) -> anyhow::Result<CommandOutcome> {
     if rows.is_empty() {
         output::print_stderr("found no entries");
         return Ok(CommandOutcome::Success);

@@ -88,7 +88,9 @@ enum CertCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         within: Option<Duration>,
     },
-    /// Revoke a certificate by adding it to the revocation list, ca.crl.
+    /// Revoke a certificate and the earlier ones of its identity in the revocation list, ca.crl.
+    ///
+    /// This works offline. `quorate access cert revoke` needs no file on the nodes.
     Revoke {
         /// Certificate file to revoke.
         file: PathBuf,

@@ -219,6 +219,14 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate access key add web --access-key web-1 --secret-file web.secret", "Add a key of your choice"),
         ],
     ),
+    (
+        "access cert revoke",
+        &[
+            ("quorate access cert revoke client/shop --admin alice", "Revoke all certificates of shop"),
+            ("quorate access cert revoke admin/bob --keep certs/bob.crt --admin alice", "Revoke all but a renewed one"),
+        ],
+    ),
+    ("access cert list", &[("quorate access cert list --admin alice", "List the revocations")]),
     ("access key list", &[("quorate access key list --admin alice", "List the access keys")]),
     ("access key revoke", &[("quorate access key revoke Q3F09A1C47E5B2D86A10 --admin alice", "Revoke a key")]),
     (

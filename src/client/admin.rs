@@ -4,7 +4,7 @@
 //! request the view, status and stats. Requests that change the cluster or return secrets require an admin certificate.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_pki::Credentials;
@@ -92,6 +92,13 @@ impl AdminClient {
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.rpc.peer().node()
+    }
+
+    /// Returns the time on the node's clock.
+    pub(crate) async fn system_time(&self) -> Result<SystemTime, ClientError> {
+        let pong = self.call(Kind::Ping, Bytes::new(), Kind::Pong).await?;
+        let time = pong.first_chunk().map(|millis| Duration::from_millis(u64::from_be_bytes(*millis)));
+        time.and_then(|time| UNIX_EPOCH.checked_add(time)).ok_or_else(|| self.malformed(WireError::Control("pong")))
     }
 
     /// Sends a ping to the node and waits for the reply.
@@ -250,7 +257,7 @@ impl AdminClient {
     /// Merges `change` into the node's access policy, and returns the result once it is durable and in effect on that
     /// node. The node passes the change on to the other members. Requires an admin certificate.
     pub async fn change_access(&self, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
-        Ok(self.call_metadata(Kind::ChangeAccess, encode_control(change)).await?.access().clone())
+        Ok(self.call_metadata(Kind::ChangeAccess, change.to_record()).await?.access().clone())
     }
 
     /// Checks that this client has `admin` access to a table, without changing anything.

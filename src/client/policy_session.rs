@@ -3,11 +3,12 @@
 //! A session starts from the merged policies of all reachable members, so its change supersedes every entry that any of
 //! them has. It sends the change to one member, which passes it on, and then asks each member to confirm.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use quorate_pki::Role;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::ring::MemberRegistry;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
 
@@ -24,6 +25,7 @@ const POLLS_MAX: u32 = 80;
 /// An administrator's connections to the members, with the merge of their access policies.
 pub struct PolicySession {
     policy: AccessPolicy,
+    registry: MemberRegistry,
     /// The member that was reached first, and receives changes.
     first: AdminClient,
     others: Vec<(String, AdminClient)>,
@@ -64,8 +66,9 @@ impl PolicySession {
             (member.name.clone(), fetch.await)
         }))
         .await;
+        let registry = metadata.registry().clone();
         let mut session =
-            Self { policy: metadata.access().clone(), first, others: Vec::new(), failed: Vec::new(), clock };
+            Self { policy: metadata.access().clone(), registry, first, others: Vec::new(), failed: Vec::new(), clock };
         session.record(replies);
         Ok(session)
     }
@@ -80,6 +83,17 @@ impl PolicySession {
     #[must_use]
     pub fn now(&self) -> WallTime {
         self.clock.now()
+    }
+
+    /// Returns the current and the removed members.
+    #[must_use]
+    pub const fn registry(&self) -> &MemberRegistry {
+        &self.registry
+    }
+
+    /// Returns the time on the clock of the member that receives changes.
+    pub async fn member_time(&self) -> Result<SystemTime, ClientError> {
+        self.first.system_time().await
     }
 
     /// Applies a change, and waits until every reachable member has persisted it.

@@ -11,12 +11,12 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_protocol::types::{ClusterId, NodeId};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
@@ -26,7 +26,8 @@ use crate::identity::{
 use crate::pem;
 use crate::pem::PemError;
 use crate::provider::{KeyMismatch, certified_key};
-use crate::time::{CertTime, Validity};
+use crate::serial;
+use crate::time::{CertTime, Validity, to_issue_time};
 
 /// File name of the CA certificate.
 pub const CERTIFICATE_FILE: &str = "ca.crt";
@@ -221,6 +222,7 @@ impl Authority {
         let validity = Validity { not_after: requested.not_after.min(self.validity.not_after), ..requested };
         let identity = Identity { cluster: self.cluster, role };
         let mut params = base_params(label, identity.to_string(), validity)?;
+        params.serial_number = Some(new_serial(&identity, now)?);
         for host in hosts {
             params.subject_alt_names.push(host_name(host)?);
         }
@@ -377,6 +379,14 @@ pub(crate) fn random() -> Result<u128, AuthorityError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|e| AuthorityError::Entropy(e.to_string()))?;
     Ok(u128::from_be_bytes(bytes))
+}
+
+/// Returns the serial number of a certificate that is issued in the second `now`. The system clock adds the fraction.
+fn new_serial(identity: &Identity, now: CertTime) -> Result<SerialNumber, AuthorityError> {
+    let second = now.to_system_time();
+    let issued = SystemTime::now().clamp(second, second + Duration::from_micros(999_999));
+    let [a, b, c, d, ..] = random()?.to_be_bytes();
+    Ok(serial::encode(serial::hash_identity(&identity.to_string()), to_issue_time(issued), [a, b, c, d]).into())
 }
 
 /// Returns the parameters common to all certificates: organization, common name, URI and validity period.

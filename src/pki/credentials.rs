@@ -21,6 +21,8 @@ use crate::chain::{CertUsage, ChainVerifier};
 use crate::identity::{Identity, IdentityError, Role, cluster_of_authority};
 use crate::pem::PemError;
 use crate::provider::{KeyMismatch, certified_key};
+use crate::revocation::RevocationSet;
+use crate::serial::Issuance;
 use crate::time::{CertTime, Validity};
 use crate::verifier::{PeerError, TrustStore};
 use crate::{pem, revocation, verifier};
@@ -36,7 +38,7 @@ pub struct CredentialFiles {
     pub key: PathBuf,
     /// The cluster's CA certificate, or both CA certificates during a rotation.
     pub ca: PathBuf,
-    /// The revocation list written by `quorate cert revoke`. Without one, no certificate is considered revoked.
+    /// The revocation list written by `quorate cert revoke`.
     pub crl: Option<PathBuf>,
 }
 
@@ -58,6 +60,7 @@ impl CredentialFiles {
 pub struct Credentials {
     key: Arc<CertifiedKey>,
     verifier: Arc<ChainVerifier>,
+    revoked: Arc<RevocationSet>,
     identity: Identity,
     validity: Validity,
     authority_not_after: CertTime,
@@ -134,7 +137,18 @@ impl Credentials {
 
     /// Returns the trust store for verifying peers.
     pub(crate) fn trust(&self) -> TrustStore {
-        TrustStore { verifier: self.verifier.clone(), cluster: self.cluster() }
+        TrustStore { verifier: self.verifier.clone(), revoked: self.revoked.clone(), cluster: self.cluster() }
+    }
+
+    /// Returns the certificates that these credentials reject as revoked.
+    #[must_use]
+    pub fn revoked(&self) -> &RevocationSet {
+        &self.revoked
+    }
+
+    /// Returns credentials that also reject the certificates in `revoked`.
+    pub(crate) fn with_revoked(&self, revoked: &RevocationSet) -> Self {
+        Self { revoked: Arc::new(self.revoked.union(revoked)), ..self.clone() }
     }
 
     /// Returns the identity in the leaf certificate.
@@ -190,10 +204,14 @@ fn validate(
             PemError::Empty { path: paths.certificate.clone(), what: "certificate", begin: "CERTIFICATE" }.into()
         );
     };
-    let TrustAnchors { verifier, cluster, not_after: authority_not_after } =
-        load_trust_anchors(authorities, crls, paths)?;
+    let TrustAnchors { verifier, cluster, not_after: authority_not_after } = load_trust_anchors(authorities, paths)?;
+    let revoked = Arc::new(load_revoked(&crls, authorities, paths)?);
     let identity_error = |source| CredentialsError::Identity { path: paths.certificate.clone(), source };
-    let identity = Identity::from_certificate(leaf).map_err(identity_error)?;
+    let issuance = Issuance::from_certificate(leaf).map_err(identity_error)?;
+    if revoked.contains(&issuance) {
+        return Err(CredentialsError::Revoked { path: paths.certificate.clone() });
+    }
+    let identity = issuance.identity;
     if identity.cluster != cluster {
         return Err(CredentialsError::TrustDomain {
             path: paths.certificate.clone(),
@@ -214,7 +232,14 @@ fn validate(
             }
         })?;
     }
-    Ok(Credentials { key: Arc::new(key), verifier: Arc::new(verifier), identity, validity, authority_not_after })
+    Ok(Credentials {
+        key: Arc::new(key),
+        verifier: Arc::new(verifier),
+        revoked,
+        identity,
+        validity,
+        authority_not_after,
+    })
 }
 
 /// The loaded CA certificates against which peers are authenticated, with their cluster ID and earliest expiry time.
@@ -226,7 +251,6 @@ struct TrustAnchors {
 
 fn load_trust_anchors(
     authorities: &[CertificateDer<'static>],
-    crls: Vec<CertificateRevocationListDer<'static>>,
     paths: &CredentialFiles,
 ) -> Result<TrustAnchors, CredentialsError> {
     let path = paths.ca.as_path();
@@ -247,13 +271,26 @@ fn load_trust_anchors(
     let Some(cluster) = cluster else {
         return Err(PemError::Empty { path: path.to_owned(), what: "certificate", begin: "CERTIFICATE" }.into());
     };
-    let crls = match &paths.crl {
-        Some(list) => revocation::effective_crls(&crls, authorities, list, path)?,
-        None => crls,
-    };
-    let verifier =
-        ChainVerifier::new(roots, crls).map_err(|e| authority_error(IdentityError::Certificate(e.to_string())))?;
+    let verifier = ChainVerifier::new(roots).map_err(|e| authority_error(IdentityError::Certificate(e.to_string())))?;
     Ok(TrustAnchors { verifier, cluster, not_after })
+}
+
+/// Returns the certificates that any of `crls` revokes. Fails if a CRL is not signed by one of the `authorities`.
+fn load_revoked(
+    crls: &[CertificateRevocationListDer<'_>],
+    authorities: &[CertificateDer<'_>],
+    paths: &CredentialFiles,
+) -> Result<RevocationSet, CredentialsError> {
+    let path = || paths.crl.clone().unwrap_or_default();
+    let mut entries = Vec::new();
+    for crl in crls {
+        let crl = revocation::parse(crl).map_err(|reason| CredentialsError::InvalidCrl { path: path(), reason })?;
+        if !authorities.iter().any(|authority| revocation::is_signed_by(&crl, authority)) {
+            return Err(CredentialsError::UntrustedCrl { path: path(), ca: paths.ca.clone() });
+        }
+        entries.extend(revocation::entries(&crl));
+    }
+    Ok(RevocationSet::from_serials(entries.into_iter().map(|entry| entry.serial)))
 }
 
 fn check_dates(validity: Validity, path: &Path, now: CertTime) -> Result<(), CredentialsError> {

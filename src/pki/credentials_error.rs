@@ -52,6 +52,9 @@ pub enum CredentialsError {
         path.display()
     )]
     NotYetValid { path: PathBuf, not_before: CertTime, now: CertTime },
+    /// The revocation list revokes the process's own certificate.
+    #[error("the certificate {} was revoked; renew it with `quorate cert renew`", path.display())]
+    Revoked { path: PathBuf },
     /// The revocation list comes from an untrusted CA, so it would silently revoke nothing.
     #[error(
         "the revocation list {} was not issued by a CA in {}; create it with `quorate cert revoke` using that CA",

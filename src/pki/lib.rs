@@ -19,7 +19,7 @@
 //!
 //! # Limitations
 //!
-//! - Nodes are excluded through the roster. Certificate revocation lists are optional.
+//! - Only nodes know which certificates are revoked. Clients accept any node certificate of the cluster.
 //! - webpki does not check the validity period of a trust anchor, so an expired CA still verifies. This is harmless
 //!   because [`authority`] never issues a leaf certificate that outlives its CA.
 //!
@@ -34,7 +34,7 @@
 //! | [`credentials`], `credentials_error` | The chain, key and roots of one process, validated on load |
 //! | [`reloadable`] | Credentials that can be renewed while the process runs |
 //! | [`verifier`], `chain` | Verification of a peer's certificate and its chain |
-//! | [`revocation`] | Certificate revocation lists |
+//! | [`revocation`], `serial` | Revoked certificates, revocation lists, and the serial numbers that they contain |
 //! | [`secrets`] | Generation of bearer tokens and S3 access keys |
 //! | [`summary`] | Human-readable summaries of certificates and revocation lists |
 //! | [`tls`] | Configurations for rustls and quinn |
@@ -50,6 +50,7 @@ mod provider;
 pub mod reloadable;
 pub mod revocation;
 pub mod secrets;
+mod serial;
 pub mod summary;
 pub mod time;
 pub mod tls;
@@ -60,6 +61,8 @@ pub use credentials::{CredentialFiles, Credentials, CredentialsError};
 pub use identity::{Identity, IdentityError, Role};
 pub use pem::PemError;
 pub use reloadable::{CredentialsWatch, ReloadableCredentials};
+pub use revocation::RevocationSet;
+pub use serial::Issuance;
 pub use time::{CertTime, Validity};
 pub use tls::{TlsError, chain_identity, peer_identity};
 pub use verifier::{ExpectedNode, PeerError};

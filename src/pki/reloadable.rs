@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::credentials::Credentials;
 use crate::identity::Identity;
+use crate::revocation::RevocationSet;
 
 /// A watch channel that holds the current credentials and signals each reload.
 pub type CredentialsWatch = watch::Receiver<Arc<Credentials>>;
@@ -55,7 +56,7 @@ impl ReloadableCredentials {
         self.0.subscribe()
     }
 
-    /// Replaces the credentials and notifies subscribers.
+    /// Replaces the credentials and notifies subscribers. Certificates that were revoked stay revoked.
     ///
     /// # Errors
     /// Returns [`IdentityChanged`] if the new certificate has a different identity.
@@ -64,7 +65,15 @@ impl ReloadableCredentials {
         if *credentials.identity() != current {
             return Err(IdentityChanged { current, found: credentials.identity().clone() });
         }
-        self.0.send_replace(Arc::new(credentials));
+        self.0.send_modify(move |current| *current = Arc::new(credentials.with_revoked(current.revoked())));
         Ok(())
+    }
+
+    /// Rejects the certificates in `revoked` from now on, and notifies subscribers if that is a change.
+    pub fn revoke(&self, revoked: &RevocationSet) {
+        self.0.send_if_modified(|current| {
+            let next = Arc::new(current.with_revoked(revoked));
+            std::mem::replace(current, next).revoked() != current.revoked()
+        });
     }
 }

@@ -1,22 +1,17 @@
-//! Certificate revocation lists (CRLs), signed by the CA and stored in `ca.crl`.
+//! Revoked certificates, and the certificate revocation list (CRL) that the CA signs and stores in `ca.crl`.
 //!
-//! A cluster has few certificates, so the list is short and is distributed as a file. Nodes load it at startup and when
-//! it changes, and close the sessions of revoked peers (`transport::session_lifetime`).
+//! A node learns of revocations from the access policy and from its CRL file, and collects them in a
+//! [`RevocationSet`]. When the set grows, it closes the sessions of revoked peers (`transport::session_lifetime`).
 //!
-//! A file may contain several CRLs, for example if an operator appends a new one. **Only the newest CRL of each CA
-//! applies.** The older ones are filtered out, because webpki uses the first match.
-//!
-//! # Limitations
-//!
-//! Exclude a *node* by removing it from the roster. CRLs are mainly for clients and administrators, which are not on
-//! the roster. A CRL still applies after its `nextUpdate` time, since nothing fetches newer ones.
+//! **Nothing is ever removed from the set.** All CRLs in a file apply, whatever their numbers and `nextUpdate` times,
+//! and so do the CRLs that the node has loaded earlier.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_protocol::access::{IssueTime, RevokedCertificates};
 use quorate_protocol::types::plural;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevocationReason, RevokedCertParams, SerialNumber};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -24,9 +19,9 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use x509_parser::revocation_list::RevokedCertificate;
 
 use crate::authority::{Authority, AuthorityError};
-use crate::credentials_error::CredentialsError;
-use crate::identity::{Identity, IdentityError, parse_certificate};
+use crate::identity::{Identity, parse_certificate};
 use crate::pem;
+use crate::serial::{self, IdentityHash, Issuance};
 use crate::time::CertTime;
 
 /// File name of the CA's certificate revocation list.
@@ -35,6 +30,59 @@ pub const CRL_FILE: &str = "ca.crl";
 /// Time from issuing a CRL to its `nextUpdate`. Quorate ignores that field, but other tools may warn when it has
 /// passed.
 const NEXT_UPDATE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// A grow-only set of revoked certificates.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RevocationSet {
+    serials: BTreeSet<Vec<u8>>,
+    /// For each identity, the time of issue before which its certificates are revoked.
+    cutoffs: BTreeMap<IdentityHash, IssueTime>,
+}
+
+impl RevocationSet {
+    /// Returns the certificates with these serial numbers, and the earlier certificates of their identities.
+    pub fn from_serials(serials: impl IntoIterator<Item = Vec<u8>>) -> Self {
+        let mut set = Self::default();
+        for serial in serials {
+            if let Some((identity, issued)) = serial::decode(&serial) {
+                set.raise_cutoff(identity, issued.next());
+            }
+            set.serials.insert(serial);
+        }
+        set
+    }
+
+    /// Returns the certificates that an access policy revokes.
+    #[must_use]
+    pub fn from_policy(revoked: &RevokedCertificates) -> Self {
+        let cutoffs = revoked.iter().map(|(identity, cutoff)| (serial::hash_identity(identity), cutoff));
+        Self { cutoffs: cutoffs.collect(), ..Self::default() }
+    }
+
+    /// Returns the serial numbers that came from CRLs.
+    #[must_use]
+    pub const fn serials(&self) -> &BTreeSet<Vec<u8>> {
+        &self.serials
+    }
+
+    /// Returns whether a certificate is revoked.
+    #[must_use]
+    pub fn contains(&self, certificate: &Issuance) -> bool {
+        self.serials.contains(&certificate.serial)
+            || self.cutoffs.get(&certificate.identity_hash).is_some_and(|cutoff| certificate.issued < *cutoff)
+    }
+
+    pub(crate) fn union(&self, other: &Self) -> Self {
+        let mut set = self.clone();
+        set.serials.extend(other.serials.iter().cloned());
+        other.cutoffs.iter().for_each(|(identity, cutoff)| set.raise_cutoff(*identity, *cutoff));
+        set
+    }
+
+    fn raise_cutoff(&mut self, identity: IdentityHash, cutoff: IssueTime) {
+        self.cutoffs.entry(identity).and_modify(|ours| *ours = cutoff.max(*ours)).or_insert(cutoff);
+    }
+}
 
 /// One revoked certificate in a revocation list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,13 +98,14 @@ pub struct RevokeOutcome {
     pub identity: Identity,
     /// The path of the revocation list.
     pub crl_path: PathBuf,
-    /// The number of certificates on the revocation list.
+    /// The number of entries on the revocation list.
     pub count: usize,
     /// Whether the certificate had already been revoked.
     pub already_revoked: bool,
 }
 
-/// Adds a certificate to the CA's revocation list in `directory`, creating the list if necessary.
+/// Adds a certificate to the CA's revocation list in `directory`, creating the list if necessary. This also
+/// revokes the earlier certificates of its identity.
 ///
 /// # Errors
 /// Returns [`AuthorityError::WrongIssuer`], without changing anything, if a different CA issued the certificate.
@@ -67,7 +116,7 @@ pub fn revoke(
     now: CertTime,
 ) -> Result<RevokeOutcome, AuthorityError> {
     let path = directory.join(CRL_FILE);
-    let identity = Identity::from_certificate(certificate)?;
+    let Issuance { identity, issued, identity_hash, serial } = Issuance::from_certificate(certificate)?;
     let parsed = parse_certificate(certificate)?;
     let root = parse_certificate(authority.certificate())?;
     if parsed.issuer().as_raw() != root.subject().as_raw() {
@@ -77,55 +126,39 @@ pub fn revoke(
         Ok(false) => (Vec::new(), 0),
         Ok(true) | Err(_) => read(&path, authority.certificate())?,
     };
-    let serial = parsed.raw_serial().to_vec();
-    let already_revoked = entries.iter().any(|entry| entry.serial == serial);
+    let mut serials = vec![serial];
+    // The serial number of a certificate from release 0.2 does not name its identity, so a second entry has to.
+    if !serials.iter().any(|serial| serial::decode(serial) == Some((identity_hash, issued))) {
+        serials.push(serial::encode(identity_hash, issued, [0; 4]));
+    }
+    serials.retain(|serial| entries.iter().all(|entry| entry.serial != *serial));
+    let already_revoked = serials.is_empty();
     if !already_revoked {
-        entries.push(CrlEntry { serial, revoked_at: now });
-        pem::replace(&path, &sign(authority, &entries, number + 1, now)?)?;
+        entries.extend(serials.into_iter().map(|serial| CrlEntry { serial, revoked_at: now }));
+        pem::replace(&path, &sign(authority, &entries, number.saturating_add(1), now)?)?;
     }
     Ok(RevokeOutcome { identity, crl_path: path, count: entries.len(), already_revoked })
 }
 
-/// Reads the entries and the number of the newest CRL in `path` that `root` issued.
+/// Reads the distinct entries and the highest number of the CRLs in `path` that `root` signed.
 fn read(path: &Path, root: &CertificateDer<'_>) -> Result<(Vec<CrlEntry>, u64), AuthorityError> {
-    let crls = pem::read_revocation_lists(path)?;
     let corrupt = |reason: String| AuthorityError::InvalidCrl { path: path.to_owned(), reason };
-    let root = parse_certificate(root)?;
-    let mut newest: Option<CertificateRevocationList<'_>> = None;
-    for crl in &crls {
+    let mut found = Vec::new();
+    let mut number = None;
+    for crl in &pem::read_revocation_lists(path)? {
         let crl = parse(crl).map_err(corrupt)?;
-        if crl.issuer().as_raw() == root.subject().as_raw() {
-            newest = Some(match newest {
-                Some(other) => newer(other, crl).map_err(corrupt)?,
-                None => crl,
-            });
+        if is_signed_by(&crl, root) {
+            found.extend(entries(&crl));
+            number = number.max(Some(crl_number(&crl)));
         }
     }
-    let crl = newest.ok_or_else(|| corrupt("it was issued by a different CA".to_owned()))?;
-    Ok((entries(&crl), crl_number(&crl)))
+    let mut seen = BTreeSet::new();
+    found.retain(|entry| seen.insert(entry.serial.clone()));
+    Ok((found, number.ok_or_else(|| corrupt("it was issued by a different CA".to_owned()))?))
 }
 
-/// Returns the newer of two CRLs from one CA, by CRL number (RFC 5280, 5.2.3) or, without numbers, by issue time.
-fn newer<'a>(
-    one: CertificateRevocationList<'a>,
-    other: CertificateRevocationList<'a>,
-) -> Result<CertificateRevocationList<'a>, String> {
-    let age = |crl: &CertificateRevocationList<'_>| match crl.crl_number() {
-        Some(number) => (Some(number.clone()), 0),
-        None => (None, crl.last_update().timestamp()),
-    };
-    match age(&one).cmp(&age(&other)) {
-        Ordering::Less => Ok(other),
-        Ordering::Greater => Ok(one),
-        Ordering::Equal if one.as_raw() == other.as_raw() => Ok(one),
-        // Two copies of the CA directory have diverged, so choosing either CRL would lose revocations.
-        Ordering::Equal => Err(format!(
-            "the file contains two different lists from {} that are both number {}; keep one, and revoke again the \
-             certificates that only the other contains",
-            one.issuer(),
-            crl_number(&one)
-        )),
-    }
+pub(crate) fn is_signed_by(crl: &CertificateRevocationList<'_>, authority: &CertificateDer<'_>) -> bool {
+    parse_certificate(authority).is_ok_and(|authority| crl.verify_signature(authority.public_key()).is_ok())
 }
 
 pub(crate) fn entries(crl: &CertificateRevocationList<'_>) -> Vec<CrlEntry> {
@@ -170,35 +203,6 @@ fn sign(authority: &Authority, entries: &[CrlEntry], number: u64, now: CertTime)
         key_identifier_method: KeyIdMethod::Sha256,
     };
     Ok(params.signed_by(authority.issuer())?.pem()?)
-}
-
-/// Returns the newest CRL of each CA. Fails if any CRL comes from an untrusted CA.
-pub(crate) fn effective_crls(
-    crls: &[CertificateRevocationListDer<'static>],
-    authorities: &[CertificateDer<'_>],
-    path: &Path,
-    ca: &Path,
-) -> Result<Vec<CertificateRevocationListDer<'static>>, CredentialsError> {
-    let corrupt = |reason: String| CredentialsError::InvalidCrl { path: path.to_owned(), reason };
-    let unusable = |source: IdentityError| CredentialsError::Authority { path: ca.to_owned(), source };
-    let mut trusted = BTreeSet::new();
-    for authority in authorities {
-        trusted.insert(parse_certificate(authority).map_err(unusable)?.subject().as_raw().to_vec());
-    }
-    let mut newest = BTreeMap::new();
-    for crl in crls {
-        let crl = parse(crl).map_err(corrupt)?;
-        let issuer = crl.issuer().as_raw().to_vec();
-        if !trusted.contains(&issuer) {
-            return Err(CredentialsError::UntrustedCrl { path: path.to_owned(), ca: ca.to_owned() });
-        }
-        let crl = match newest.remove(&issuer) {
-            Some(other) => newer(other, crl).map_err(corrupt)?,
-            None => crl,
-        };
-        newest.insert(issuer, crl);
-    }
-    Ok(newest.into_values().map(|crl| crl.as_raw().to_vec().into()).collect())
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_protocol::access::IssueTime;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::identity::{IdentityError, parse_certificate};
@@ -72,6 +73,18 @@ impl fmt::Display for CertTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_rfc3339_seconds(self.to_system_time()).fmt(f)
     }
+}
+
+/// Converts a `SystemTime` to a time of issue, rounding down to microseconds.
+#[must_use]
+pub fn to_issue_time(time: SystemTime) -> IssueTime {
+    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX).into()
+}
+
+/// Formats a time of issue as RFC 3339.
+#[must_use]
+pub fn format_issue_time(time: IssueTime) -> String {
+    humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.as_micros())).to_string()
 }
 
 /// The validity period of a certificate. Both ends are inclusive.

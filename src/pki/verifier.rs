@@ -22,6 +22,8 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::chain::{CertUsage, ChainVerifier};
 use crate::identity::{Identity, IdentityError, Role};
+use crate::revocation::RevocationSet;
+use crate::serial::Issuance;
 use crate::time::CertTime;
 
 /// The node identity that a connecting client requires of the server.
@@ -63,7 +65,7 @@ pub enum PeerError {
          clocks"
     )]
     NotYetValid { identity: Identity, not_before: CertTime, now: CertTime },
-    /// The peer's certificate is on the CA's revocation list.
+    /// The peer's certificate is revoked by the access policy or by a revocation list.
     #[error("the certificate of the peer {0} was revoked; issue a new one if the peer should still have access")]
     Revoked(Identity),
     /// The server presented a client or admin certificate.
@@ -85,10 +87,11 @@ impl From<PeerError> for Error {
     }
 }
 
-/// The trusted CAs and the cluster ID against which peer certificates are verified.
+/// The trusted CAs, the revoked certificates and the cluster ID against which peer certificates are verified.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
     pub(crate) verifier: Arc<ChainVerifier>,
+    pub(crate) revoked: Arc<RevocationSet>,
     pub(crate) cluster: ClusterId,
 }
 
@@ -102,11 +105,13 @@ impl TrustStore {
         now: UnixTime,
     ) -> Result<Identity, PeerError> {
         // The identity is untrusted until the chain is verified. Before that, it is only used to reject the peer.
-        let identity = Identity::from_certificate(leaf)?;
+        let issuance = Issuance::from_certificate(leaf)?;
+        let identity = issuance.identity.clone();
         if identity.cluster != self.cluster {
             return Err(PeerError::TrustDomain { found: identity.cluster, ours: self.cluster });
         }
         match self.verifier.verify(leaf, intermediates, purpose, now) {
+            Ok(()) if self.revoked.contains(&issuance) => Err(PeerError::Revoked(identity)),
             Ok(()) => Ok(identity),
             Err(error) => Err(map_chain_error(identity, purpose, error)),
         }
@@ -130,7 +135,6 @@ fn map_chain_error(identity: Identity, purpose: CertUsage, error: Error) -> Peer
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             PeerError::UnknownIssuer(identity)
         }
-        Error::InvalidCertificate(CertificateError::Revoked) => PeerError::Revoked(identity),
         Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => PeerError::Expired {
             identity,
             not_after: CertTime::from_unix_time(not_after),

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The server stores further opaque records here: the cluster metadata, the verification state, the disk epochs of this
-//! node and its peers, the purge epoch, the S3 access keys and the reset secret.
+//! node and its peers, the purge epoch, the revoked serial numbers and the reset secret.
 //!
 //! Every write is fsynced before it returns, regardless of the durability setting, because these records are rarely
 //! written and must not be lost.

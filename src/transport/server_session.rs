@@ -112,9 +112,10 @@ impl Session {
         let session = ServerSession { peer: self.peer, frame_bytes_max, gate, stats, handler, quotas: self.quotas };
         // `FuturesUnordered` polls only the futures that were woken. Polling all would lock the connection for each.
         let mut tasks = FuturesUnordered::new();
+        // This task is polled first, so no frame of a peer that was revoked during its handshake is handled.
+        tasks.push(session.run(ServerTask::Lifetime(lifetime)));
         session.add_stream(&tasks, StreamClass::Normal, (self.send, self.receive), ServerSession::run);
         tasks.push(session.run(ServerTask::Accept));
-        tasks.push(session.run(ServerTask::Lifetime(lifetime)));
         if self.options.purpose == ConnectionPurpose::Control {
             tasks.push(session.run(ServerTask::Datagrams));
         }

@@ -74,6 +74,10 @@ impl SessionLifetime {
     /// Waits until the QUIC connection's lifetime ends or the peer's certificate is no longer trusted, and returns the
     /// reason.
     pub(crate) async fn wait_expired(mut self) -> SessionError {
+        // The handshake may have used credentials that were replaced before this session subscribed to reloads.
+        if let Err(error) = self.reverify_peer() {
+            return error;
+        }
         loop {
             let reloaded = async {
                 match &mut self.reloads {

@@ -2,14 +2,21 @@
 
 use std::fs;
 
-use crate::support::cluster::{ClusterOptions, TestCluster};
+use quorate_client::AdminClient;
+use quorate_protocol::access::AccessPolicy;
+
+use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
+use crate::support::command::{CommandOutput, shell};
+use crate::support::process::Signal;
+use crate::support::raw_frames::RawConnection;
 use crate::support::s3::S3Client;
-use crate::wait_for;
+use crate::{DEADLINE, wait_for};
 
 /// Starts a cluster of one node, with `settings` appended to its configuration.
 fn start(settings: impl FnOnce(&TestCluster) -> String) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::SMALL });
-    fs::write(cluster.path("n1.toml"), cluster.config(0) + &settings(&cluster)).unwrap();
+    fs::write(cluster.path("n1.toml"), cluster.config(0) + &settings(&cluster))
+        .expect("failed to write the configuration");
     cluster.start_node(0);
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -34,4 +41,94 @@ fn access_key_is_refused_once_it_has_expired() {
     let first = add("--json --expires 1h").expect_code(0).json();
     assert_eq!(add("--json --expires 1h").expect_code(0).json()["expires"], first["expires"]);
     add("--json").expect_code(1).expect_stderr(&["expiry cannot be changed"]);
+}
+
+/// Runs a command line with the default profile, in the cluster's directory.
+fn run(cluster: &TestCluster, line: &str) -> CommandOutput {
+    cluster.quorate().args(line.split(' ')).run()
+}
+
+/// Copies the certificate and key `name` to `old`, and renews them.
+fn keep_copy_and_renew(cluster: &TestCluster, name: &str) {
+    for extension in ["crt", "key"] {
+        let path = |name| cluster.path(&format!("certs/{name}.{extension}"));
+        fs::copy(path(name), path("old")).expect("failed to copy the file");
+    }
+    run(cluster, &format!("cert renew {name}")).expect_code(0);
+}
+
+fn restart(cluster: &mut TestCluster) {
+    cluster.nodes[0].signal(Signal::TERM);
+    cluster.nodes[0].wait();
+    cluster.start_node(0);
+    cluster.wait_all_ready();
+}
+
+#[test]
+fn revoked_administrator_loses_every_listener_but_not_the_renewed_certificate() {
+    let mut cluster = start(|it| format!("[http.data]\nlisten = \"{}\"\n", it.s3_address(0)));
+    keep_copy_and_renew(&cluster, "ops");
+    let https = |cluster: &TestCluster, name: &str| {
+        let url = format!("https://{}/healthz", cluster.s3_address(0));
+        shell(&format!("curl -sSfk --cert certs/{name}.crt --key certs/{name}.key {url}"), &cluster.path("")).code
+    };
+    assert_eq!(https(&cluster, "old"), Some(0));
+    let runtime = runtime();
+    let old = cluster.credentials("old");
+    let control = runtime.block_on(RawConnection::connect(&old, cluster.address(0))).unwrap();
+    let shard = (cluster.address(0).ip(), cluster.address(0).port() + 1).into();
+    let data = runtime.block_on(RawConnection::connect(&old, shard)).unwrap();
+
+    cluster.access("cert revoke admin/ops").expect_code(1).expect_stderr(&["the certificate that sends this request"]);
+    cluster.access("cert revoke admin/ops --keep certs/app.crt").expect_code(1).expect_stderr(&["client/app"]);
+    let forever =
+        AccessPolicy::certificate_revocation(cluster.credentials("app").identity().to_string(), u64::MAX.into());
+    let refused = runtime.block_on(async {
+        AdminClient::connect(&old, cluster.address(0), DEADLINE).await?.change_access(&forever).await
+    });
+    assert!(refused.unwrap_err().to_string().contains("in the future"));
+
+    cluster.access("cert revoke admin/ops --keep certs/ops.crt").expect_code(0);
+    for connection in [control, data] {
+        let reason = runtime.block_on(connection.closed());
+        assert!(reason.contains("was revoked"), "{reason}");
+    }
+    wait_for("the audit log has the revocation", || {
+        let log = run(&cluster, "audit --admin ops").text();
+        let is_entry = |line: &str| line.contains("access.cert.revoke") && line.ends_with("ok");
+        if log.lines().any(is_entry) { Ok(()) } else { Err(log) }
+    });
+    assert_ne!(https(&cluster, "old"), Some(0));
+    restart(&mut cluster);
+    assert_ne!(https(&cluster, "old"), Some(0));
+    assert_eq!(https(&cluster, "ops"), Some(0));
+    run(&cluster, "access list --admin old").expect_stderr(&["was revoked"]);
+    assert_eq!(cluster.access("cert list --json").expect_code(0).json()["identity"], old.identity().to_string());
+}
+
+#[test]
+fn revoked_member_is_cut_off_until_its_certificate_is_renewed() {
+    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+    cluster.access("cert revoke node/n3").expect_code(0);
+    cluster.nodes[0].wait_for_log("was revoked");
+    let refused = runtime().block_on(RawConnection::connect(&cluster.credentials("n3"), cluster.address(1)));
+    assert!(refused.is_err_and(|error| error.contains("was revoked")));
+    run(&cluster, "cert renew n3").expect_code(0);
+    cluster.nodes[2].signal(Signal::HUP);
+    cluster.wait_connected(&[0, 1, 2]);
+}
+
+#[test]
+fn crl_entry_covers_earlier_certificates_and_outlives_its_file() {
+    let mut cluster = start(|_| String::new());
+    keep_copy_and_renew(&cluster, "ops");
+    run(&cluster, "cert revoke certs/ops.crt").expect_code(0);
+    run(&cluster, "cert renew ops").expect_code(0);
+    let config = cluster.config(0);
+    for config in [config.replace("[http]", "crl = \"certs/ca.crl\"\n[http]"), config] {
+        fs::write(cluster.path("n1.toml"), config).unwrap();
+        restart(&mut cluster);
+        run(&cluster, "access list --admin old").expect_stderr(&["was revoked"]);
+        cluster.access("list").expect_code(0);
+    }
 }

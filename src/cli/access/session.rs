@@ -3,6 +3,7 @@
 use anyhow::Context as _;
 use quorate_client::PolicySession;
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::types::ClusterId;
 
 use crate::cli::cluster::{MemberArgs, dial_any};
 use crate::cli::connection::{Connector, block_on};
@@ -15,10 +16,19 @@ pub(super) fn run<T>(
     connector: &Connector,
     work: impl AsyncFnOnce(&mut PolicySession) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
+    run_in_cluster(member, connector, async |session, _| work(session).await)
+}
+
+/// Like [`run`], but also passes the cluster's ID to `work`.
+pub(super) fn run_in_cluster<T>(
+    member: MemberArgs,
+    connector: &Connector,
+    work: impl AsyncFnOnce(&mut PolicySession, ClusterId) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let (nodes, credentials, timeout) = member.resolve(connector)?;
     block_on(async {
         let mut session = PolicySession::open(dial_any(&nodes, &credentials, timeout).await?).await?;
-        let result = work(&mut session).await;
+        let result = work(&mut session, credentials.cluster()).await;
         for (name, error) in session.failed() {
             output::print_stderr(&format!(
                 "warning: {name} has not confirmed ({error}); it enforces the access policy that it last knew until \

@@ -209,7 +209,9 @@ fn plan_text(plan: &RestorePlan<'_>) -> String {
 fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
     let policy = plan.access_additions();
     let grants = policy.grants().map(|(principal, pattern, level)| format!("grant {principal} {level} {pattern}"));
-    grants.chain(policy.credentials().map(|(id, it)| format!("credential {id} of {}", it.principal))).collect()
+    let credentials = policy.credentials().map(|(id, it)| format!("credential {id} of {}", it.principal));
+    let revoked = policy.revoked_certificates().iter().map(|(it, _)| format!("revocation of {}", it.escape_debug()));
+    grants.chain(credentials).chain(revoked).collect()
 }
 
 fn plan_json(plan: &RestorePlan<'_>) -> Json {

@@ -37,10 +37,14 @@ pub(super) fn renew(
             dir.display()
         );
     }
+    let path = identity.to_string().replace(&format!("spiffe://{}/", identity.cluster), "");
     let leaf = authority.issue_for_hosts(name, identity.role, &hosts, lifetime.duration_or(LEAF_LIFETIME), now)?;
-    let next = "copy both files over the old ones; a node reloads them within a few seconds, or immediately on \
-                `systemctl reload` (SIGHUP)";
-    write_leaf(&leaf, dir, name, true, next)
+    let next = format!(
+        "copy both files over the old ones; a node reloads them within a few seconds, or immediately on `systemctl \
+         reload` (SIGHUP)\n      then revoke the old certificate: quorate access cert revoke {path} --keep {}",
+        LeafFiles::new(dir, name)?.certificate.display()
+    );
+    write_leaf(&leaf, dir, name, true, &next)
 }
 
 /// Adds a certificate to the CA's revocation list.
@@ -50,8 +54,9 @@ pub(super) fn revoke(dir: &Path, file: &Path, now: CertTime) -> anyhow::Result<S
     let revoked = revocation::revoke(&load_ca(dir)?, dir, certificate, now)?;
     let state = if revoked.already_revoked { "was already revoked" } else { "is revoked" };
     Ok(format!(
-        "the certificate of {} {state}\n\x20 list         {}  ({})\nnext: copy the list to every node and \
-         set tls.crl in its quorate.toml; nodes close the sessions of revoked certificates within a few seconds\n",
+        "the certificate of {} {state}, with its earlier ones\n\x20 list         {}  ({})\nnext: copy the list to \
+         every node and set tls.crl in its quorate.toml; nodes close the sessions of revoked certificates within a \
+         few seconds\n",
         revoked.identity,
         revoked.crl_path.display(),
         plural(revoked.count, "entry")

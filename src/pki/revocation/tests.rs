@@ -3,7 +3,7 @@
 use quorate_protocol::types::{ClusterId, NodeId};
 
 use super::*;
-use crate::{CredentialFiles, Credentials, Leaf, PeerError, Role};
+use crate::{CredentialFiles, Credentials, Leaf, PeerError, ReloadableCredentials, Role};
 
 const CLUSTER: ClusterId = ClusterId::new(7);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -83,7 +83,7 @@ fn revoking_twice_changes_nothing() {
 }
 
 #[test]
-fn newest_crl_applies_regardless_of_its_position_in_the_file() {
+fn every_crl_in_a_file_applies() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
     let [gone, stolen, third] =
@@ -101,28 +101,55 @@ fn newest_crl_applies_regardless_of_its_position_in_the_file() {
         }
         assert!(n1.verify_client(&[third.certificate().clone()], CertTime::now()).is_ok());
     }
-    // A further revocation also extends the newest CRL.
+    // A further revocation keeps the entries of both CRLs.
     fs::write(&path, [older, newer].concat()).unwrap();
     assert_eq!(fixture.revoke(&third).count, 3);
 }
 
 #[test]
-fn different_crls_with_the_same_number_are_rejected() {
+fn shorter_crl_undoes_no_revocation() {
     let fixture = CertDir::new();
     fixture.issue("n1", Role::Node(NodeId::new(1)));
-    let [one, other] = ["one", "other"].map(|name| fixture.issue(name, Role::client(name).unwrap()));
-    // Simulate two copies of the CA directory that each revoked a different certificate.
-    let path = fixture.revoke(&one).crl_path;
-    let first = fs::read(&path).unwrap();
+    let leaves = ["one", "other"].map(|name| fixture.issue(name, Role::client(name).unwrap()));
+    let load = || Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap();
+    let path = fixture.revoke(&leaves[0]).crl_path;
+    let n1 = ReloadableCredentials::new(load());
     fs::remove_file(&path).unwrap();
-    fixture.revoke(&other);
-    let second = fs::read(&path).unwrap();
-    fs::write(&path, [first.clone(), second].concat()).unwrap();
-    let error = Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap_err().to_string();
-    assert!(error.contains("both number 1") && error.contains("revoke again"), "{error}");
-    // Identical duplicates are allowed.
-    fs::write(&path, [first.clone(), first].concat()).unwrap();
-    assert!(Credentials::load_at(&fixture.files("n1", true), CertTime::now()).is_ok());
+    fixture.revoke(&leaves[1]);
+    n1.reload(load()).unwrap();
+    for leaf in leaves {
+        let result = n1.current().verify_client(&[leaf.certificate().clone()], CertTime::now());
+        assert_eq!(result, Err(PeerError::Revoked(leaf.identity().clone())));
+    }
+}
+
+/// Issues a certificate for `admin ops` as release 0.2 did, with a serial number that carries nothing.
+fn issue_with_random_serial(fixture: &CertDir, minutes_ago: u64) -> CertificateDer<'static> {
+    let mut params = rcgen::CertificateParams::default();
+    let uri = Identity { cluster: CLUSTER, role: Role::admin("ops").unwrap() }.to_string();
+    params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().unwrap())];
+    params.not_before =
+        rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(CertTime::now().as_unix() - 60 * minutes_ago);
+    params.signed_by(&rcgen::KeyPair::generate().unwrap(), fixture.authority.issuer()).unwrap().der().clone()
+}
+
+#[test]
+fn revocation_covers_exactly_the_earlier_certificates_of_the_identity() {
+    let fixture = CertDir::new();
+    fixture.issue("n1", Role::Node(NodeId::new(1)));
+    let issue = |role| fixture.authority.issue("ops", role, HOUR, CertTime::now()).unwrap().certificate().clone();
+    let client = issue(Role::client("ops").unwrap());
+    let mut history = [20, 10].map(|minutes_ago| issue_with_random_serial(&fixture, minutes_ago)).to_vec();
+    history.extend((0..3).map(|_| issue(Role::admin("ops").unwrap())));
+    for revoked in [1, 3] {
+        revoke(&fixture.authority, fixture.dir.path(), &history[revoked], CertTime::now()).unwrap();
+        let n1 = Credentials::load_at(&fixture.files("n1", true), CertTime::now()).unwrap();
+        let is_valid = |it: &CertificateDer<'_>| n1.verify_client(std::slice::from_ref(it), CertTime::now()).is_ok();
+        for (position, certificate) in history.iter().enumerate() {
+            assert_eq!(is_valid(certificate), position > revoked, "{position} after revoking {revoked}");
+        }
+        assert!(is_valid(&client));
+    }
 }
 
 #[test]

@@ -12,12 +12,14 @@ mod grant;
 mod index;
 mod policy;
 mod request;
+mod revoked_certificates;
 
 pub use credential::{AccessKey, AccessKeyError, AccessSecret, Credential, CredentialKind, TokenHash, Verifier};
 pub use grant::{AccessLevel, GrantSyntaxError, Principal, Resource, ResourcePattern};
 pub use index::GrantIndex;
 pub use policy::{AccessPolicy, PolicyFull};
 pub use request::TableOperation;
+pub use revoked_certificates::{IssueTime, RevokedCertificates};
 
 #[cfg(test)]
 mod tests;

@@ -1,23 +1,26 @@
-//! The replicated set of grants, bearer tokens and S3 access keys.
+//! The replicated set of grants, bearer tokens, S3 access keys and revoked certificates.
 //!
 //! A change is itself a small policy, and [`AccessPolicy::join`] applies it. Members converge in any order:
 //!
 //! - Each pair of principal and pattern has one timestamped entry. A change gets a later timestamp than the entry that
 //!   it replaces, so clocks only order concurrent changes. On a tie, the entry that allows less wins.
-//! - A credential never changes, and its revocation is permanent.
+//! - A credential never changes, and its revocation is permanent. So is that of a certificate.
 //!
 //! Revocations stay in the policy, so that a node that was down cannot bring back what they revoked.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, TokenHash, Verifier};
 use super::grant::{AccessLevel, Principal, ResourcePattern};
+use super::revoked_certificates::{IssueTime, RevokedCertificates};
 use crate::formats::FormatLevel;
 use crate::types::{Hlc, WallTime};
+use crate::wire::{WireError, decode_control, decode_with_layout, encode_control};
 
 /// The encoded size up to which a policy accepts additions: about 25,000 grants or 12,000 credentials. The cluster
 /// metadata must fit in a control frame of four times this size.
@@ -37,6 +40,9 @@ pub struct AccessPolicy {
     grants: BTreeMap<(Principal, ResourcePattern), GrantEntry>,
     /// The credentials by ID. `None` is a revocation.
     credentials: BTreeMap<String, Option<Credential>>,
+    /// Encoded separately, because the encoding of the other fields belongs to format level 1.
+    #[serde(skip)]
+    pub(crate) certificates: RevokedCertificates,
 }
 
 /// The latest change of one grant. The greater of two entries wins.
@@ -95,6 +101,20 @@ impl AccessPolicy {
     #[must_use]
     pub fn credential_revocation(id: String) -> Self {
         Self::single(id, None)
+    }
+
+    /// Returns a change that revokes the certificates of `identity` that were issued before `cutoff`.
+    #[must_use]
+    pub fn certificate_revocation(identity: String, cutoff: IssueTime) -> Self {
+        let mut change = Self::default();
+        change.certificates.insert(identity, cutoff);
+        change
+    }
+
+    /// Returns the revoked certificates.
+    #[must_use]
+    pub const fn revoked_certificates(&self) -> &RevokedCertificates {
+        &self.certificates
     }
 
     fn single(id: String, credential: Option<Credential>) -> Self {
@@ -185,6 +205,9 @@ impl AccessPolicy {
                 self.credentials.insert(id, theirs);
             }
         }
+        for (identity, cutoff) in other.certificates.iter() {
+            self.certificates.insert(identity.to_owned(), cutoff);
+        }
         self
     }
 
@@ -197,10 +220,10 @@ impl AccessPolicy {
     /// Returns whether the policy has no entries, not even revocations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.grants.is_empty() && self.credentials.is_empty()
+        self.grants.is_empty() && self.credentials.is_empty() && self.certificates.is_empty()
     }
 
-    /// Returns the lowest format level at which every entry can be decoded.
+    /// Returns the lowest format level at which every grant and credential can be decoded.
     #[must_use]
     pub fn format_level(&self) -> FormatLevel {
         let grants = self.grants.keys().map(|(_, pattern)| pattern.format_level());
@@ -212,7 +235,21 @@ impl AccessPolicy {
         if self.is_empty() { 0 } else { xxh3_64(&self.to_record()) }
     }
 
-    fn to_record(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("a policy is always serializable")
+    /// Encodes the body of a `ChangeAccess` request: the grants and credentials, and then any revoked certificates. A
+    /// node of release 0.2 rejects the latter as trailing bytes.
+    #[must_use]
+    pub fn to_record(&self) -> Bytes {
+        if self.certificates.is_empty() { encode_control(self) } else { encode_control(&(self, &self.certificates)) }
+    }
+
+    /// Decodes the result of [`Self::to_record`].
+    ///
+    /// # Errors
+    /// Fails if the record is malformed.
+    pub fn from_record(record: &[u8]) -> Result<Self, WireError> {
+        match decode_with_layout(record, "access policy")? {
+            (policy, []) => Ok(policy),
+            (policy, rest) => Ok(Self { certificates: decode_control(rest, "revoked certificates")?, ..policy }),
+        }
     }
 }

@@ -116,6 +116,7 @@ fn any_change() -> impl Strategy<Value = AccessPolicy> {
             AccessPolicy::new_access_key(shop(), id, AccessSecret::new(secret), WallTime::default())
         }),
         "Q[12]".prop_map(AccessPolicy::credential_revocation),
+        ("[ab]", 0..3_u64).prop_map(|(identity, time)| AccessPolicy::certificate_revocation(identity, time.into())),
     ]
 }
 

@@ -3,6 +3,7 @@
 //! Several bodies contain secrets, so a description names its fields one by one and never formats a whole message.
 
 use quorate_model::json::format_time;
+use quorate_pki::time::format_issue_time;
 use quorate_protocol::access::{AccessPolicy, CredentialKind};
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
@@ -83,7 +84,7 @@ pub(super) fn check_table_admin(body: &[u8], verdict: Verdict) -> Option<Vec<Act
 }
 
 pub(super) fn change_access(body: &[u8]) -> Option<Vec<Action>> {
-    let mut entries: Vec<_> = policy_entries(&decode_control(body, "access policy").ok()?).collect();
+    let mut entries: Vec<_> = policy_entries(&AccessPolicy::from_record(body).ok()?).collect();
     if entries.len() <= UNGROUPED_ENTRIES_MAX {
         return Some(entries);
     }
@@ -166,7 +167,10 @@ fn policy_entries(policy: &AccessPolicy) -> impl Iterator<Item = Action> {
         Some(level) => Action::new("access.grant", format!("{principal} {level} {pattern}")),
         None => Action::new("access.revoke", format!("{principal} {pattern}")),
     });
-    grants.chain(policy.credential_entries().map(|(id, credential)| {
+    let certificates = policy.revoked_certificates().iter().map(|(identity, cutoff)| {
+        Action::new("access.cert.revoke", format!("{identity} issued_before={}", format_issue_time(cutoff)))
+    });
+    grants.chain(certificates).chain(policy.credential_entries().map(|(id, credential)| {
         let (add, revoke) = match CredentialKind::of_id(id) {
             CredentialKind::Token => ("access.token.add", "access.token.revoke"),
             CredentialKind::Key => ("access.key.add", "access.key.revoke"),

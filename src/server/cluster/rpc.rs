@@ -258,7 +258,8 @@ impl ControlHandler {
                 Ok(Some((Kind::Pong, Bytes::new())))
             }
             Some(Kind::ChangeAccess) => {
-                let change = decode_control(&frame.body, "access policy").map_err(bad_input)?;
+                let change = AccessPolicy::from_record(&frame.body).map_err(bad_input)?;
+                crate::node::revocation::validate(&change, peer)?;
                 let command = |reply_tx| ControlCommand::ChangeAccess(change, reply_tx);
                 self.submit_change(peer, responder, command);
                 Ok(None)

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -38,6 +39,9 @@ impl ControlPlane {
     pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
         metadata.formats().require(change.format_level(), "this kind of grant or access key")?;
+        if !change.revoked_certificates().is_empty() {
+            metadata.formats().require(FormatLevel::V2, "revoking a certificate without `quorate cert revoke`")?;
+        }
         let capacity = metadata.access().check_capacity(&change);
         capacity.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
         let next = ClusterMetadata::clone(&metadata).with_access(change);

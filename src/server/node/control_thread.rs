@@ -22,6 +22,7 @@ use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, Tran
 use tokio::sync::{mpsc, oneshot};
 
 use super::access_policy::PolicyFetches;
+use super::revocation;
 use crate::BuildInfo;
 use crate::api::thread::HttpThread;
 use crate::audit::{self, Action, AuditOutcome};
@@ -82,6 +83,8 @@ pub(super) struct ControlPlane {
     disk_origin: DiskOrigin,
     pub(super) spec: Option<ClusterSpec>,
     pub(super) policy_fetches: PolicyFetches,
+    /// The number of CRL entries in the store.
+    pub(super) stored_serials: usize,
     open_http: bool,
     pub(super) accept_loss: bool,
     unclean_start: bool,
@@ -112,7 +115,7 @@ impl ControlPlane {
             return Err(NodeError::NotANode { path, role });
         };
         // Build both TLS configurations once here, so that rebuilding them for each connection cannot fail.
-        let accepting = quic_server_config(&credentials)?;
+        quic_server_config(&credentials)?;
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
         let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
@@ -133,13 +136,12 @@ impl ControlPlane {
         let (clock, disk_epoch) = (Clock::start(), entropy::seed_u64());
         let epochs = epoch::open((&store, boot), (clock.instant(), disk_epoch), accept_loss)?;
         let secret = reset_secret(&store)?;
-        let spec = match store.meta().cluster_spec()? {
-            None => None,
-            Some(record) => Some(
-                decode_control(&record, "cluster spec")
-                    .map_err(|error| NodeError::InvalidMetadata(error.to_string()))?,
-            ),
-        };
+        let spec = load_spec(&store)?;
+        // No listener may start with credentials that lack a stored revocation.
+        let stored_serials = revocation::load_serials(&store, &current)?;
+        if let Some(spec) = &spec {
+            revocation::enforce(Bootstrap::load(&store, spec)?.metadata.access(), &current);
+        }
         let process = (boot.generation, boot.disk, disk_epoch);
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, build);
         shared.storage_stats = store.stats();
@@ -148,6 +150,7 @@ impl ControlPlane {
         shared.poll_disk_space();
         let stats = Arc::new(TransportStats::default());
         phase_reporter.enter(NodePhase::OpeningPorts);
+        let accepting = quic_server_config(&current.current())?;
         let accepting = server_config(accepting, ConnectionPurpose::Control, SegmentationOffload::On);
         let endpoint = bind(shared.config.listen, Some(accepting), Some(&secret))?;
         let mut shards = Vec::new();
@@ -197,6 +200,7 @@ impl ControlPlane {
             open_http,
             http: None,
             policy_fetches: PolicyFetches::new(),
+            stored_serials,
             connections_max: fd_limits.connections,
             phase_reporter,
             leave_checked_at: Instant::default(),
@@ -313,6 +317,7 @@ impl ControlPlane {
         let store = store.create_partitions(&owned).map_err(|error| {
             Failure::new(FailureCode::Unreadable, format!("failed to create the partitions: {error}"))
         })?;
+        revocation::enforce(metadata.access(), &self.cx.credentials);
         self.shared.set_view(view.clone());
         self.shared.set_metadata(metadata.clone());
         self.shared.poll_disk_space();
@@ -400,6 +405,7 @@ impl ControlPlane {
             http.shutdown().await;
         }
         audit::writer::flush(&self.shared).await;
+        let persisted = self.persist_serials().await;
         for inbox in &self.shared.inboxes {
             inbox.push(ShardInput::Stop(STOP_TIMEOUT));
         }
@@ -420,7 +426,7 @@ impl ControlPlane {
         if let Some(store) = self.store.take() {
             store.close()?;
         }
-        Ok(())
+        Ok(persisted?)
     }
 }
 
@@ -447,6 +453,11 @@ fn record_rebuilt(store: &Store) -> Result<(), NodeError> {
     // Clear the reports only after persisting the verification state, so that a crash in between repeats both steps.
     store.clear_rebuild_reports()?;
     Ok(())
+}
+
+fn load_spec(store: &Store) -> Result<Option<ClusterSpec>, NodeError> {
+    let spec = store.meta().cluster_spec()?.map(|record| decode_control(&record, "cluster spec"));
+    spec.transpose().map_err(|error| NodeError::InvalidMetadata(error.to_string()))
 }
 
 fn reset_secret(store: &Store) -> Result<NodeSecret, NodeError> {

@@ -158,6 +158,7 @@ impl ControlPlane {
         }
         if next.access() != ours.access() {
             tracing::info!(grants = next.access().grants().count(), "access policy changed");
+            super::revocation::enforce(next.access(), &self.cx.credentials);
         }
         if formats != ours.formats() {
             tracing::info!(prepared = %formats.prepared(), enabled = %formats.enabled(), "format level raised");

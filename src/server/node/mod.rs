@@ -49,6 +49,7 @@ mod metadata;
 mod purge;
 mod rejoin;
 pub mod reload;
+pub(crate) mod revocation;
 pub mod run;
 pub mod startup_phase;
 
@@ -237,6 +238,7 @@ impl ControlPlane {
                     if self.shards.iter().any(ShardThread::is_finished) {
                         return Ok(());
                     }
+                    self.persist_serials().await?;
                     self.announce_address().await?;
                     self.poll_verification().await?;
                     if self.poll_leave().await? {

@@ -51,6 +51,7 @@ mod tag {
     pub(super) const PREVIOUS_LAYOUT: u8 = 4;
     pub(super) const ACCESS: u8 = 5;
     pub(super) const TABLES: u8 = 6;
+    pub(super) const REVOKED_CERTIFICATES: u8 = 7;
 }
 
 /// The components of a record in either format, before they are validated.
@@ -90,6 +91,9 @@ impl ClusterMetadata {
             (tag::TABLES, tables.into()),
         ]);
         sections.extend(previous_layout.map(|record| (tag::PREVIOUS_LAYOUT, record)));
+        if !self.access.certificates.is_empty() {
+            sections.insert(tag::REVOKED_CERTIFICATES, encode_control(&self.access.certificates).into());
+        }
         encode_control(&(SECTIONS_FORMAT, sections)).into()
     }
 
@@ -124,7 +128,7 @@ fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
     }
     let mut sections = BTreeMap::from_iter(sections);
     let mut take = |tag| sections.remove(&tag).ok_or(MetadataError::Malformed);
-    let components = Components {
+    let mut components = Components {
         formats: decode_all(take(tag::FORMATS)?)?,
         registry: take(tag::REGISTRY)?,
         layout: take(tag::LAYOUT)?,
@@ -132,6 +136,9 @@ fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
         access: decode_all(take(tag::ACCESS)?)?,
         tables: take(tag::TABLES)?,
     };
+    if let Some(section) = sections.remove(&tag::REVOKED_CERTIFICATES) {
+        components.access.certificates = decode_all(section)?;
+    }
     sections.into_keys().next().map_or(Ok(components), |unknown| Err(MetadataError::Section(unknown)))
 }
 
@@ -146,6 +153,16 @@ fn decode_all<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Metad
 mod tests {
     use super::super::tests::initial;
     use super::*;
+
+    #[test]
+    fn revoked_certificates_are_a_section_that_level_1_omits() {
+        let before = initial().with_formats(ClusterFormats::at(FormatLevel::V2));
+        let after = before.clone().with_access(AccessPolicy::certificate_revocation("a".to_owned(), 5.into()));
+        assert!(after.to_record().ends_with(&[7, 4, 1, 1, b'a', 5]));
+        assert_eq!(ClusterMetadata::from_record(&after.to_record()).as_ref(), Ok(&after));
+        assert_eq!(after.to_record_at(FormatLevel::V1), before.to_record_at(FormatLevel::V1));
+        assert_ne!(after.digests(), before.digests());
+    }
 
     #[test]
     fn unknown_or_repeated_section_is_rejected() {

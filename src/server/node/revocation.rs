@@ -1,0 +1,71 @@
+//! Revocation of certificates on a node: the checks of an administrator's request, and the persistence of CRL entries.
+//!
+//! The access policy and the `tls.crl` file both add to the [`RevocationSet`] of the node's credentials, which every
+//! listener and outgoing connection uses. The node stores each CRL entry that it has seen, so an older file undoes
+//! nothing after a restart either.
+
+use std::collections::BTreeSet;
+use std::time::SystemTime;
+
+use quorate_pki::time::{BACKDATE, to_issue_time};
+use quorate_pki::{Identity, Issuance, ReloadableCredentials, RevocationSet};
+use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::wire::{Failure, FailureCode, decode_control, encode_control};
+use quorate_storage::{MetaError, Store};
+use quorate_transport::Peer;
+
+use super::control_thread::ControlPlane;
+use crate::cluster::epoch::persist_records;
+use crate::error::NodeError;
+
+/// The key under which a node stores the serial numbers from its CRLs. It is part of the disk format.
+const SERIALS_RECORD: &str = "revoked-serials";
+
+/// Adds the stored CRL entries to `credentials`, and returns their number.
+pub(super) fn load_serials(store: &Store, credentials: &ReloadableCredentials) -> Result<usize, NodeError> {
+    let Some(record) = store.meta().record(SERIALS_RECORD)? else { return Ok(0) };
+    let serials: BTreeSet<Vec<u8>> =
+        decode_control(&record, "revoked serials").map_err(|error| NodeError::InvalidMetadata(error.to_string()))?;
+    let count = serials.len();
+    credentials.revoke(&RevocationSet::from_serials(serials));
+    Ok(count)
+}
+
+/// Rejects the certificates that `policy` revokes, and closes their sessions.
+pub(super) fn enforce(policy: &AccessPolicy, credentials: &ReloadableCredentials) {
+    credentials.revoke(&RevocationSet::from_policy(policy.revoked_certificates()));
+}
+
+/// Checks the revocations in a change by `admin`. They cannot be undone, so they must leave a way to administer the
+/// cluster: the sender's certificate stays valid, and so does any that the CA issues a few minutes later.
+pub(crate) fn validate(change: &AccessPolicy, admin: &Peer) -> Result<(), Failure> {
+    let refuse = |reason: &str| Err(Failure::new(FailureCode::BadInput, format!("{reason}; nothing was changed")));
+    for (identity, cutoff) in change.revoked_certificates().iter() {
+        if let Err(error) = identity.parse::<Identity>() {
+            return refuse(&error.to_string());
+        }
+        if cutoff > to_issue_time(SystemTime::now() + BACKDATE) {
+            return refuse("cannot revoke certificates that will be issued in the future; check the clocks");
+        }
+    }
+    let own = admin.chain().first().and_then(|leaf| Issuance::from_certificate(leaf).ok());
+    if own.is_none_or(|own| RevocationSet::from_policy(change.revoked_certificates()).contains(&own)) {
+        return refuse(
+            "cannot revoke the certificate that sends this request; use another administrator, or renew the \
+             certificate and pass the new one as --keep",
+        );
+    }
+    Ok(())
+}
+
+impl ControlPlane {
+    /// Stores the CRL entries if a newly loaded file has added any.
+    pub(super) async fn persist_serials(&mut self) -> Result<(), MetaError> {
+        let credentials = self.cx.credentials.current();
+        let serials = credentials.revoked().serials();
+        let Some(store) = self.store.as_ref().filter(|_| serials.len() > self.stored_serials) else { return Ok(()) };
+        persist_records(store, vec![(SERIALS_RECORD, encode_control(serials))]).await?;
+        self.stored_serials = serials.len();
+        Ok(())
+    }
+}
