@@ -18,8 +18,8 @@ const EXIT_QUORUM_NOT_MET: u8 = 5;
 /// The exit code of a write that the state of a linearizable item did not allow.
 const EXIT_CONDITION_FAILED: u8 = 6;
 
-/// The exit code of a node whose data directory is so old that rejoining the cluster could bring deleted values back.
-/// The systemd units do not restart a node that exits with this code.
+/// The exit code of a node whose data directory is so old that rejoining the cluster could bring deleted values back,
+/// or came from a removed node. The systemd units do not restart a node that exits with this code.
 const EXIT_STALE_DIRECTORY: u8 = 6;
 
 /// The exit code of a request for which the client lacks a grant or an administrator certificate.
@@ -78,7 +78,7 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.chain().any(|e| e.is::<UsageError>() || e.is::<TableKindError>()) {
         return EXIT_USAGE;
     }
-    if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. })) {
+    if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. } | NodeError::RemovedSource { .. })) {
         return EXIT_STALE_DIRECTORY;
     }
     if matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_))) {

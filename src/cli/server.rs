@@ -27,7 +27,8 @@ pub(crate) struct ServerArgs {
     config: Option<PathBuf>,
     /// Trust the data directory without verification, for this start only. The node counts toward read quorums even if
     /// it has lost acknowledged writes (after a power loss without `sync` durability, or on a new disk). It also joins
-    /// replication regardless of the directory's age, which can undo deletes on all nodes.
+    /// replication regardless of the directory's age, which can undo deletes on all nodes, and ends the quarantine
+    /// after an earlier rejoin.
     #[arg(long)]
     accept_loss: bool,
 }

@@ -33,6 +33,7 @@ use crate::cluster::format_gate::FormatGate;
 use crate::cluster::member_queries::MemberQueries;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
+use crate::cluster::quarantine::Quarantine;
 use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
@@ -97,6 +98,8 @@ pub(crate) struct NodeShared {
     pub(crate) merged_policies: AtomicUsize,
     /// The check of sessions against the format levels.
     pub(crate) format_gate: FormatGate,
+    /// The check of other nodes against the sources of a rejoin.
+    pub(crate) quarantine: Quarantine,
     /// The wall-clock readings that other members reported.
     pub(crate) peer_clocks: PeerClocks,
     /// The unanswered requests of the web console to other members.
@@ -160,6 +163,7 @@ impl NodeShared {
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
             format_gate: FormatGate::default(),
+            quarantine: Quarantine::default(),
             peer_clocks: PeerClocks::default(),
             member_queries: MemberQueries::default(),
             budgets: SessionBudgets {

@@ -4,6 +4,7 @@ use std::fs;
 
 use quorate_client::AdminClient;
 use quorate_pki::Role;
+use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{Member, RingParameters, Roster};
 use quorate_protocol::wire::ClusterSpec;
@@ -154,4 +155,34 @@ fn seed_admits_neither_a_new_node_nor_a_second_process_nor_a_removed_one() {
     change(&cluster, &["--remove", "n3", "--dead", "--timeout", "1s"]);
     wait_for_readyz(&cluster.http(3), "is no longer a member");
     assert_eq!(cluster.status(3)["node"]["role"], "waiting");
+}
+
+/// The removed n4 is the only seed that answers the emptied n3, which is restarted before the members return.
+#[test]
+fn rejoined_node_passes_on_nothing_from_a_removed_seed() {
+    let mut cluster = start_with_seeds(4, 4);
+    cluster.create().expect_code(0);
+    cluster.wait_all_ready();
+    cluster.nodes[3].kill();
+    change(&cluster, &["--remove", "n4", "--dead", "--timeout", "1s"]);
+    assert_eq!(cluster.access("cert list --json").json()["reason"], "removed");
+    (0..3).for_each(|node| cluster.nodes[node].kill());
+    cluster.start_node(3);
+    // This stands for an edit of the removed node's disk.
+    cluster.change_access(3, &AccessPolicy::full_access(&"eve".parse().unwrap()));
+    fs::remove_dir_all(cluster.path("n3")).unwrap();
+    cluster.start_node(2);
+    cluster.nodes[2].wait_for_log("rejoined the cluster");
+    (2..4).for_each(|node| cluster.nodes[node].kill());
+
+    for node in [2, 0, 1] {
+        cluster.start_node(node);
+    }
+    cluster.nodes[2].wait();
+    assert!(cluster.nodes[2].log().contains("reports that it was removed"), "{}", cluster.nodes[2].log());
+    fs::remove_dir_all(cluster.path("n3")).unwrap();
+    cluster.start_node(2);
+    cluster.wait_connected(&[0, 1, 2]);
+    let grants = cluster.access("list").expect_code(0).text();
+    assert!(grants.contains("app") && !grants.contains("eve"), "{grants}");
 }

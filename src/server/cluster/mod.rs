@@ -5,6 +5,7 @@
 //! | `rpc` | The control endpoint, and the control links between members |
 //! | `authorize` | Authorization of members by the roster, and of clients and administrators by certificate |
 //! | `format_gate` | Refusal of the sessions and requests that the format level rules out |
+//! | `quarantine` | Isolation of a rejoined node from the members that have not confirmed its sources |
 //! | `membership` | The membership state machine behind a lock |
 //! | `gossip` | The driver of that state machine, which sends its datagrams over the control links |
 //! | `member_queries` | Read-only requests to other members, for the web console |
@@ -22,6 +23,7 @@ pub(crate) mod gossip;
 pub(crate) mod member_queries;
 pub(crate) mod membership;
 pub(crate) mod peer_clocks;
+pub(crate) mod quarantine;
 pub(crate) mod reach;
 pub(crate) mod rpc;
 pub(crate) mod seeds;

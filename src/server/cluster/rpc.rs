@@ -44,6 +44,8 @@ pub(crate) enum ControlCommand {
     Create(Box<Bootstrap>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Return the encoded state with which the given member can rejoin, if this node belongs to a cluster.
     Rejoin(NodeId, oneshot::Sender<Option<Bytes>>),
+    /// Check the sources of this quarantined node against a member's cluster metadata.
+    ConfirmSources(NodeId, Box<ClusterMetadata>),
     /// Change the keys that authenticate context tokens.
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Return the node's identity and, if it has joined a cluster, that cluster's definition.
@@ -136,6 +138,7 @@ impl RequestHandler for ControlHandler {
     fn on_datagram(&self, peer: &Peer, datagram: Bytes) {
         if let (Some(gossip), Some(node)) = (self.0.shared.gossip(), peer.node())
             && datagram != super::authorize::LIVENESS_PROBE
+            && self.0.shared.quarantine.check(Some(node)).is_ok()
         {
             gossip.handle_datagram(node, &datagram);
         }
@@ -199,6 +202,10 @@ impl ControlHandler {
     fn handle(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<Option<(Kind, Bytes)>, Failure> {
         let shared = &self.0.shared;
         let role = &peer.identity().role;
+        // Two quarantined nodes must be able to read each other's registry.
+        if frame.kind() != Some(Kind::Rejoin) {
+            shared.quarantine.check(peer.node()).map_err(|text| Failure::new(FailureCode::Unreadable, text))?;
+        }
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status().encode(peer.version())))),
@@ -504,6 +511,7 @@ impl LinkOwner for ControlLink {
     }
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
+        self.cx.shared.quarantine.check(remote.node())?;
         self.cx.accept_policy.authorizer.authorize_hello(remote.identity(), remote.hello(), remote.address())?;
         self.cx.shared.format_gate.admit(remote, ConnectionPurpose::Control).map_err(|mismatch| mismatch.to_string())
     }

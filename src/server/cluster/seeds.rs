@@ -118,6 +118,7 @@ async fn exchange_metadata(
     if cx.shared.links().get(&node).ok_or("the seed is not a member")?.is_up() {
         return Ok(());
     }
+    cx.shared.quarantine.check(Some(node))?;
     let reply = client.call(Kind::Metadata, ours.to_record().into(), HANDSHAKE_TIMEOUT).await?;
     let theirs = ClusterMetadata::from_record(&reply.body)?;
     Ok(cx.commands.try_send(ControlCommand::Metadata(Box::new(theirs), None))?)

@@ -11,9 +11,10 @@ use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutError, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{ClusterSpec, CreateRequest, encode_control};
+use quorate_protocol::wire::{ClusterSpec, CreateRequest, decode_control, encode_control};
 use quorate_storage::{MetaError, Store};
 
+use crate::cluster::quarantine::Sources;
 use crate::error::NodeError;
 
 /// The cluster definition, members and partition layout that a node needs to create or join a cluster.
@@ -21,6 +22,8 @@ use crate::error::NodeError;
 pub(crate) struct Bootstrap {
     pub(crate) spec: ClusterSpec,
     pub(crate) metadata: ClusterMetadata,
+    /// The sources of a rejoin that a majority has not confirmed.
+    pub(crate) sources: Sources,
     is_new_cluster: bool,
 }
 
@@ -29,12 +32,12 @@ impl Bootstrap {
     pub(crate) fn new(CreateRequest { spec, level, layout }: CreateRequest<'_>) -> Result<Self, LayoutError> {
         let layout = Layout::resolve(spec.layout, layout, &spec.roster, spec.parameters)?;
         let metadata = ClusterMetadata::initial(&spec.roster, layout)?.with_formats(ClusterFormats::at(level));
-        Ok(Self { spec, metadata, is_new_cluster: true })
+        Ok(Self { spec, metadata, sources: Sources::new(), is_new_cluster: true })
     }
 
     /// Creates the bootstrap state for joining an existing cluster.
     pub(crate) fn joining(spec: &ClusterSpec, metadata: ClusterMetadata) -> Self {
-        Self { spec: current_spec(spec, &metadata), metadata, is_new_cluster: false }
+        Self { spec: current_spec(spec, &metadata), metadata, sources: Sources::new(), is_new_cluster: false }
     }
 
     /// Classifies this node's empty data directory. It is a fresh disk if the cluster is being created. If the node is
@@ -55,7 +58,9 @@ impl Bootstrap {
         let metadata = ClusterMetadata::from_record(&record).map_err(|error| invalid(&error))?;
         // A `FORMAT` file that was lost has been recreated at the lowest level.
         store.meta_writer().raise_format(metadata.formats().prepared())?;
-        Ok(Self::joining(spec, metadata))
+        let sources = store.meta().record(SOURCES_RECORD)?.map(|record| decode_control(&record, "rejoin sources"));
+        let sources = sources.transpose().map_err(|error| invalid(&error))?.unwrap_or_default();
+        Ok(Self { sources, ..Self::joining(spec, metadata) })
     }
 
     /// Stores each partition's replica sets, then the cluster's definition and metadata. If the order were reversed, a
@@ -70,7 +75,9 @@ impl Bootstrap {
             };
             (partition, config.to_record())
         }))?;
-        store.meta_writer().put_records(records(&self.spec, &self.metadata))
+        let mut records = records(&self.spec, &self.metadata);
+        records.push((SOURCES_RECORD, encode_control(&self.sources)));
+        store.meta_writer().put_records(records)
     }
 }
 
@@ -87,6 +94,8 @@ pub(crate) fn current_spec(spec: &ClusterSpec, metadata: &ClusterMetadata) -> Cl
 
 /// The key under which a node stores the cluster metadata. It is part of the disk format.
 const METADATA_RECORD: &str = "cluster-metadata";
+/// The key under which a node stores the sources of its quarantine. It is part of the disk format.
+pub(super) const SOURCES_RECORD: &str = "rejoin-sources";
 /// The key under which a node stores the cluster's initial definition. It must match `MetaStore::cluster_spec`.
 const SPEC_RECORD: &str = "cluster-spec";
 

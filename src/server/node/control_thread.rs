@@ -232,7 +232,11 @@ impl ControlPlane {
             Some(spec) => {
                 self.join(&spec.roster, false).await?;
                 let store = self.store.as_ref().expect("the store is open before the shards start");
-                let bootstrap = Bootstrap::load(store, &spec)?;
+                let mut bootstrap = Bootstrap::load(store, &spec)?;
+                if self.accept_loss && !bootstrap.sources.is_empty() {
+                    bootstrap.sources.clear();
+                    self.set_sources(bootstrap.sources.clone()).await?;
+                }
                 if let Some(removal) = bootstrap.metadata.registry().removal(self.shared.node) {
                     return Err(NodeError::Removed { by: removal.by.clone(), metadata: Box::new(bootstrap.metadata) });
                 }
@@ -293,7 +297,8 @@ impl ControlPlane {
 
     /// Creates any missing partitions, starts the shards and connects to the other members.
     pub(super) async fn become_member(&mut self, bootstrap: Bootstrap) -> Result<(), Failure> {
-        let Bootstrap { spec, metadata, .. } = bootstrap;
+        let Bootstrap { spec, metadata, sources, .. } = bootstrap;
+        self.shared.quarantine.set_sources(sources);
         let bad_input = |text: String| Failure::new(FailureCode::BadInput, text);
         if let Some(removal) = metadata.registry().removal(self.shared.node) {
             let text = format!(

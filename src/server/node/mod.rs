@@ -265,6 +265,7 @@ impl ControlPlane {
                 }
             }
             ControlCommand::Rejoin(member, reply_tx) => drop(reply_tx.send(self.rejoin_reply(member))),
+            ControlCommand::ConfirmSources(member, metadata) => self.confirm_sources(member, *metadata).await?,
             ControlCommand::Rekey(rekey, reply_tx) => drop(reply_tx.send(self.rekey(&rekey))),
             ControlCommand::EpochCheck(node, check, reply_tx) => {
                 let check_reply = self.epochs.handle_check(self.shared.clock.instant(), node, &check);
@@ -312,7 +313,8 @@ impl ControlPlane {
     async fn create(&mut self, bootstrap: Bootstrap) -> Result<NodeState, Failure> {
         let spec = bootstrap.spec.clone();
         if let Some(current) = &self.spec {
-            if *current == spec {
+            // An administrator's request may have overtaken a rejoin, whose unconfirmed metadata must not be merged.
+            if *current == spec || !bootstrap.sources.is_empty() {
                 return Ok(self.state());
             }
             if bootstrap.is_rejoin(current) {

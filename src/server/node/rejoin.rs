@@ -8,6 +8,8 @@
 //! - It takes no part in replication until it has learned the purge epoch: I8 (deletes are permanent).
 //! - The spec is stored last. After a crash, the node either starts over or resumes as an unverified member.
 //!
+//! The seed itself may be a removed node, so the node stays in [quarantine] until a majority of the members answers.
+//!
 //! A node rejoins only if some member remembers a disk epoch of it. Otherwise it has never joined, and an
 //! administrator's `Create` may be about to arrive. Joining first would mark the partitions of a new cluster as lost,
 //! and one without a second owner could never be verified.
@@ -15,16 +17,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{Kind, RejoinReply, decode_with_layout, encode_control};
+use quorate_storage::MetaError;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::bootstrap::Bootstrap;
+use super::bootstrap::{Bootstrap, SOURCES_RECORD};
 use super::control_thread::ControlPlane;
+use crate::cluster::epoch::persist_records;
+use crate::cluster::quarantine::{self, Sources};
 use crate::cluster::rpc::{ControlCommand, ControlContext};
 use crate::cluster::seeds::dial_seed;
+use crate::error::NodeError;
 
 /// The pause between attempts. Each one costs every seed a handshake.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,17 +55,57 @@ struct SeedState {
 impl ControlPlane {
     /// Encodes the reply to the `Rejoin` request of `member`, or returns `None` if this node has no cluster either.
     pub(super) fn rejoin_reply(&self, member: NodeId) -> Option<Bytes> {
-        let reply = RejoinReply { spec: self.spec.clone()?, remembers_disk: self.epochs.remembers_disk_of(member) };
+        // A node adopts only the replies that remember its disk, so this keeps it from adopting unconfirmed state.
+        let remembers_disk = self.epochs.remembers_disk_of(member) && !self.shared.quarantine.is_active();
+        let reply = RejoinReply { spec: self.spec.clone()?, remembers_disk };
         Some([encode_control(&reply), self.shared.metadata()?.to_record().into()].concat().into())
+    }
+
+    /// Makes `member` a source if its metadata confirms the present ones. Fails if it reports the removal of one.
+    pub(super) async fn confirm_sources(&mut self, member: NodeId, theirs: ClusterMetadata) -> Result<(), NodeError> {
+        let Some(ours) = self.shared.metadata() else { return Ok(()) };
+        if self.shared.quarantine.check(Some(member)).is_ok()
+            || !quarantine::is_member(ours.registry(), member)
+            || theirs.layout().parameters() != ours.layout().parameters()
+        {
+            return Ok(());
+        }
+        let mut sources = self.shared.quarantine.sources();
+        if let Some(seed) = sources.iter().find(|source| theirs.registry().removal(**source).is_some()) {
+            return Err(NodeError::RemovedSource { seed: *seed, member: ours.roster().name_of(member) });
+        }
+        // The member may have missed the addition of a source, and can still learn of it from the others.
+        if !sources.iter().all(|source| quarantine::is_member(theirs.registry(), *source)) {
+            return Ok(());
+        }
+        sources.insert(member);
+        self.set_sources(quarantine::unless_majority(sources, &ClusterMetadata::clone(&ours).join(theirs.clone())))
+            .await?;
+        Ok(self.merge_metadata(theirs).await?)
+    }
+
+    /// Persists and applies the sources of the quarantine.
+    pub(super) async fn set_sources(&self, sources: Sources) -> Result<(), MetaError> {
+        let Some(store) = &self.store else { return Ok(()) };
+        persist_records(store, vec![(SOURCES_RECORD, encode_control(&sources))]).await?;
+        if sources.is_empty() {
+            tracing::info!("the quarantine after the rejoin has ended");
+        }
+        self.shared.quarantine.set_sources(sources);
+        Ok(())
     }
 }
 
-/// Tries to rejoin through the configured seeds, if there are any, until the node is a member by any means.
+/// Tries to rejoin through the configured seeds, if there are any, until the node is a member by any means. Then asks
+/// the members for confirmation for as long as the node is quarantined.
 pub(super) async fn run(cx: ControlContext) {
     let mut attempt = 0;
     while cx.shared.view().is_none() && !cx.shared.config.seeds.is_empty() {
         match try_rejoin(&cx, attempt).await {
-            Ok(()) => return tracing::info!("rejoined the cluster with an empty data directory"),
+            Ok(()) => {
+                tracing::info!("rejoined the cluster with an empty data directory");
+                break;
+            }
             Err(error) if cx.shared.view().is_none() && cx.shared.readiness.set_rejoin_error(&error) => {
                 tracing::info!(error, "cannot rejoin through the seeds, which is normal for a new node; retrying");
             }
@@ -65,6 +113,37 @@ pub(super) async fn run(cx: ControlContext) {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
         attempt += 1;
+    }
+    if cx.shared.quarantine.is_active() {
+        let sources = cx.shared.quarantine.sources();
+        tracing::info!(?sources, "quarantined until a majority of the members has confirmed the sources of the rejoin");
+    }
+    while cx.shared.quarantine.is_active() {
+        request_confirmations(&cx).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Passes the metadata of the members that are not yet sources to the control thread, each as soon as it arrives.
+async fn request_confirmations(cx: &ControlContext) {
+    let Some(view) = cx.shared.view() else { return };
+    let sources = cx.shared.quarantine.sources();
+    let pending: Vec<_> =
+        view.roster.members().iter().filter(|member| member.id != view.me && !sources.contains(&member.id)).collect();
+    if pending.is_empty() {
+        return;
+    }
+    // A member may have moved to the address of a seed.
+    let seeds =
+        cx.shared.config.seeds.iter().filter(|seed| view.roster.members().iter().all(|it| it.address != **seed));
+    let addresses = pending.iter().map(|member| &member.address).chain(seeds);
+    let mut queries: FuturesUnordered<_> = addresses.map(|address| query(cx, address)).collect();
+    while let Some(result) = queries.next().await {
+        match result {
+            // The request is repeated if the queue is full.
+            Ok(state) => drop(cx.commands.try_send(ControlCommand::ConfirmSources(state.node, state.metadata.into()))),
+            Err(error) => tracing::debug!(%error, "failed to ask a member to confirm the rejoin"),
+        }
     }
 }
 
@@ -87,10 +166,8 @@ async fn try_rejoin(cx: &ControlContext, attempt: usize) -> Result<(), String> {
 fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     // A node certificate alone must not suffice to add grants or members. An answer that disowns the real members
     // achieves only that the node keeps waiting.
-    let is_member = |state: &&SeedState| {
-        let mut registries = states.iter().map(|other| other.metadata.registry());
-        registries.all(|it| it.member(state.node).is_some() && it.removal(state.node).is_none())
-    };
+    let is_member =
+        |state: &&SeedState| states.iter().all(|other| quarantine::is_member(other.metadata.registry(), state.node));
     let (members, others): (Vec<_>, Vec<_>) = states.iter().partition(is_member);
     if members.is_empty() {
         let addresses: Vec<_> = others.iter().map(|state| state.address.to_string()).collect();
@@ -105,11 +182,15 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     if let Some(other) = states.iter().find(|state| state.reply.spec.parameters != base.reply.spec.parameters) {
         return Err(format!("{} and {} belong to different clusters; correct `seeds`", base.address, other.address));
     }
-    let metadata = members.iter().fold(base.metadata.clone(), |merged, state| merged.join(state.metadata.clone()));
-    if let Some(removal) = metadata.registry().removal(me) {
+    if let Some(removal) = members.iter().find_map(|state| state.metadata.registry().removal(me)) {
         return Err(format!("this node is no longer a member: {}; give it a new certificate", removal.by));
     }
-    Ok(Bootstrap::joining(&base.reply.spec, metadata))
+    let adopted = members.iter().filter(|state| state.reply.remembers_disk);
+    let metadata = adopted.clone().fold(base.metadata.clone(), |merged, state| merged.join(state.metadata.clone()));
+    let sources = quarantine::unless_majority(adopted.map(|state| state.node).collect(), &metadata);
+    let mut bootstrap = Bootstrap::joining(&base.reply.spec, metadata);
+    bootstrap.sources = sources;
+    Ok(bootstrap)
 }
 
 /// Asks all `addresses` concurrently. Returns the answers and the errors.
@@ -169,6 +250,12 @@ mod tests {
     fn one_member_must_remember_the_disk() {
         assert!(combine(ME, &[seed(1, false)]).unwrap_err().contains("earlier disk"));
         assert_eq!(combine(ME, &[seed(1, false), seed(1, true)]).unwrap().disk_origin(), DiskOrigin::Replaced);
+    }
+
+    /// The seed claims that it and this node are the only members, but there are three replicas.
+    #[test]
+    fn short_member_list_does_not_make_one_seed_a_majority() {
+        assert_eq!(combine(ME, &[seed(1, true)]).unwrap().sources, [SEED].into());
     }
 
     #[test]

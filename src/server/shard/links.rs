@@ -155,6 +155,7 @@ impl LinkOwner for ShardLink {
     }
 
     fn authorize(&self, remote: &Peer) -> Result<(), String> {
+        self.cx.shared.quarantine.check(remote.node())?;
         self.cx.shared.format_gate.admit(remote, ConnectionPurpose::Data).map_err(|mismatch| mismatch.to_string())
     }
 

@@ -217,6 +217,10 @@ impl SessionHandler for ShardSessionHandler {
     /// Serves an incoming QUIC connection, applying access control and admission control to each request before it is
     /// queued for the shard.
     async fn serve(self, session: Session) -> SessionError {
+        if let Err(error) = self.shared.quarantine.check(session.peer().node()).map_err(SessionError::Unauthorized) {
+            session.peer().close(quorate_transport::CloseCode::Unauthorized, &error.to_string());
+            return error;
+        }
         if let Err(mismatch) = self.shared.format_gate.admit(session.peer(), ConnectionPurpose::Data) {
             return mismatch.into();
         }
