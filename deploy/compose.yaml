@@ -10,10 +10,14 @@ x-quorate: &quorate
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
-x-node: &node
+# Copies a node's own certificate and key into its volume. No node mounts `certs`, which holds all keys.
+x-node-certs: &node-certs
   <<: *quorate
   depends_on:
     certs: { condition: service_completed_successfully }
+
+x-node: &node
+  <<: *quorate
   restart: unless-stopped
   stop_grace_period: 1m
   # A node sizes its caches from this limit.
@@ -27,7 +31,7 @@ x-environment: &environment
   QUORATE_DATA_DIR: /var/lib/quorate/data
   QUORATE_LISTEN: 0.0.0.0:7400
   QUORATE_SEEDS: n1:7400,n2:7400,n3:7400
-  QUORATE_TLS_CA: /etc/quorate/certs/ca.crt
+  QUORATE_TLS_CA: /var/lib/quorate/certs/ca.crt
   QUORATE_HTTP_LISTEN: 0.0.0.0:7480
   QUORATE_HTTP_EXPOSE: "true"
   QUORATE_HTTP_HOSTS: n1,n2,n3
@@ -44,36 +48,57 @@ services:
     command: cert init n1 n2 n3 --dir /etc/quorate/certs --host {name} --host localhost --host 127.0.0.1
     volumes: ["certs:/etc/quorate/certs"]
 
+  n1-certs:
+    <<: *node-certs
+    command: cert copy n1 /var/lib/quorate/certs --dir /etc/quorate/certs
+    volumes: ["n1:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
+
   n1:
     <<: *node
+    depends_on:
+      n1-certs: { condition: service_completed_successfully }
     environment:
       <<: *environment
       QUORATE_NAME: n1
       QUORATE_ADVERTISE: n1:7400
-      QUORATE_TLS_CERTIFICATE: /etc/quorate/certs/n1.crt
-      QUORATE_TLS_KEY: /etc/quorate/certs/n1.key
-    volumes: ["n1:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
+      QUORATE_TLS_CERTIFICATE: /var/lib/quorate/certs/n1.crt
+      QUORATE_TLS_KEY: /var/lib/quorate/certs/n1.key
+    volumes: ["n1:/var/lib/quorate"]
     ports: ["127.0.0.1:7400:7400/udp", "127.0.0.1:7443:7443", "127.0.0.1:7480:7480", "127.0.0.1:7490:7490"]
+
+  n2-certs:
+    <<: *node-certs
+    command: cert copy n2 /var/lib/quorate/certs --dir /etc/quorate/certs
+    volumes: ["n2:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
 
   n2:
     <<: *node
+    depends_on:
+      n2-certs: { condition: service_completed_successfully }
     environment:
       <<: *environment
       QUORATE_NAME: n2
       QUORATE_ADVERTISE: n2:7400
-      QUORATE_TLS_CERTIFICATE: /etc/quorate/certs/n2.crt
-      QUORATE_TLS_KEY: /etc/quorate/certs/n2.key
-    volumes: ["n2:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
+      QUORATE_TLS_CERTIFICATE: /var/lib/quorate/certs/n2.crt
+      QUORATE_TLS_KEY: /var/lib/quorate/certs/n2.key
+    volumes: ["n2:/var/lib/quorate"]
+
+  n3-certs:
+    <<: *node-certs
+    command: cert copy n3 /var/lib/quorate/certs --dir /etc/quorate/certs
+    volumes: ["n3:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
 
   n3:
     <<: *node
+    depends_on:
+      n3-certs: { condition: service_completed_successfully }
     environment:
       <<: *environment
       QUORATE_NAME: n3
       QUORATE_ADVERTISE: n3:7400
-      QUORATE_TLS_CERTIFICATE: /etc/quorate/certs/n3.crt
-      QUORATE_TLS_KEY: /etc/quorate/certs/n3.key
-    volumes: ["n3:/var/lib/quorate", "certs:/etc/quorate/certs:ro"]
+      QUORATE_TLS_CERTIFICATE: /var/lib/quorate/certs/n3.crt
+      QUORATE_TLS_KEY: /var/lib/quorate/certs/n3.key
+    volumes: ["n3:/var/lib/quorate"]
 
   # Creates the cluster on the first start, and changes nothing afterward.
   create:

@@ -53,8 +53,8 @@ spec:
             - { name: QUORATE_ADVERTISE, value: "$(QUORATE_NAME).$(DOMAIN):7400" }
             - name: QUORATE_SEEDS
               value: quorate-0.$(DOMAIN):7400,quorate-1.$(DOMAIN):7400,quorate-2.$(DOMAIN):7400
-            - { name: QUORATE_TLS_CERTIFICATE, value: "/etc/quorate/certs/$(QUORATE_NAME).crt" }
-            - { name: QUORATE_TLS_KEY, value: "/etc/quorate/certs/$(QUORATE_NAME).key" }
+            - { name: QUORATE_TLS_CERTIFICATE, value: /etc/quorate/node.crt }
+            - { name: QUORATE_TLS_KEY, value: /etc/quorate/node.key }
             - { name: QUORATE_TLS_CA, value: /etc/quorate/certs/ca.crt }
             - { name: QUORATE_HTTP_LISTEN, value: "0.0.0.0:7480" }
             - { name: QUORATE_HTTP_EXPOSE, value: "true" }
@@ -92,9 +92,14 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/quorate }
             - { name: certs, mountPath: /etc/quorate/certs, readOnly: true }
+            # The Secret has the keys of all nodes, so a pod mounts only its own two files. They change on a restart.
+            - { name: keys, mountPath: /etc/quorate/node.crt, subPathExpr: $(QUORATE_NAME).crt, readOnly: true }
+            - { name: keys, mountPath: /etc/quorate/node.key, subPathExpr: $(QUORATE_NAME).key, readOnly: true }
       volumes:
-        - name: certs
+        - name: keys
           secret: { secretName: quorate-nodes, defaultMode: 0440 }
+        - name: certs
+          secret: { secretName: quorate-ca, defaultMode: 0440 }
   volumeClaimTemplates:
     - metadata:
         name: data

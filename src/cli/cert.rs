@@ -80,6 +80,14 @@ enum CertCommand {
         #[command(flatten)]
         lifetime: ValidityArgs,
     },
+    /// Copy one certificate, its key, ca.crt and any ca.crl to another directory, replacing earlier copies.
+    Copy {
+        /// Base name of the certificate and key files.
+        name: String,
+        /// Directory for the copies; created if missing.
+        #[arg(value_name = "DIR")]
+        target: PathBuf,
+    },
     /// Show the identity, issuer and expiry of certificates.
     Show {
         /// Certificates or revocation lists. Default: all in --dir.
@@ -151,6 +159,7 @@ fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
             write_leaf(&leaf, &dir, &name, options.force, &profile_instructions(&name))
         }
         CertCommand::Renew { name, from, lifetime } => renew::renew(&dir, &name, from, &lifetime, now),
+        CertCommand::Copy { name, target } => files::copy(&dir, &name, &target, now),
         CertCommand::Show { files, within } => show::show(&dir, files, within, now),
         CertCommand::Revoke { file } => renew::revoke(&dir, &file, now),
     }

@@ -542,6 +542,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ),
         ],
     ),
+    ("cert copy", &[("quorate cert copy n1 /mnt/n1/certs", "Give n1 its files, and no other key")]),
     (
         "cert revoke",
         &[("quorate cert revoke certs/app.crt", "Update certs/ca.crl, which must then be copied to every node")],

@@ -67,16 +67,15 @@ def root_owned_0440_key(engine):
     settings = {"QUORATE_DATA_DIR": "/var/lib/quorate", "QUORATE_DRAIN_TIME": "0s"}
     pod = kubelet.start_node(0, **settings)
     pod.wait_for_log(" listening on ")
+    assert pod.private_keys() == {"quorate-0.key"}
     run("quorate", "cert", "renew", "quorate-0")
     kubelet.apply_secrets()
-    run("runc", "kill", pod.id, "HUP")
-    renewed = Path("certs/quorate-0.crt").read_text()
-    pod.wait_for("it serves the new certificate", lambda: ssl.get_server_certificate((pod.ip, 7443)) == renewed)
     pod.stop()
 
     secret["defaultMode"] = 0o640
     pod = kubelet.start_node(0, **settings)
     pod.wait_for_log(" listening on ")
+    assert ssl.get_server_certificate((pod.ip, 7443)) == Path("certs/quorate-0.crt").read_text()
     assert (kubelet.claims["quorate-0"] / "rocksdb").stat().st_mode & 0o077 == 0
     del secret["defaultMode"]
     assert "defaultMode 0440" in kubelet.start_node(1).finish(1)
@@ -227,7 +226,12 @@ def compose_services_keep_their_data_across_down_and_up(engine):
 
     def up():
         start("certs").finish()
-        nodes = {name: start(name) for name in services["create"]["depends_on"]}
+        nodes = {}
+        for name in services["create"]["depends_on"]:
+            [dependency] = services[name]["depends_on"]
+            start(dependency).finish()
+            nodes[name] = start(name)
+            assert nodes[name].private_keys() == {f"{name}.key"}
         start("create").finish()
         for name, node in nodes.items():
             _, *check = services[name]["healthcheck"]["test"]

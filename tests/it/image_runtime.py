@@ -125,11 +125,16 @@ class Container:
         with open(self.bundle / "log", "w") as log:
             command = ["runc", "run", "--bundle", self.bundle, self.id]
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.mounts = [Path(mount["source"]) for mount in spec["mounts"] if "bind" in mount.get("options", [])]
         engine.containers.append(self)
         engine.names[name] = self.ip
 
     def log(self):
         return (self.bundle / "log").read_text()
+
+    def private_keys(self):
+        """Returns the names of the key files in the container's mounts."""
+        return {file.name for path in self.mounts for file in [path, *path.glob("**/*.key")] if file.suffix == ".key"}
 
     def wait_for(self, what, condition):
         wait_for(f"{self.name}: {what}", lambda: self.process.poll() is not None or condition())
@@ -243,6 +248,9 @@ class Kubelet:
                 path = self.engine.new_directory("secret")
                 self.secret_volumes.append((path, source, group))
                 self.write_secret(path, source, group)
+                if "subPathExpr" in mount:
+                    # The mount keeps this version of the file when the Secret changes.
+                    path = (path / expand(mount["subPathExpr"])).resolve(strict=True)
             else:
                 path = self.attach(pod, group)
             mounts.append((path, mount["mountPath"], "ro" if mount.get("readOnly") else "rw"))

@@ -1,10 +1,12 @@
-//! Loads the CA from the certificate directory and writes issued certificates to it.
+//! Loads the CA from the certificate directory, writes issued certificates to it, and copies them from it.
 
+use std::fs;
 use std::path::Path;
 
 use anyhow::Context;
-use quorate_pki::Leaf;
-use quorate_pki::authority::Authority;
+use quorate_pki::authority::{Authority, CERTIFICATE_FILE, LeafFiles};
+use quorate_pki::revocation::CRL_FILE;
+use quorate_pki::{CertTime, CredentialFiles, Credentials, Leaf, pem};
 
 pub(super) fn load_ca(dir: &Path) -> anyhow::Result<Authority> {
     Authority::load(dir)
@@ -25,4 +27,19 @@ pub(super) fn write_leaf(leaf: &Leaf, dir: &Path, name: &str, force: bool, next_
         files.key.display(),
         leaf.validity().not_after,
     ))
+}
+
+/// Copies the files that the holder of the certificate `name` needs from `dir` to `target`.
+pub(super) fn copy(dir: &Path, name: &str, target: &Path, now: CertTime) -> anyhow::Result<String> {
+    let copies = LeafFiles::new(target, name)?;
+    let files = CredentialFiles::named(dir, name);
+    // This also refuses the CA's own key, because its certificate has no role.
+    Credentials::load_at(&files, now)?;
+    let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()));
+    pem::replace_pair((&copies.certificate, &read(&files.certificate)?), (&copies.key, &read(&files.key)?))?;
+    pem::replace(&target.join(CERTIFICATE_FILE), &read(&files.ca)?)?;
+    if fs::exists(dir.join(CRL_FILE))? {
+        pem::replace(&target.join(CRL_FILE), &read(&dir.join(CRL_FILE))?)?;
+    }
+    Ok(format!("copied the files of {name} to {}\n", target.display()))
 }

@@ -162,3 +162,15 @@ fn show_lists_a_revoked_certificate() {
     let serial = serial.unwrap().split_whitespace().last().unwrap();
     assert!(output.contains(&format!("revoked      serial {serial} since")), "{output}");
 }
+
+#[test]
+fn copy_hands_out_one_key_and_never_that_of_the_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = dir.path().join("node");
+    cert(dir.path(), "init n1 n2").unwrap();
+    cert(dir.path(), &format!("copy n1 {}", target.display())).unwrap();
+    cert(dir.path(), &format!("copy ca {}", target.display())).unwrap_err();
+    let mut files: Vec<_> = std::fs::read_dir(&target).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    files.sort();
+    assert_eq!(files, ["ca.crt", "n1.crt", "n1.key"]);
+}
