@@ -292,7 +292,7 @@ fn add_chosen_key(key: &AccessKey, args: &AddArgs, connector: &Connector) -> any
     let id = key.id();
     let principal = args.principal.clone();
     let json = args.json;
-    session::run(args.member, connector, async |session| {
+    session::run(args.member.clone(), connector, async |session| {
         let credential = args.new_key(key.secret().clone(), session.now());
         let created = session.policy().find_key(&principal, key, credential.created)?.is_none();
         if created {
@@ -356,7 +356,7 @@ fn add_credential(
     connector: &Connector,
     create: impl FnOnce(WallTime) -> (AccessPolicy, String),
 ) -> anyhow::Result<CommandOutcome> {
-    session::run(*member, connector, async |session| {
+    session::run(member.clone(), connector, async |session| {
         let (change, secret_text) = create(session.now());
         session::apply(session, &change).await?;
         output::print(format!("{secret_text}\n").as_bytes())?;

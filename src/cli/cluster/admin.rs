@@ -13,7 +13,7 @@ use crate::cli::connection::Connector;
 use crate::cli::request::parse_timeout;
 
 /// The arguments that locate an administrator's credentials: three files, or a directory and a certificate name.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(super) struct AdminArgs {
     /// Certificate of the administrator.
     #[arg(long, value_name = "FILE", requires_all = ["key", "ca"])]
@@ -58,7 +58,7 @@ impl AdminArgs {
 }
 
 /// The arguments for connecting to a cluster member as an administrator.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(in crate::cli) struct MemberArgs {
     /// Control address of any member. Default: the nodes in the profile.
     #[arg(long, value_name = "ADDR")]
