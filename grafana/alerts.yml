@@ -259,6 +259,25 @@ groups:
           description: "With durability sync, every write waits for an fsync."
           runbook: "On {{ $labels.node }}, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing. See deploy/README.md#slow-disk."
 
+  - name: quorate-quotas
+    rules:
+      - alert: QuorateStorageQuotaNearlyFull
+        expr: max by (cluster, quota) (quorate_quota_usage{quota!~"principal:.*"} / (quorate_quota_limit > 0)) >= 0.9
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.quota }} uses {{ $value | humanizePercentage }} of its storage quota"
+          description: "Writes that do not fit are refused. Reads and deletes keep working."
+          runbook: "Run `quorate quota list`, then delete data or raise the quota. See deploy/README.md#quota-exceeded."
+      - alert: QuorateRateQuotaExceeded
+        expr: sum by (cluster, quota) (rate(quorate_quota_rejections_total{quota=~"principal:.*"}[5m])) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.quota }} keeps exceeding its rate quota"
+          description: "Some of its requests are refused, and its clients have to retry them."
+          runbook: "Run `quorate quota list`, then slow the client down or raise the quota. See deploy/README.md#quota-exceeded."
+
   - name: quorate-backups
     rules:
       - alert: QuorateBackupTooOld

@@ -174,7 +174,14 @@ fn commands_write_to_the_standard_streams_only_through_output() {
 /// The exceptions have no cluster, or only show the time.
 #[test]
 fn commands_take_the_time_from_the_cluster() {
-    let exceptions = ["cli/log.rs", "cli/top/frame.rs", "cli/backup.rs", "backup/prune.rs", "repository/marker.rs", "client/clock.rs"];
+    let exceptions = [
+        "cli/log.rs",
+        "cli/top/frame.rs",
+        "cli/backup.rs",
+        "backup/prune.rs",
+        "repository/marker.rs",
+        "client/clock.rs",
+    ];
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
         let is_checked = ["src/cli/", "src/backup/", "src/client/"].iter().any(|folder| path.starts_with(folder))

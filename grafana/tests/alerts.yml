@@ -1030,3 +1030,46 @@ tests:
         summary: 'c: no verified backup has been recorded'
         description: Replication does not protect against a mistaken delete or the loss of a site.
         runbook: Schedule `quorate backup create`, or find out why it fails. See deploy/README.md#missing-backups.
+- name: a nearly full storage quota and a lasting excess of a rate quota fire
+  interval: 1m
+  input_series:
+  - series: quorate_quota_limit{cluster="c", node="n1", quota="table:full"}
+    values: '100x30'
+  - series: quorate_quota_usage{cluster="c", node="n1", quota="table:full"}
+    values: '95x30'
+  - series: quorate_quota_limit{cluster="c", node="n1", quota="bucket:half"}
+    values: '100x30'
+  - series: quorate_quota_usage{cluster="c", node="n1", quota="bucket:half"}
+    values: '50x30'
+  - series: quorate_quota_limit{cluster="c", node="n1", quota="principal:busy"}
+    values: '100x30'
+  - series: quorate_quota_usage{cluster="c", node="n1", quota="principal:busy"}
+    values: '200x30'
+  - series: quorate_quota_rejections_total{cluster="c", node="n1", quota="principal:busy"}
+    values: '0+100x30'
+  - series: quorate_quota_rejections_total{cluster="c", node="n1", quota="principal:burst"}
+    values: 0x5 100x25
+  alert_rule_test:
+  - eval_time: 20m
+    alertname: QuorateStorageQuotaNearlyFull
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        quota: table:full
+        severity: ticket
+      exp_annotations:
+        summary: 'c: table:full uses 95% of its storage quota'
+        description: Writes that do not fit are refused. Reads and deletes keep working.
+        runbook: Run `quorate quota list`, then delete data or raise the quota. See deploy/README.md#quota-exceeded.
+  - eval_time: 25m
+    alertname: QuorateRateQuotaExceeded
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        quota: principal:busy
+        severity: ticket
+      exp_annotations:
+        summary: 'c: principal:busy keeps exceeding its rate quota'
+        description: Some of its requests are refused, and its clients have to retry them.
+        runbook: Run `quorate quota list`, then slow the client down or raise the quota. See
+          deploy/README.md#quota-exceeded.

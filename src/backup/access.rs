@@ -1,14 +1,14 @@
-//! The grants and credentials in a backup.
+//! The grants, credentials and quotas in a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::{
-    AccessLevel, AccessPolicy, Credential, Principal, ResourcePattern, RevokedCertificates,
+    AccessLevel, AccessPolicy, Credential, Principal, QuotaSubject, Quotas, ResourcePattern, RevokedCertificates,
 };
 use quorate_protocol::types::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// The grants, bearer tokens and S3 access keys that were in effect, and the revoked certificates.
+/// The grants, bearer tokens, S3 access keys and quotas that were in effect, and the revoked certificates.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AccessSnapshot {
     grants: Vec<(Principal, ResourcePattern, AccessLevel)>,
@@ -18,6 +18,8 @@ pub(crate) struct AccessSnapshot {
     revoked_certificates: RevokedCertificates,
     /// The number of credentials that were left out because the repository is not encrypted.
     pub(crate) omitted_credentials: usize,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    quotas: Vec<(QuotaSubject, u64)>,
 }
 
 impl AccessSnapshot {
@@ -30,6 +32,7 @@ impl AccessSnapshot {
             credentials: policy.credentials().map(|(id, credential)| (id.to_owned(), credential.clone())).collect(),
             revoked_certificates: policy.revoked_certificates().clone(),
             omitted_credentials: 0,
+            quotas: policy.quotas().limits().map(|(subject, limit)| (subject.clone(), limit)).collect(),
         }
     }
 
@@ -50,17 +53,22 @@ impl AccessSnapshot {
         let known: BTreeMap<_, _> = current.revoked_certificates().iter().collect();
         let revoked = self.revoked_certificates.iter().filter(|(identity, cutoff)| known.get(identity) < Some(cutoff));
         let revoked = revoked.map(|(identity, cutoff)| AccessPolicy::certificate_revocation(identity.into(), cutoff));
-        grants.chain(credentials).chain(revoked).fold(AccessPolicy::default(), AccessPolicy::join)
+        let quotas = self.quotas.iter().filter(|(subject, _)| !current.quotas().has_entry(subject));
+        let quotas = quotas.map(|(subject, limit)| current.quotas().change(subject, Some(*limit), now));
+        let quotas = quotas.fold(Quotas::default(), Quotas::join);
+        grants.chain(credentials).chain(revoked).fold(AccessPolicy::default(), AccessPolicy::join).with_quotas(quotas)
     }
 
-    /// Describes the grants and credentials that `policy` does not have in the same form.
+    /// Describes the entries that `policy` does not have in the same form.
     pub(crate) fn absent_from(&self, policy: &AccessPolicy) -> Vec<String> {
         let grants = self.grants.iter().filter(|(who, pattern, level)| policy.level(who, pattern) != Some(*level));
         let present: BTreeMap<_, _> = policy.credentials().collect();
         let credentials = self.credentials.iter().filter(|(id, it)| present.get(id.as_str()) != Some(it));
+        let quotas = self.quotas.iter().filter(|(subject, limit)| policy.quotas().limit(subject) != Some(*limit));
         grants
             .map(|(principal, pattern, level)| format!("the grant `{principal} {level} {pattern}`"))
             .chain(credentials.map(|(id, it)| format!("the credential {id} of {}", it.principal)))
+            .chain(quotas.map(|(subject, _)| format!("the quota of {subject}")))
             .collect()
     }
 }

@@ -24,6 +24,7 @@ use super::output::{self, Colors};
 use super::text_table::{TableCell, TableColumn, TextTable};
 
 mod certificates;
+pub(super) mod quota;
 mod session;
 
 /// Manage grants, bearer tokens and S3 access keys, and revoke certificates.

@@ -66,7 +66,7 @@ enum BackupCommand {
         #[arg(long)]
         recover: bool,
     },
-    /// Back up all tables, buckets, settings, grants and credentials.
+    /// Back up all tables, buckets, settings, grants, credentials and quotas.
     ///
     /// The backup holds every write that a write quorum of owners had when it began, or a later state of that item. It
     /// is not a snapshot across items. Only changes are transferred, and an interrupted backup continues where it

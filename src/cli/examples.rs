@@ -255,6 +255,16 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "quota set",
+        &[
+            ("quorate quota set table:carts 10GiB --admin alice", "Limit the size of a table"),
+            ("quorate quota set bucket:photos 500GiB --admin alice", "Limit the size of a bucket"),
+            ("quorate quota set principal:shop 500 --admin alice", "Limit shop to 500 requests per second"),
+        ],
+    ),
+    ("quota remove", &[("quorate quota remove table:carts --admin alice", "Let the table grow without a limit")]),
+    ("quota list", &[("quorate quota list --admin alice", "Show each quota and its usage")]),
+    (
         "compact",
         &[
             ("quorate compact --admin alice", "Free the space of deleted data on all nodes"),

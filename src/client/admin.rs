@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_pki::Credentials;
-use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::access::{AccessPolicy, QuotaStatus};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::types::{HostPort, NodeId, WallTime};
@@ -257,7 +257,18 @@ impl AdminClient {
     /// Merges `change` into the node's access policy, and returns the result once it is durable and in effect on that
     /// node. The node passes the change on to the other members. Requires an admin certificate.
     pub async fn change_access(&self, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
-        Ok(self.call_metadata(Kind::ChangeAccess, change.to_record()).await?.access().clone())
+        let mut metadata = self.call_metadata(Kind::ChangeAccess, change.to_record()).await?;
+        if !change.quotas().is_empty() {
+            // A node of release 0.2 would only report an unknown frame kind.
+            metadata.formats().require(FormatLevel::V2, "a quota").map_err(ClientError::Local)?;
+            metadata = self.call_metadata(Kind::ChangeQuotas, encode_control(change.quotas())).await?;
+        }
+        Ok(metadata.access().clone())
+    }
+
+    /// Returns the node's quotas with their usage. Requires an admin certificate.
+    pub async fn quota_usage(&self) -> Result<Vec<QuotaStatus>, ClientError> {
+        self.call_decoded(Kind::QuotaUsage, Bytes::new(), Kind::QuotaUsageReply, "quota usage").await
     }
 
     /// Checks that this client has `admin` access to a table, without changing anything.
@@ -349,6 +360,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::RecordBackup => "the request to record the backup",
         Kind::EnableFormats => "the request to enable formats",
         Kind::AcceptLoss => "the request to accept the loss",
+        Kind::ChangeQuotas => "the quota change",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
         Kind::ChangeAccess => "the access policy change",

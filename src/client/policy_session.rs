@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use quorate_pki::Role;
-use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::access::{AccessPolicy, QuotaStatus};
 use quorate_protocol::ring::MemberRegistry;
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -94,6 +94,12 @@ impl PolicySession {
     /// Returns the time on the clock of the member that receives changes.
     pub async fn member_time(&self) -> Result<SystemTime, ClientError> {
         self.first.system_time().await
+    }
+
+    /// Returns the quotas with their usage, as the first member knows them.
+    pub async fn quota_usage(&self) -> Result<Vec<QuotaStatus>, ClientError> {
+        // A member of release 0.2 does not know the request.
+        if self.policy.quotas().is_empty() { Ok(Vec::new()) } else { self.first.quota_usage().await }
     }
 
     /// Applies a change, and waits until every reachable member has persisted it.

@@ -1,6 +1,6 @@
 //! The rules by which a restore or an import writes into a cluster that is in use.
 
-use quorate_model::registers::{RecentDeletes, is_lock};
+use quorate_model::registers::{RecentDeletes, is_held_lock};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Address, Hlc, WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -114,7 +114,7 @@ impl RestoreRun {
         address: &Address,
         write: impl Fn() -> Put<'a>,
     ) -> Result<RegisterOutcome, ClientError> {
-        let is_locked = |current: &Versions| current.single().is_some_and(|value| is_lock(&value.bytes));
+        let is_locked = |current: &Versions| current.single().is_some_and(|value| is_held_lock(&value.bytes));
         write_unless(client, address, |current| is_locked(current).then_some(RegisterOutcome::Locked), write).await
     }
 }

@@ -17,7 +17,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
 use tokio::sync::oneshot;
 
 use crate::audit::AuditEvent;
-use crate::{ClientIdentity, HttpCounters};
+use crate::{ClientIdentity, HttpCounters, StorageMeter};
 
 /// Extra time to wait for a shard after a request's deadline. Shards enforce deadlines themselves, so this only matters
 /// if a shard is stuck.
@@ -31,7 +31,7 @@ pub trait Backend: Debug + Send + Sync {
     /// Admits a request and queues it for the responsible shard. Does not check grants.
     ///
     /// # Errors
-    /// Fails without effect if the node is overloaded or has no cluster.
+    /// Fails without effect if the node is overloaded or has no cluster, or if a write exceeds its table's quota.
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure>;
 
     /// Like [`Self::submit`], but waits in the client's admission queue while the node is overloaded.
@@ -69,6 +69,12 @@ pub trait Backend: Debug + Send + Sync {
 
     /// Returns whether `principal` may read `resource`, without counting a denial.
     fn may_read(&self, principal: &Role, resource: Resource<'_>) -> bool;
+
+    /// Counts one API request toward the rate quota of `principal`. Fails with `Overloaded` if that is used up.
+    fn admit_request(&self, principal: &Role) -> Result<(), Failure>;
+
+    /// Returns the meter of a bucket that has a storage quota. Requests to shards do not name their bucket.
+    fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>>;
 
     /// Records an action that was requested at `time`. Front ends use [`crate::audit::PendingActions`].
     fn audit(&self, time: WallTime, event: AuditEvent);

@@ -368,6 +368,14 @@ impl Backend for FakeBackend {
         Instant::default().after(self.started.elapsed())
     }
 
+    fn admit_request(&self, _: &Role) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn bucket_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
+        None
+    }
+
     fn audit(&self, _: WallTime, event: AuditEvent) {
         self.state.lock().unwrap().audit_events.push(event);
     }

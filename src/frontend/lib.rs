@@ -18,6 +18,7 @@
 //! | `listener`, `limits` | Sockets, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
 //! | `identity` | The client identity, to which quotas apply |
+//! | `storage_meter` | The usage of a table or bucket that has a storage quota |
 //! | [`audit`] | Administrative actions in progress |
 //! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
 //! | [`system`] | The local wall clock and operating system entropy |
@@ -35,6 +36,7 @@ mod listener;
 mod log_limit;
 mod shard_client;
 mod stats;
+mod storage_meter;
 pub mod system;
 
 pub use backend::{Backend, PendingReply, ShardRequest};
@@ -50,3 +52,4 @@ pub use listener::{BoundSocket, ListenerOptions, Router, Service, TlsSource};
 pub use log_limit::RateLimitedLog;
 pub use shard_client::{RetryPolicy, ShardClient, is_malformed_reply};
 pub use stats::{HttpCounters, HttpStats, RouteStats};
+pub use storage_meter::{StorageMeter, StorageReservation};

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_frontend::body::BufferedBody;
 use quorate_frontend::{ClientIdentity, HttpPeer};
 use quorate_pki::Role;
-use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::access::{AccessLevel, QuotaSubject, Resource};
 use quorate_protocol::types::TableName;
 use quorate_protocol::wire::FailureCode;
 
@@ -47,7 +47,7 @@ pub(crate) enum AccessRule {
     Monitoring,
     /// The principal needs a grant on the table in the path: `read` for GET and HEAD, and otherwise `write`.
     Table,
-    /// Any principal is accepted, and the handler calls [`check_table`] for each operation in the body.
+    /// Any principal is accepted, and the handler calls [`admit_operation`] for each operation in the body.
     EachOperation,
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn authorize(state: &AppState, route: Route, parts: &mut Parts) -> Re
     let level = if matches!(parts.method, Method::GET | Method::HEAD) { AccessLevel::Read } else { AccessLevel::Write };
     let grant = if has_table { Some((path::table_of(route, parts.uri.path())?, level)) } else { None };
     if let Some((table, level)) = &grant {
-        check_table(state, &client, table, *level)?;
+        admit_operation(state, &client, table, *level)?;
     }
     parts.extensions.insert(Authorization { client, grant });
     Ok(())
@@ -97,6 +97,27 @@ pub(crate) fn check_table(
 ) -> Result<(), ApiError> {
     let ClientIdentity::Principal(principal) = client else { return Err(missing_identity()) };
     Ok(state.backend.authorize(principal, Resource::table(table), level)?)
+}
+
+/// Like [`check_table`], and counts the operation toward the principal's rate quota.
+pub(crate) fn admit_operation(
+    state: &AppState,
+    client: &ClientIdentity,
+    table: &TableName,
+    level: AccessLevel,
+) -> Result<(), ApiError> {
+    let ClientIdentity::Principal(principal) = client else { return Err(missing_identity()) };
+    check_table(state, client, table, level)?;
+    Ok(state.backend.admit_request(principal)?)
+}
+
+/// Returns whether `principal` may see the limit and the usage of a quota.
+pub(crate) fn may_see_quota(state: &AppState, principal: &Role, subject: &QuotaSubject) -> bool {
+    match subject {
+        QuotaSubject::Table(name) => state.backend.may_read(principal, Resource::Table(name.as_bytes())),
+        QuotaSubject::Bucket(name) => state.backend.may_read(principal, Resource::Bucket(name)),
+        QuotaSubject::Principal(name) => !matches!(principal, Role::Client(own) if own != name),
+    }
 }
 
 /// Returns the principal that [`authorize`] attached to a request.
@@ -130,7 +151,9 @@ pub(crate) fn visible_metrics(state: &AppState, parts: &Parts) -> Bytes {
         let label = |start: &str| Some(line.split_once(start)?.1.split_once('"')?.0).filter(|name| *name != "(other)");
         let table = label("table=\"").map(|name| Resource::Table(name.as_bytes()));
         let resource = table.or_else(|| label("bucket=\"").map(Resource::Bucket));
+        let quota = label("quota=\"").and_then(|subject| subject.parse::<QuotaSubject>().ok());
         resource.is_none_or(|resource| state.backend.may_read(principal, resource))
+            && quota.is_none_or(|subject| may_see_quota(state, principal, &subject))
     };
     String::from_utf8_lossy(&page).split_inclusive('\n').filter(is_visible).collect::<String>().into()
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::body::{self, BufferedBody};
 use quorate_frontend::{Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, ShardClient};
+use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{FailureCode, Frame, InspectRequest, NodeStatus};
@@ -26,6 +27,9 @@ pub trait Monitor: Debug + Send + Sync {
 
     /// Returns the cluster metadata, including the secrets of the access policy, or `None` if there is no cluster yet.
     fn metadata(&self) -> Option<Arc<ClusterMetadata>>;
+
+    /// Returns every quota with its usage.
+    fn quotas(&self) -> Vec<QuotaStatus>;
 
     /// Returns the reply of a member, which may be this node. The caller must have checked the client's access.
     ///
@@ -53,6 +57,8 @@ pub enum MemberQuery {
     Moves,
     /// Its settings and round-trip times.
     Details,
+    /// Its quotas and their usage.
+    Quotas,
     /// The metadata of its copy of an item.
     Inspect(InspectRequest),
 }

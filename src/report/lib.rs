@@ -14,6 +14,7 @@ pub mod label;
 pub mod member_report;
 pub mod member_status;
 pub mod progress;
+pub mod quotas;
 pub mod tables;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;

@@ -15,6 +15,7 @@
 //! | `shard` | Shard threads: the driver, its inbox, links to peers, status and logs |
 //! | `cluster` | Control RPCs, authorization, gossip, disk epochs and clock skew |
 //! | `access` | Enforcement of the access policy |
+//! | `quota` | Enforcement of storage quotas and rate quotas, and measurement of their usage |
 //! | `limits` | Overload protection: request admission, handshake and session limits, and rate limits |
 //! | `api` | The backend of the front ends, and their thread |
 //! | [`audit`] | The audit log of administrative actions |
@@ -36,6 +37,7 @@ mod error;
 mod limits;
 pub mod metrics;
 pub mod node;
+mod quota;
 mod readiness;
 mod shard;
 mod state;

@@ -38,6 +38,7 @@ use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_M
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::DiskSpaceMonitor;
+use crate::quota::QuotaControl;
 use crate::readiness::Readiness;
 use crate::shard::inbox::{Inbox, ShardInput};
 use crate::shard::reachability::Reachability;
@@ -96,6 +97,8 @@ pub(crate) struct NodeShared {
     pub(crate) access: Arc<AccessControl>,
     /// The number of other members whose access policy this node has merged, counted until it is synchronized.
     pub(crate) merged_policies: AtomicUsize,
+    /// The storage quotas and rate quotas in effect.
+    pub(crate) quotas: QuotaControl,
     /// The check of sessions against the format levels.
     pub(crate) format_gate: FormatGate,
     /// The check of other nodes against the sources of a rejoin.
@@ -162,6 +165,7 @@ impl NodeShared {
             control_requests: ClientUsage::default(),
             access: Arc::default(),
             merged_policies: AtomicUsize::new(0),
+            quotas: QuotaControl::default(),
             format_gate: FormatGate::default(),
             quarantine: Quarantine::default(),
             peer_clocks: PeerClocks::default(),
@@ -208,6 +212,7 @@ impl NodeShared {
         self.format_gate.set_formats(metadata.formats());
         // The policy comes next, because administrators read the metadata to confirm that a revocation is in effect.
         self.access.set_policy(metadata.access());
+        self.quotas.set_quotas(metadata.access().quotas());
         *self.metadata.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(metadata));
     }
 

@@ -367,7 +367,7 @@ fn no_restore_or_import_replaces_or_deletes_a_held_lock() {
     site.command("import - --existing replace").stdin(&export).run().expect_code(0).expect_stderr(&["kept 1 lock"]);
     for address in addresses {
         let read = runtime.block_on(client.get(address).send()).unwrap();
-        assert!(read.single().is_some_and(|value| quorate_model::registers::is_lock(&value.bytes)), "{read:?}");
+        assert!(read.single().is_some_and(|value| quorate_model::registers::is_held_lock(&value.bytes)), "{read:?}");
     }
 }
 

@@ -124,6 +124,16 @@ fn new_cluster_starts_at_the_highest_level() {
 }
 
 #[test]
+fn quota_is_refused_until_level_2_is_enabled() {
+    let cluster = start_at_level_1(1);
+    let set = || admin(&cluster, "quota set table:carts 1GiB").run();
+    set().expect_code(1).expect_stderr(&["a quota needs format level 2", "quorate cluster enable-formats"]);
+    admin(&cluster, "quota list").run().expect_code(0).expect_stderr(&["found no quotas"]);
+    admin(&cluster, "cluster enable-formats").run().expect_code(0);
+    set().expect_code(0);
+}
+
+#[test]
 fn command_names_each_member_that_is_down_and_changes_nothing() {
     let mut cluster = start_at_level_1(3);
     admin(&cluster, "cluster enable-formats --admin app").run().expect_code(8);

@@ -53,6 +53,7 @@
 //! | `rebalance_speed` | Speed of a rebalance, and its effect on requests |
 //! | `layout_errors` | Cluster changes that fail or are rejected |
 //! | `overload` | More requests and unread responses than a node can hold |
+//! | `quotas` | Storage quotas and rate quotas on every protocol |
 //! | `quic_fairness` | Isolation from a greedy client or unauthenticated peers over QUIC |
 //! | `http_fairness` | Isolation from idle connections and stalled uploads over HTTP |
 //! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
@@ -123,6 +124,7 @@ mod production;
 mod prometheus;
 mod python;
 mod quic_fairness;
+mod quotas;
 mod range;
 mod readiness;
 mod rebalance;

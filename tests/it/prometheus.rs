@@ -168,6 +168,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     cluster.launch();
     let s3 = crate::access_web::s3_client(&cluster, "app");
     crate::backup_status::record(&cluster, "ops", "/backups", "first", 1).unwrap();
+    crate::formats::admin(&cluster, "quota set table:carts 1GiB").run().expect_code(0);
     let http_clients = cluster.http_clients();
     let directory = cluster.path("prometheus");
     fs::create_dir(&directory).expect("create the directory");

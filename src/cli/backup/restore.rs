@@ -211,7 +211,8 @@ fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
     let grants = policy.grants().map(|(principal, pattern, level)| format!("grant {principal} {level} {pattern}"));
     let credentials = policy.credentials().map(|(id, it)| format!("credential {id} of {}", it.principal));
     let revoked = policy.revoked_certificates().iter().map(|(it, _)| format!("revocation of {}", it.escape_debug()));
-    grants.chain(credentials).chain(revoked).collect()
+    let quotas = policy.quotas().limits().map(|(subject, limit)| format!("quota {subject} {}={limit}", subject.unit()));
+    grants.chain(quotas).chain(credentials).chain(revoked).collect()
 }
 
 fn plan_json(plan: &RestorePlan<'_>) -> Json {

@@ -8,7 +8,7 @@
 //! | `session` | Login, logout and the session cookie |
 //! | `snapshot` | The cached reports of all members |
 //! | `cluster`, `ring`, `node` | The pages that are as open as `/v1/cluster/status` |
-//! | `tables`, `item`, `buckets`, `policy` | The pages that need a principal |
+//! | `tables`, `item`, `buckets`, `policy`, `quotas` | The pages that need a principal |
 //! | `page` | The elements of a page |
 //! | `query`, `text` | Links and their parameters, and the display of untrusted bytes |
 
@@ -19,6 +19,7 @@ mod node;
 mod page;
 mod policy;
 mod query;
+mod quotas;
 mod ring;
 mod session;
 mod snapshot;
@@ -120,6 +121,7 @@ async fn dispatch(
     }
     let request = |names: &[&'static str]| -> Result<DataRequest, ApiError> {
         let view = state.backend.view().ok_or_else(uninitialized)?;
+        state.backend.admit_request(&principal.clone()?)?;
         Ok(DataRequest {
             state: state.clone(),
             view,
@@ -142,6 +144,7 @@ async fn dispatch(
         "buckets" => buckets::list(&request(&["skip"])?).await,
         "bucket" => buckets::objects(&request(&["bucket", "prefix", "after"])?).await,
         "grants" => policy::grants(&request(&["skip"])?),
+        "quotas" => quotas::list(&request(&["skip"])?),
         "audit" => policy::audit(&request(&["after"])?).await,
         _ => Err(ApiError::new(ErrorCode::NoSuchPath, "the console has no such page; use the links above")),
     }

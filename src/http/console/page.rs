@@ -45,9 +45,16 @@ impl Page {
         self
     }
 
-    fn navigation(&self) -> [(&'static str, &'static str, &'static str); 5] {
-        [("Cluster", ""), ("Tables", "/tables"), ("Buckets", "/buckets"), ("Grants", "/grants"), ("Audit", "/audit")]
-            .map(|(name, path)| (name, path, if name == self.section { "page" } else { "false" }))
+    fn navigation(&self) -> [(&'static str, &'static str, &'static str); 6] {
+        [
+            ("Cluster", ""),
+            ("Tables", "/tables"),
+            ("Buckets", "/buckets"),
+            ("Grants", "/grants"),
+            ("Quotas", "/quotas"),
+            ("Audit", "/audit"),
+        ]
+        .map(|(name, path)| (name, path, if name == self.section { "page" } else { "false" }))
     }
 }
 

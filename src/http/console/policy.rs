@@ -16,7 +16,7 @@ use crate::access::{ListenerKind, check_table};
 use crate::error::ApiError;
 
 /// Returns whether the request has an administrator certificate, or is the default principal of `quorate dev`.
-fn is_operator(request: &DataRequest) -> bool {
+pub(super) fn is_operator(request: &DataRequest) -> bool {
     match &request.state.kind {
         ListenerKind::Plain { default_principal } => default_principal.as_ref() == Some(&request.principal),
         ListenerKind::Data => matches!(request.principal, Role::Admin(_)),

@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 use super::Route;
 use super::kv::{expiry_from_ttl, new_write_id, write_mode};
 use super::register::{self, ResolutionJson};
-use crate::access::{check_table, client_identity, read_body};
+use crate::access::{admit_operation, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
 use crate::parameter_names::decode;
 use crate::parameters::{
@@ -302,7 +302,7 @@ impl Operation<'_> {
             Self::Get(_) => AccessLevel::Read,
             Self::Put(_) | Self::Delete(_) | Self::Add(_) | Self::Resolve(_) => AccessLevel::Write,
         };
-        check_table(state, client, address.table(), level)?;
+        admit_operation(state, client, address.table(), level)?;
         self.check_options(&address)?;
         let supplied = self.supplied_id(default_attempt)?;
         let is_ordinary = !address.table().is_linearizable() && condition == Condition::None;

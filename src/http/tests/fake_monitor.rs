@@ -50,6 +50,10 @@ impl Monitor for FakeMonitor {
         self.view.as_ref().map(|view| Arc::new(ClusterMetadata::initial(&view.roster, view.layout.clone()).unwrap()))
     }
 
+    fn quotas(&self) -> Vec<quorate_protocol::access::QuotaStatus> {
+        Vec::new()
+    }
+
     fn query_member(&self, _: NodeId, _: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
         self.member_queries.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { Err("timed out".to_owned()) })

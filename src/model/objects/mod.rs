@@ -50,6 +50,7 @@ mod store;
 mod tags;
 mod upload;
 mod upload_listing;
+mod usage;
 mod write;
 
 pub use buckets::ListedBucket;
@@ -73,6 +74,7 @@ pub use store::ObjectStore;
 pub use tags::TagError;
 pub use upload::{ChecksumMode, ChecksumType, ListedPart, Upload, UploadedPart, first_manifest_address};
 pub use upload_listing::{ListedUpload, UploadListOptions, UploadListing};
+pub use usage::added_bytes;
 
 #[cfg(test)]
 mod tests;

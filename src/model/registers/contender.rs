@@ -52,6 +52,14 @@ struct LockValue {
     queue: Vec<LockEntry>,
 }
 
+/// Returns whether `value` is the queue of a lock, without any padding.
+#[must_use]
+pub fn is_lock_value(value: &[u8]) -> bool {
+    serde_json::from_slice::<LockValue>(value).is_ok_and(|lock| {
+        lock.queue.len() <= ENTRIES_MAX && serde_json::to_vec(&lock).is_ok_and(|compact| value.len() <= compact.len())
+    })
+}
+
 /// A holder or waiter in a lock's queue.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -71,7 +79,7 @@ impl LockEntry {
 
 /// Returns whether a stored value is a lock that has a holder or a waiter.
 #[must_use]
-pub fn is_lock(value: &[u8]) -> bool {
+pub fn is_held_lock(value: &[u8]) -> bool {
     serde_json::from_slice::<LockValue>(value).is_ok_and(|lock| !lock.queue.is_empty())
 }
 

@@ -23,7 +23,7 @@ use quorate_protocol::types::{Address, Consistency, Hlc, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
-pub use self::contender::is_lock;
+pub use self::contender::{is_held_lock, is_lock_value};
 pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
 pub use self::recent_deletes::RecentDeletes;

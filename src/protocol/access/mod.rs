@@ -11,6 +11,7 @@ mod credential;
 mod grant;
 mod index;
 mod policy;
+mod quota;
 mod request;
 mod revoked_certificates;
 
@@ -18,6 +19,7 @@ pub use credential::{AccessKey, AccessKeyError, AccessSecret, Credential, Creden
 pub use grant::{AccessLevel, GrantSyntaxError, Principal, Resource, ResourcePattern};
 pub use index::GrantIndex;
 pub use policy::{AccessPolicy, PolicyFull};
+pub use quota::{QuotaError, QuotaStatus, QuotaSubject, Quotas};
 pub use request::TableOperation;
 pub use revoked_certificates::{IssueTime, RevokedCertificates};
 

@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, TokenHash, Verifier};
 use super::grant::{AccessLevel, Principal, ResourcePattern};
+use super::quota::Quotas;
 use super::revoked_certificates::{IssueTime, RevokedCertificates};
 use crate::formats::FormatLevel;
 use crate::types::{Hlc, WallTime};
@@ -43,6 +44,9 @@ pub struct AccessPolicy {
     /// Encoded separately, because the encoding of the other fields belongs to format level 1.
     #[serde(skip)]
     pub(crate) certificates: RevokedCertificates,
+    /// Encoded separately, because release 0.2 cannot decode them.
+    #[serde(skip)]
+    quotas: Quotas,
 }
 
 /// The latest change of one grant. The greater of two entries wins.
@@ -119,6 +123,18 @@ impl AccessPolicy {
 
     fn single(id: String, credential: Option<Credential>) -> Self {
         Self { credentials: [(id, credential)].into(), ..Self::default() }
+    }
+
+    /// Returns the policy with `quotas` merged in.
+    #[must_use]
+    pub fn with_quotas(self, quotas: Quotas) -> Self {
+        Self { quotas: self.quotas.join(quotas), ..self }
+    }
+
+    /// Returns the storage quotas and rate quotas.
+    #[must_use]
+    pub const fn quotas(&self) -> &Quotas {
+        &self.quotas
     }
 
     /// Iterates over all grant entries. The level of a revoked grant is `None`.
@@ -208,7 +224,7 @@ impl AccessPolicy {
         for (identity, cutoff) in other.certificates.iter() {
             self.certificates.insert(identity.to_owned(), cutoff);
         }
-        self
+        self.with_quotas(other.quotas)
     }
 
     /// Returns whether this policy has every entry of `change`, or an entry that supersedes it.
@@ -220,7 +236,7 @@ impl AccessPolicy {
     /// Returns whether the policy has no entries, not even revocations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.grants.is_empty() && self.credentials.is_empty() && self.certificates.is_empty()
+        self.grants.is_empty() && self.credentials.is_empty() && self.certificates.is_empty() && self.quotas.is_empty()
     }
 
     /// Returns the lowest format level at which every grant and credential can be decoded.

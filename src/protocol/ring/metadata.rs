@@ -162,6 +162,7 @@ impl ClusterMetadata {
                 ^ self.registry.addresses_digest()
                 ^ self.tables.digest()
                 ^ self.access.digest()
+                ^ self.access.quotas().digest()
                 ^ self.formats.digest(),
             self.layout.id().hash_prefix(),
         )

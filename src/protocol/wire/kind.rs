@@ -219,6 +219,12 @@ kinds! {
     EnableFormats = 100,
     /// Accepts the majority losses that a member has detected. The reply is a [`Kind::Pong`]. Since protocol version 8.
     AcceptLoss = 101,
+    /// Merges [`crate::access::Quotas`] into a member's. The reply has the cluster metadata. Since protocol version 8.
+    ChangeQuotas = 106,
+    /// Requests the usage of all quotas. Since protocol version 8.
+    QuotaUsage = 107,
+    /// A list of [`crate::access::QuotaStatus`].
+    QuotaUsageReply = 108,
 }
 
 impl Kind {
@@ -269,8 +275,9 @@ impl Kind {
             | Self::AcceptLoss
             | Self::Join
             | Self::Reach
+            | Self::ChangeQuotas
             | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),
-            Self::Metadata => AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin]),
+            Self::Metadata | Self::QuotaUsage => AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin]),
             Self::Read
             | Self::PreRead
             | Self::RangeDigest
@@ -311,6 +318,7 @@ impl Kind {
             | Self::Vote
             | Self::ScanReply
             | Self::UsageReply
+            | Self::QuotaUsageReply
             | Self::InspectReply
             | Self::ReadReply
             | Self::PreReadReply

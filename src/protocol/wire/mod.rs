@@ -118,6 +118,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         CreateRequest::decode(body, PROTOCOL_VERSION).is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
+        decode_control::<crate::access::Quotas>(body, "quotas").is_ok(),
+        decode_control::<Vec<crate::access::QuotaStatus>>(body, "quota usage").is_ok(),
         decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),
         decode_control::<Failure>(body, "error").is_ok(),
     ]

@@ -33,6 +33,7 @@ use crate::query::Query;
 use crate::request::S3Request;
 use crate::state::S3Shared;
 use crate::transfer::budget::DownloadQuota;
+use crate::transfer::storage_quota::quota_error;
 
 /// Returns the error for an anonymous request that needs a signature.
 pub(super) fn unsigned() -> S3Error {
@@ -78,6 +79,9 @@ impl S3Caller {
             };
         }
         caller.authorize().await.inspect_err(|_| caller.record_denial(operation, address))?;
+        if let Some((_, principal)) = &caller.signer {
+            shared.backend.admit_request(principal).map_err(quota_error)?;
+        }
         Ok(caller)
     }
 

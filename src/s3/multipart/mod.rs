@@ -22,6 +22,7 @@ use crate::error::{invalid_argument, no_such_upload, to_s3_error, to_upload_erro
 use crate::objects::{body_stream, open_copy_source, parse_labels, parse_tags, require_length};
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header, to_timestamp};
+use crate::transfer::storage_quota::UploadSpace;
 
 const COPY_RANGE: &str = "x-amz-copy-source-range";
 
@@ -64,6 +65,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let (mut labels, mode) = (parse_labels(&request.headers)?, parse_mode(request)?);
     labels.tags = parse_tags(request)?;
     let target = (request.bucket(), request.key());
+    UploadSpace::reserve(request, 0).await?;
     let id = request.objects().create_upload_with_checksum(target, labels, mode.clone()).await.map_err(to_s3_error)?;
     let mut response = response::xml(&CreateMultipartUploadOutput {
         bucket: Some(request.bucket().to_string()),
@@ -103,7 +105,8 @@ pub(super) async fn put_part(request: &S3Request) -> S3Result<Response> {
         let found = declared.unwrap_or("none");
         return Err(s3_error!(InvalidRequest, "the upload needs a {algorithm} checksum, but the part has {found}"));
     }
-    let digest = store_part(request, &upload, number, request.take_body(), expected).await?;
+    let space = UploadSpace::for_body(request).await?;
+    let digest = store_part(request, &upload, number, space.wrap(request.take_body()), expected).await?;
     let mut response = response::empty(StatusCode::OK);
     set_etag(response.headers_mut(), &digest.etag);
     if let Some(checksum) = declared.and_then(|algorithm| Checksum::find(&digest.headers, algorithm)) {
@@ -117,6 +120,7 @@ pub(super) async fn copy_part(request: &S3Request) -> S3Result<Response> {
     let (upload, source) = (require_upload(request).await?, open_copy_source(request).await?);
     let size = source.info().size;
     let range = request.header(COPY_RANGE).map_or(Ok(0..size), |header| parse_copy_range(header, size))?;
+    let _space = UploadSpace::reserve(request, range.end - range.start).await?;
     let body = body_stream(request.caller.clone(), source, range);
     let digest = store_part(request, &upload, number, body, ExpectedChecksums::default()).await?;
     let result = CopyPartResult {

@@ -15,6 +15,7 @@ use crate::error::{invalid_argument, to_s3_error};
 use crate::query::percent_decode;
 use crate::request::{S3Request, header_text};
 use crate::response::{self, to_timestamp};
+use crate::transfer::storage_quota::UploadSpace;
 
 /// The header that names the source of a copy.
 pub(crate) const COPY_SOURCE: &str = "x-amz-copy-source";
@@ -84,6 +85,7 @@ pub(crate) async fn copy(request: &S3Request) -> S3Result<Response> {
         && [ObjectCondition::None, ObjectCondition::Present, ObjectCondition::ETag(etag.clone())].contains(&condition);
     let condition =
         if is_guarded { ObjectCondition::Unchanged(etag.clone(), old_labels.clone().into()) } else { condition };
+    let _space = UploadSpace::reserve(request, size).await?;
     let body = hasher.wrap(body_stream(request.caller.clone(), source, 0..size));
     let stored = match request.objects().put(target, &condition, labels, body, || hasher.finish(&expected)).await {
         Err(ObjectError::ConditionFailed(_)) if is_guarded => Err(ObjectError::Contended),

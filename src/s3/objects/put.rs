@@ -11,6 +11,7 @@ use crate::checksum::{BodyHasher, Checksum, TYPE_HEADER, parse_algorithm};
 use crate::error::{invalid_argument, to_s3_error};
 use crate::request::{S3Request, header_text};
 use crate::response::{self, set_etag, set_header, url_encode};
+use crate::transfer::storage_quota::UploadSpace;
 
 /// Refuses an upload without a declared body, which HTTP would treat as empty.
 pub(crate) fn require_length(request: &S3Request) -> S3Result<()> {
@@ -71,7 +72,9 @@ async fn store(request: &S3Request) -> S3Result<HeaderMap> {
     let expected = request.checksums();
     let hasher =
         BodyHasher::with_algorithms(&expected, expected.algorithm().or(parse_algorithm(&request.headers)?).as_slice());
-    let (target, body) = ((request.bucket(), request.key()), hasher.wrap(request.take_body()));
+    let space = UploadSpace::for_body(request).await?;
+    let target = (request.bucket(), request.key());
+    let body = hasher.wrap(space.wrap(request.take_body()));
     let mut sent_etag = String::new();
     let digest = || hasher.finish(&expected).inspect(|digest| sent_etag.clone_from(&digest.etag));
     let stored = request.objects().put(target, &condition, labels, body, digest).await.map_err(to_s3_error)?;

@@ -4,6 +4,7 @@
 //! downloads reserve their own memory as they go. See [`budget`].
 
 pub(crate) mod budget;
+pub(crate) mod storage_quota;
 
 use std::io;
 use std::pin::Pin;

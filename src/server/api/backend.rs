@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quorate_frontend::{Backend, HttpCounters, NodeItemStore, PendingReply, RetryPolicy, ShardClient, ShardRequest};
+use quorate_frontend::{
+    Backend, HttpCounters, NodeItemStore, PendingReply, RetryPolicy, ShardClient, ShardRequest, StorageMeter,
+};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::ring::{KeyHash, Layout, partition_of};
@@ -82,6 +84,14 @@ impl Backend for NodeShared {
         self.access.allows(principal, resource, AccessLevel::Read)
     }
 
+    fn admit_request(&self, principal: &Role) -> Result<(), Failure> {
+        self.quotas.admit_request(principal)
+    }
+
+    fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>> {
+        self.quotas.bucket_meter(bucket)
+    }
+
     fn audit(&self, time: WallTime, event: AuditEvent) {
         audit::record(self, time, event);
     }
@@ -113,6 +123,7 @@ impl NodeShared {
     fn enqueue(&self, request: &ShardRequest<'_>, permit: AdmissionPermit) -> Result<PendingReply, Failure> {
         let ShardRequest { kind, ref body, attempt, receipt_key, timeout, .. } = *request;
         let layout = &self.require_view()?.layout;
+        self.quotas.admit_write(kind, body)?;
         // Shards forward misrouted requests and reject malformed ones.
         let partition = partition_of_request(request, layout);
         let inbox = &self.inboxes[partition.map_or(0, |partition| partition.as_index() % self.inboxes.len())];

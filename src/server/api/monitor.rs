@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_http::{MemberQuery, Monitor};
 use quorate_pki::ReloadableCredentials;
+use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::NodeId;
@@ -136,6 +137,7 @@ impl NodeMonitor {
                 ("ca", credentials.authority_not_after().as_unix()),
             ],
             access_denials: self.shared.access.denials(),
+            quotas: self.quotas(),
             audit: self.shared.audit.stats(),
             certificate_renewals: self.shared.cert_reload.reloads(),
             certificate_reload_failing: self.shared.cert_reload.is_failing(),
@@ -159,6 +161,10 @@ impl Monitor for NodeMonitor {
 
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
         self.shared.metadata()
+    }
+
+    fn quotas(&self) -> Vec<QuotaStatus> {
+        self.shared.quotas.status()
     }
 
     fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {

@@ -4,7 +4,7 @@
 
 use quorate_model::json::format_time;
 use quorate_pki::time::format_issue_time;
-use quorate_protocol::access::{AccessPolicy, CredentialKind};
+use quorate_protocol::access::{AccessPolicy, CredentialKind, Quotas};
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
 use quorate_protocol::types::NodeId;
@@ -84,7 +84,19 @@ pub(super) fn check_table_admin(body: &[u8], verdict: Verdict) -> Option<Vec<Act
 }
 
 pub(super) fn change_access(body: &[u8]) -> Option<Vec<Action>> {
-    let mut entries: Vec<_> = policy_entries(&AccessPolicy::from_record(body).ok()?).collect();
+    grouped(policy_entries(&AccessPolicy::from_record(body).ok()?).collect())
+}
+
+pub(super) fn change_quotas(body: &[u8]) -> Option<Vec<Action>> {
+    let quotas: Quotas = decode_control(body, "quotas").ok()?;
+    let actions = quotas.entries().map(|(subject, limit)| match limit {
+        Some(limit) => Action::new("quota.set", format!("{subject} {}={limit}", subject.unit())),
+        None => Action::new("quota.remove", subject.to_string()),
+    });
+    grouped(actions.collect())
+}
+
+fn grouped(mut entries: Vec<Action>) -> Option<Vec<Action>> {
     if entries.len() <= UNGROUPED_ENTRIES_MAX {
         return Some(entries);
     }

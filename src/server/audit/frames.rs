@@ -61,6 +61,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::Rekey => ("cluster.rotate_tokens", describe::rekey(body)),
         Kind::EnableFormats => ("cluster.enable_formats", describe::enable_formats(body)),
         Kind::AcceptLoss => ("cluster.accept_loss", Some(vec![Action::new("cluster.accept_loss", "majority loss")])),
+        Kind::ChangeQuotas => ("quota.change", describe::change_quotas(body)),
         Kind::Compact => ("node.compact", describe::compact(body)),
         Kind::RecordBackup => ("backup.record", describe::record_backup(body)),
         Kind::ChangeTable => ("table.change", describe::change_table(body)),
@@ -107,6 +108,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::RangeReply
         | Kind::Usage
         | Kind::UsageReply
+        | Kind::QuotaUsage
+        | Kind::QuotaUsageReply
         | Kind::Update
         | Kind::UpdateReply
         | Kind::Read

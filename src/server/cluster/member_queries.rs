@@ -1,4 +1,4 @@
-//! Read-only requests from the web console to any member. They use the control links, so they open no connection.
+//! Read-only requests to any member, for the web console and quotas. They use the existing control links.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,6 +70,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Status => frame(Kind::StatusReply, 0, shared.status().encode(PROTOCOL_VERSION)),
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
+            MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
             MemberQuery::Inspect(request) => inspect(shared, node, request.to_body()).await.map_err(|it| it.message)?,
         }
     } else {
@@ -77,6 +78,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Status => (Kind::Status, Bytes::new()),
             MemberQuery::Moves => (Kind::Moves, Bytes::new()),
             MemberQuery::Details => (Kind::Details, Bytes::new()),
+            MemberQuery::Quotas => (Kind::QuotaUsage, Bytes::new()),
             MemberQuery::Inspect(request) => (Kind::Inspect, request.to_body()),
         };
         let link = shared.links().get(&node).cloned().ok_or("there is no connection")?;

@@ -212,6 +212,8 @@ impl ControlHandler {
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
+            Some(Kind::QuotaUsage) => Ok(Some((Kind::QuotaUsageReply, encode_control(&shared.quotas.status())))),
+            Some(Kind::ChangeQuotas) => self.handle_change_quotas(peer, frame, responder).map(|()| None),
             Some(Kind::Inspect) => self.handle_inspect(peer, frame, responder).map(|()| None),
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
@@ -305,6 +307,12 @@ impl ControlHandler {
             shared.compaction.start();
         }
         Ok(encode_control(&shared.compaction.progress()))
+    }
+
+    fn handle_change_quotas(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+        let change = AccessPolicy::default().with_quotas(decode_control(&frame.body, "quotas").map_err(bad_input)?);
+        self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
+        Ok(())
     }
 
     fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {

@@ -17,7 +17,8 @@ use quorate_shard::{CounterMetric, Counters};
 use quorate_storage::ItemCacheStats;
 
 use super::families::{
-    buckets, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, responses, round_trips, tables,
+    buckets, by_verb, cas_results, expired, failures, merge_histograms, purge_blockers, quotas, responses, round_trips,
+    tables,
 };
 use super::samples::{MetricKind, Samples};
 use super::snapshot::NodeStats;
@@ -656,6 +657,27 @@ const METRICS: &[Metric] = &[
         &["bucket"],
         "Approximate total size of the objects in each bucket of which this node is the first owner.",
         |n, out| buckets(n, out, |usage| usage.bytes),
+    ),
+    family(
+        "quorate_quota_limit",
+        Gauge,
+        &["quota"],
+        "Quota of a table or bucket in bytes, or of a principal in requests per second.",
+        |n, out| quotas(n, out, |quota| Some(quota.limit)),
+    ),
+    family(
+        "quorate_quota_usage",
+        Gauge,
+        &["quota"],
+        "Usage of the quota in the whole cluster, in the unit of its limit. A rate includes refused requests.",
+        |n, out| quotas(n, out, |quota| quota.usage),
+    ),
+    family(
+        "quorate_quota_rejections_total",
+        Counter,
+        &["quota"],
+        "Number of requests that this node refused because they exceeded the quota.",
+        |n, out| quotas(n, out, |quota| Some(quota.rejections)),
     ),
     // Process metrics, with the same names and meanings as in the official Prometheus clients.
     family("process_cpu_seconds_total", Counter, &[], "User and system CPU time of the process.", |n, out| {

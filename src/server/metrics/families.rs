@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_model::objects::BucketUsage;
+use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::types::{Histogram, Scale, Seconds};
 use quorate_protocol::wire::FailureCode;
 use quorate_report::condition::PurgeCondition;
@@ -100,6 +101,13 @@ pub(super) fn buckets(stats: &NodeStats, out: &mut Samples, select: fn(&BucketUs
         out.push(&[bucket.as_str()], *value as f64);
     }
     out.push(&[OTHER_LABEL], all.iter().skip(BUCKET_LABELS_MAX).fold(0.0, |sum, (_, value)| sum + *value as f64));
+}
+
+/// Adds one measure of each quota for which it is known.
+pub(super) fn quotas(stats: &NodeStats, out: &mut Samples, select: fn(&QuotaStatus) -> Option<u64>) {
+    for (quota, value) in stats.quotas.iter().filter_map(|quota| Some((quota, select(quota)?))) {
+        out.push(&[&quota.subject.to_string()], value as f64);
+    }
 }
 
 /// Adds a round-trip time histogram for each peer that has at least one measurement.

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use quorate_frontend::HttpStats;
+use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::membership;
 use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
@@ -56,6 +57,8 @@ pub struct NodeStats {
     pub certificates: Vec<(&'static str, u64)>,
     /// The number of requests that access control denied.
     pub access_denials: u64,
+    /// The quotas and their usage.
+    pub quotas: Vec<QuotaStatus>,
     /// The counters of the audit log.
     pub audit: crate::audit::AuditStats,
     /// The number of successful certificate reloads.

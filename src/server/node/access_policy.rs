@@ -42,6 +42,11 @@ impl ControlPlane {
         if !change.revoked_certificates().is_empty() {
             metadata.formats().require(FormatLevel::V2, "revoking a certificate without `quorate cert revoke`")?;
         }
+        if !change.quotas().is_empty() {
+            metadata.formats().require(FormatLevel::V2, "a quota")?;
+            let validated = metadata.access().quotas().validate(change.quotas());
+            validated.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
+        }
         let capacity = metadata.access().check_capacity(&change);
         capacity.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
         let next = ClusterMetadata::clone(&metadata).with_access(change);

@@ -212,6 +212,7 @@ impl ControlPlane {
     pub(super) async fn start(&mut self) -> Result<(), NodeError> {
         tokio::spawn(audit::writer::run(self.shared.clone()));
         tokio::spawn(backups::run(self.shared.clone()));
+        tokio::spawn(crate::quota::run(self.shared.clone()));
         if self.accept_loss {
             audit::record_local(
                 &self.shared,

@@ -231,6 +231,7 @@ impl SessionHandler for ShardSessionHandler {
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             let supported = authorized.and_then(|()| shared.format_gate.check_request(peer, &frame));
+            let supported = supported.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
             match supported.and_then(|()| admission.admit(frame.body.len())) {
                 Ok(permit) => {
                     let reply_to = match frame.kind() {

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use super::ClusterMetadata;
-use crate::access::AccessPolicy;
+use crate::access::{AccessPolicy, Quotas};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::ring::{Layout, LayoutError, MemberRegistry, RegistryError, Tables, TablesError};
 use crate::wire::encode_control;
@@ -52,6 +52,7 @@ mod tag {
     pub(super) const ACCESS: u8 = 5;
     pub(super) const TABLES: u8 = 6;
     pub(super) const REVOKED_CERTIFICATES: u8 = 7;
+    pub(super) const QUOTAS: u8 = 8;
 }
 
 /// The components of a record in either format, before they are validated.
@@ -94,6 +95,9 @@ impl ClusterMetadata {
         if !self.access.certificates.is_empty() {
             sections.insert(tag::REVOKED_CERTIFICATES, encode_control(&self.access.certificates).into());
         }
+        if !self.access.quotas().is_empty() {
+            sections.insert(tag::QUOTAS, encode_control(self.access.quotas()).into());
+        }
         encode_control(&(SECTIONS_FORMAT, sections)).into()
     }
 
@@ -127,13 +131,14 @@ fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
         return Err(MetadataError::Malformed);
     }
     let mut sections = BTreeMap::from_iter(sections);
+    let quotas: Quotas = sections.remove(&tag::QUOTAS).map(decode_all).transpose()?.unwrap_or_default();
     let mut take = |tag| sections.remove(&tag).ok_or(MetadataError::Malformed);
     let mut components = Components {
         formats: decode_all(take(tag::FORMATS)?)?,
         registry: take(tag::REGISTRY)?,
         layout: take(tag::LAYOUT)?,
         previous_layout: take(tag::PREVIOUS_LAYOUT).ok(),
-        access: decode_all(take(tag::ACCESS)?)?,
+        access: decode_all::<AccessPolicy>(take(tag::ACCESS)?)?.with_quotas(quotas),
         tables: take(tag::TABLES)?,
     };
     if let Some(section) = sections.remove(&tag::REVOKED_CERTIFICATES) {
@@ -162,6 +167,17 @@ mod tests {
         assert_eq!(ClusterMetadata::from_record(&after.to_record()).as_ref(), Ok(&after));
         assert_eq!(after.to_record_at(FormatLevel::V1), before.to_record_at(FormatLevel::V1));
         assert_ne!(after.digests(), before.digests());
+    }
+
+    #[test]
+    fn quotas_have_a_section_that_level_1_omits() {
+        let plain = initial().with_formats(ClusterFormats::at(FormatLevel::V2));
+        let quotas = Quotas::default().change(&"table:a".parse().unwrap(), Some(9), crate::types::WallTime::default());
+        let limited = plain.clone().with_access(AccessPolicy::default().with_quotas(quotas));
+        assert!(limited.to_record().ends_with(b"\x08\x0c\x01\x07table:a\x01\x01\x09"));
+        assert_eq!(ClusterMetadata::from_record(&limited.to_record()).as_ref(), Ok(&limited));
+        assert_eq!(limited.to_record_at(FormatLevel::V1), plain.to_record_at(FormatLevel::V1));
+        assert_ne!(limited.digests(), plain.digests());
     }
 
     #[test]

@@ -1,0 +1,136 @@
+//! `quorate quota`: sets, removes and lists storage quotas and rate quotas.
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use quorate_config::ByteSize;
+use quorate_model::objects::BucketName;
+use quorate_protocol::access::{AccessPolicy, QuotaStatus, QuotaSubject};
+use quorate_report::quotas::{COLUMNS, amount, quota_row};
+use serde_json::json;
+
+use super::session;
+use crate::cli::cluster::MemberArgs;
+use crate::cli::connection::Connector;
+use crate::cli::exit_code::{CommandOutcome, UsageError};
+use crate::cli::output::{self, Colors};
+use crate::cli::text_table::TextTable;
+
+/// Limit the size of tables and buckets, and request rates.
+///
+/// A storage quota limits the bytes in a table or bucket, before replication. A rate quota limits the requests per
+/// second of a principal, on all nodes together. These commands require an administrator certificate.
+#[derive(Debug, Args)]
+pub(crate) struct QuotaArgs {
+    #[command(subcommand)]
+    command: QuotaCommand,
+}
+
+/// The subcommands of `quorate quota`.
+#[derive(Debug, Subcommand)]
+enum QuotaCommand {
+    /// Set or replace a quota.
+    ///
+    /// The table, bucket or principal need not exist yet. A storage quota below the usage deletes nothing, but refuses
+    /// all writes except deletes.
+    Set {
+        /// Subject, as table:NAME, bucket:NAME or principal:NAME.
+        subject: QuotaSubject,
+        /// Size such as 10GiB, or for a principal, requests per second such as 500.
+        limit: String,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Remove a quota.
+    ///
+    /// Exits with 4 if the quota does not exist.
+    Remove {
+        /// Subject, exactly as `quorate quota list` shows it.
+        subject: QuotaSubject,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// List the quotas and their usage.
+    List {
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+}
+
+/// The arguments of every subcommand.
+#[derive(Debug, Args)]
+struct CommonArgs {
+    /// Print one JSON line per quota.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// Runs `quorate quota`.
+pub(crate) fn run(args: QuotaArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    match args.command {
+        QuotaCommand::Set { subject, limit, common } => {
+            change(&subject, Some(parse_limit(&subject, &limit)?), common, connector)
+        }
+        QuotaCommand::Remove { subject, common } => change(&subject, None, common, connector),
+        QuotaCommand::List { common } => list(common, connector),
+    }
+}
+
+fn parse_limit(subject: &QuotaSubject, text: &str) -> Result<u64, UsageError> {
+    if let QuotaSubject::Bucket(name) = subject {
+        BucketName::new(name).map_err(|error| UsageError::for_argument("SUBJECT", &error))?;
+    }
+    if !subject.is_rate() {
+        return text.parse().map(ByteSize::as_bytes).map_err(|error| UsageError::for_argument("LIMIT", &error));
+    }
+    let rate = text.strip_suffix("/s").unwrap_or(text).parse().ok().filter(|rate| *rate > 0);
+    rate.ok_or_else(|| UsageError::for_argument("LIMIT", &"use a whole number of requests per second, at least 1"))
+}
+
+/// Sets a quota, or removes it if `limit` is `None`.
+fn change(
+    subject: &QuotaSubject,
+    limit: Option<u64>,
+    CommonArgs { json, member }: CommonArgs,
+    connector: &Connector,
+) -> anyhow::Result<CommandOutcome> {
+    session::run(member, connector, async |session| {
+        let quotas = session.policy().quotas();
+        if limit.is_none() && quotas.limit(subject).is_none() {
+            output::print_stderr(&format!("error: {subject} has no quota; see `quorate quota list`"));
+            return Ok(CommandOutcome::NotFound);
+        }
+        let change = AccessPolicy::default().with_quotas(quotas.change(subject, limit, session.now()));
+        session.apply(&change).await.context("failed to change the quota")?;
+        anyhow::ensure!(
+            session.policy().quotas().limit(subject) == limit,
+            "the quota of {subject} was changed concurrently; check `quorate quota list` and retry"
+        );
+        let line = match limit {
+            _ if json => json!({ "subject": subject, "limit": limit, "unit": subject.unit() }).to_string(),
+            Some(limit) => format!("set the quota of {subject} to {}", amount(subject, limit)),
+            None => format!("removed the quota of {subject}"),
+        };
+        output::print((line + "\n").as_bytes())?;
+        Ok(CommandOutcome::Success)
+    })
+}
+
+fn list(CommonArgs { json, member }: CommonArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let quotas = session::run(member, connector, async |session| Ok(session.quota_usage().await?))?;
+    if quotas.is_empty() {
+        output::print_stderr("found no quotas");
+        return Ok(CommandOutcome::Success);
+    }
+    let to_json = |QuotaStatus { subject, limit, usage, age, .. }: &QuotaStatus| {
+        let age_ms = usage.and_then(|_| u64::try_from(age.as_millis()).ok());
+        json!({ "subject": subject, "limit": limit, "unit": subject.unit(), "usage": usage, "age_ms": age_ms })
+    };
+    let lines: Vec<String> = match json {
+        true => quotas.iter().map(|quota| to_json(quota).to_string()).collect(),
+        false => TextTable::new(&COLUMNS, quotas.iter().map(quota_row).collect()).render(None, Colors::for_stdout()).0,
+    };
+    output::print((lines.join("\n") + "\n").as_bytes())?;
+    Ok(CommandOutcome::Success)
+}

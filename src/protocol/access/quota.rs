@@ -1,0 +1,246 @@
+//! Storage quotas of tables and buckets, and rate quotas of principals. `deploy/quotas.md` is the guide for operators.
+//!
+//! [`Quotas`] converge like grants: each subject has one timestamped entry, and a removal stays as an entry without a
+//! limit. They are part of the [`AccessPolicy`](super::AccessPolicy), but have their own section in the cluster
+//! metadata, from format level 2 on.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::grant::{Principal, ResourceKind, ResourcePattern};
+use crate::types::{Hlc, WallTime};
+use crate::wire::encode_control;
+
+/// Maximum number of quotas in effect. Each has three metric series, and members exchange its usage every second.
+const QUOTAS_MAX: usize = 1_024;
+/// Maximum number of subjects that have or had a quota. They add at most 768 KiB to the cluster metadata.
+const SUBJECTS_MAX: usize = 8_192;
+
+/// An invalid quota or change of quotas. Nothing was changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum QuotaError {
+    /// The subject has an unknown type or an invalid name.
+    #[error("invalid subject; use table:NAME, bucket:NAME or principal:NAME, without * and not for an internal table")]
+    Subject,
+    /// A rate quota is zero.
+    #[error("a rate quota must be at least 1 request per second; to block a principal, revoke its grants")]
+    ZeroRate,
+    /// Too many quotas would be in effect.
+    #[error("a cluster can have at most {QUOTAS_MAX} quotas; nothing was changed; remove unused ones")]
+    TooManyQuotas,
+    /// Too many subjects would have an entry.
+    #[error("at most {SUBJECTS_MAX} names can ever have had a quota; nothing was changed; reuse one of those names")]
+    TooManySubjects,
+}
+
+/// The table, bucket or principal that a quota limits. The text form is `table:NAME`, for example.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum QuotaSubject {
+    /// A table, with a limit in bytes.
+    Table(String),
+    /// A bucket, with a limit in bytes.
+    Bucket(String),
+    /// A principal, with a limit in requests per second.
+    Principal(String),
+}
+
+impl QuotaSubject {
+    /// Returns whether the limit is in requests per second instead of bytes.
+    #[must_use]
+    pub const fn is_rate(&self) -> bool {
+        matches!(self, Self::Principal(_))
+    }
+
+    /// Returns the unit of the limit, as JSON output and the audit log name it.
+    #[must_use]
+    pub const fn unit(&self) -> &'static str {
+        if self.is_rate() { "requests_per_second" } else { "bytes" }
+    }
+}
+
+impl fmt::Display for QuotaSubject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Table(name) => write!(f, "table:{name}"),
+            Self::Bucket(name) => write!(f, "bucket:{name}"),
+            Self::Principal(name) => write!(f, "principal:{name}"),
+        }
+    }
+}
+
+impl FromStr for QuotaSubject {
+    type Err = QuotaError;
+
+    fn from_str(text: &str) -> Result<Self, QuotaError> {
+        if let Some(name) = text.strip_prefix("principal:") {
+            let is_valid = name.parse::<Principal>().is_ok_and(|principal| !principal.is_wildcard());
+            return is_valid.then(|| Self::Principal(name.to_owned())).ok_or(QuotaError::Subject);
+        }
+        match text.parse::<ResourcePattern>() {
+            Ok(ResourcePattern { kind: ResourceKind::Table, name, is_prefix: false }) => Ok(Self::Table(name)),
+            Ok(ResourcePattern { kind: ResourceKind::Bucket, name, is_prefix: false }) => Ok(Self::Bucket(name)),
+            _ => Err(QuotaError::Subject),
+        }
+    }
+}
+
+impl TryFrom<String> for QuotaSubject {
+    type Error = QuotaError;
+
+    fn try_from(text: String) -> Result<Self, QuotaError> {
+        text.parse()
+    }
+}
+
+impl From<QuotaSubject> for String {
+    fn from(subject: QuotaSubject) -> Self {
+        subject.to_string()
+    }
+}
+
+/// The quotas of a cluster, including removed ones.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Quotas(BTreeMap<QuotaSubject, QuotaEntry>);
+
+/// The latest change of one quota. The greater of two entries wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct QuotaEntry {
+    stamp: Hlc,
+    /// `None` is a removal.
+    limit: Option<u64>,
+}
+
+impl Quotas {
+    /// Returns a change that sets the quota of `subject`, or removes it if `limit` is `None`.
+    #[must_use]
+    pub fn change(&self, subject: &QuotaSubject, limit: Option<u64>, now: WallTime) -> Self {
+        let stamp = self.0.get(subject).map_or(Hlc::ZERO, |entry| entry.stamp).tick(now);
+        Self([(subject.clone(), QuotaEntry { stamp, limit })].into())
+    }
+
+    /// Iterates over all entries. The limit of a removed quota is `None`.
+    pub fn entries(&self) -> impl Iterator<Item = (&QuotaSubject, Option<u64>)> {
+        self.0.iter().map(|(subject, entry)| (subject, entry.limit))
+    }
+
+    /// Iterates over the quotas in effect.
+    pub fn limits(&self) -> impl Iterator<Item = (&QuotaSubject, u64)> {
+        self.entries().filter_map(|(subject, limit)| Some((subject, limit?)))
+    }
+
+    /// Returns the limit of `subject`, if it has one.
+    #[must_use]
+    pub fn limit(&self, subject: &QuotaSubject) -> Option<u64> {
+        self.0.get(subject)?.limit
+    }
+
+    /// Returns whether `subject` has or had a quota.
+    #[must_use]
+    pub fn has_entry(&self, subject: &QuotaSubject) -> bool {
+        self.0.contains_key(subject)
+    }
+
+    /// Returns whether there are no entries, not even removals.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Checks an administrator's change. Merges between members are not checked.
+    ///
+    /// # Errors
+    /// Fails if a rate is zero, or if the change adds too much. An existing quota can always be changed or removed.
+    pub fn validate(&self, change: &Self) -> Result<(), QuotaError> {
+        let next = self.clone().join(change.clone());
+        if change.limits().any(|(subject, limit)| subject.is_rate() && limit == 0) {
+            Err(QuotaError::ZeroRate)
+        } else if next.limits().count() > self.limits().count().max(QUOTAS_MAX) {
+            Err(QuotaError::TooManyQuotas)
+        } else if next.0.len() > self.0.len().max(SUBJECTS_MAX) {
+            Err(QuotaError::TooManySubjects)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Merges two sets of quotas.
+    #[must_use]
+    pub fn join(mut self, other: Self) -> Self {
+        for (subject, theirs) in other.0 {
+            self.0.entry(subject).and_modify(|ours| *ours = theirs.max(*ours)).or_insert(theirs);
+        }
+        self
+    }
+
+    /// Returns a hash of the entries, or 0 if there are none.
+    pub(crate) fn digest(&self) -> u64 {
+        if self.is_empty() { 0 } else { xxh3_64(&encode_control(self)) }
+    }
+}
+
+/// A quota and its usage, as one node knows them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaStatus {
+    /// The table, bucket or principal.
+    pub subject: QuotaSubject,
+    /// The limit, in the unit of the subject.
+    pub limit: u64,
+    /// The stored bytes, or the requests per second to all nodes including refused ones. `None` until it is measured.
+    pub usage: Option<u64>,
+    /// The time since the measurement of the stored bytes began.
+    pub age: Duration,
+    /// The thousandths of a request per second that the principal sends to this node.
+    pub local_demand: u64,
+    /// The number of requests that this node has refused.
+    pub rejections: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(quotas: &Quotas, subject: &str, limit: Option<u64>) -> Quotas {
+        quotas.change(&subject.parse().unwrap(), limit, WallTime::from_millis(5))
+    }
+
+    #[test]
+    fn subject_names_exactly_one_table_bucket_or_principal() {
+        for valid in ["table:a.cas", "bucket:photos", "principal:shop"] {
+            assert_eq!(valid.parse::<QuotaSubject>().unwrap().to_string(), valid);
+        }
+        for invalid in ["a", "table:", "table:a*", "bucket:*", "principal:*", "principal:\x1b", "table:quorate.audit"] {
+            assert_eq!(invalid.parse::<QuotaSubject>(), Err(QuotaError::Subject), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn removal_wins_over_the_quota_that_it_saw_in_any_order() {
+        let quota = set(&Quotas::default(), "table:a", Some(9));
+        let removal = set(&quota, "table:a", None);
+        assert_eq!(quota.clone().join(removal.clone()), removal);
+        assert_eq!(removal.clone().join(quota), removal);
+    }
+
+    #[test]
+    fn full_set_refuses_only_additions() {
+        let fill = |count, limit| {
+            let changes = (0..count).map(|number| set(&Quotas::default(), &format!("table:t{number}"), limit));
+            changes.fold(Quotas::default(), Quotas::join)
+        };
+        for (full, error) in [
+            (fill(QUOTAS_MAX, Some(1)), QuotaError::TooManyQuotas),
+            (fill(SUBJECTS_MAX, None), QuotaError::TooManySubjects),
+        ] {
+            assert_eq!(full.validate(&set(&full, "table:new", Some(1))), Err(error));
+            assert_eq!(full.validate(&set(&full, "table:t0", Some(2))), Ok(()));
+            assert_eq!(full.validate(&set(&full, "table:t0", None)), Ok(()));
+            assert_eq!(full.validate(&set(&full, "principal:shop", Some(0))), Err(QuotaError::ZeroRate));
+        }
+    }
+}

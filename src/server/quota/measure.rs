@@ -1,0 +1,157 @@
+//! Measurement of the tables and buckets that have a storage quota.
+//!
+//! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. The first
+//! reachable owner of a bucket's manifests lists the bucket. If two nodes both measure, the later result wins.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join;
+use futures_util::{StreamExt as _, stream};
+use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient};
+use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address};
+use quorate_pki::Role;
+use quorate_protocol::merkle::Usage;
+use quorate_protocol::ring::{KeyHash, partition_of};
+use quorate_protocol::types::{NodeId, TableOwner};
+use quorate_protocol::wire::{Failure, RANGE_ITEMS_MAX, UsageRequest};
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::{RECORD_BYTES_MIN, ROUND_INTERVAL};
+use crate::state::NodeShared;
+
+/// The number of partitions whose usage is requested concurrently.
+const USAGE_CONCURRENCY: usize = 64;
+/// The time limit of each of those requests.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a page of a listing, as a multiple of its duration. Listings thus take about 10% of the time.
+const PAUSE_FACTOR: u32 = 9;
+
+/// Measures the tables and buckets for which this node is responsible, until it stops.
+pub(crate) async fn run_measurements(shared: Arc<NodeShared>) {
+    join(run_tables(&shared), run_buckets(&shared)).await;
+}
+
+/// Returns whether this node is the first reachable one of `candidates`.
+fn is_responsible(shared: &NodeShared, mut candidates: impl Iterator<Item = NodeId>) -> bool {
+    let links = shared.links();
+    let is_reachable =
+        |node: &NodeId| *node == shared.node || links.get(node).is_some_and(quorate_transport::Link::is_up);
+    candidates.find(is_reachable) == Some(shared.node)
+}
+
+/// Returns the bytes that count toward a quota. Deleting items must free space before their tombstones are purged.
+const fn counted_bytes(usage: Usage) -> u64 {
+    let tombstones = usage.items.saturating_sub(usage.live_items);
+    if usage.live_items == 0 { 0 } else { usage.bytes.saturating_sub(tombstones.saturating_mul(RECORD_BYTES_MIN)) }
+}
+
+async fn run_tables(shared: &Arc<NodeShared>) {
+    let shards = ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node);
+    let client = ClientIdentity::Principal(Role::Node(shared.node));
+    loop {
+        sleep(ROUND_INTERVAL).await;
+        let meters = shared.quotas.meters();
+        let Some(view) = shared.view().filter(|_| !meters.tables.is_empty()) else { continue };
+        if !is_responsible(shared, view.roster.members().iter().map(|member| member.id)) {
+            continue;
+        }
+        let started = Instant::now();
+        let requests: Vec<_> = view.layout.partitions().map(|partition| UsageRequest { partition }).collect();
+        let replies: Vec<_> = requests.iter().map(|request| shards.usage(&client, request, USAGE_TIMEOUT)).collect();
+        let mut replies = stream::iter(replies).buffer_unordered(USAGE_CONCURRENCY);
+        let mut totals = BTreeMap::<&str, u64>::new();
+        let mut is_complete = true;
+        while let Some(reply) = replies.next().await {
+            is_complete &= reply.is_ok();
+            for (table, usage) in reply.iter().flat_map(quorate_protocol::merkle::PartitionUsage::tables) {
+                if let Some((name, _)) = meters.tables.get_key_value(table.as_str()) {
+                    let total = totals.entry(name).or_default();
+                    *total = total.saturating_add(counted_bytes(*usage));
+                }
+            }
+        }
+        for (name, meter) in &meters.tables {
+            let bytes = totals.get(name.as_str()).copied().unwrap_or_default();
+            // An incomplete sum is only a lower bound.
+            if is_complete || bytes > meter.status(started).usage.unwrap_or_default() {
+                meter.record(bytes, started);
+            }
+        }
+    }
+}
+
+async fn run_buckets(shared: &Arc<NodeShared>) {
+    let turn = Arc::new(Mutex::new(()));
+    let mut running = BTreeMap::<String, JoinHandle<()>>::new();
+    loop {
+        sleep(ROUND_INTERVAL).await;
+        running.retain(|_, task| !task.is_finished());
+        let meters = shared.quotas.meters();
+        let Some(view) = shared.view() else { continue };
+        for (name, meter) in &meters.buckets {
+            let Ok(bucket) = BucketName::new(name) else { continue };
+            let hash = KeyHash::of(&first_manifest_address(&bucket), view.layout.parameters().hash_seed);
+            let owners = view.layout.owners(partition_of(hash, view.layout.partition_bits()));
+            if running.contains_key(name) || !is_responsible(shared, owners) {
+                continue;
+            }
+            let objects = ObjectStore::new(shared.item_store());
+            let meter = meter.clone();
+            let turn = turn.clone();
+            let task = tokio::spawn(async move {
+                let started = Instant::now();
+                match measure_bucket(&objects, &bucket, &turn).await {
+                    Ok(bytes) => meter.record(bytes, started),
+                    Err(ObjectError::NoSuchBucket(_)) => meter.record(0, started),
+                    Err(error) => tracing::debug!(%bucket, %error, "failed to measure a bucket; will retry"),
+                }
+            });
+            running.insert(name.clone(), task);
+        }
+    }
+}
+
+/// Returns the size of a bucket's objects and of the parts of its multipart uploads.
+async fn measure_bucket(
+    objects: &ObjectStore<NodeItemStore>,
+    bucket: &BucketName,
+    turn: &Mutex<()>,
+) -> Result<u64, ObjectError<Failure>> {
+    let mut bytes = 0_u64;
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let options = ListOptions { after, limit: RANGE_ITEMS_MAX.into(), ..ListOptions::default() };
+        let page = paced(turn, objects.list(bucket, &options)).await?;
+        bytes = page.objects.iter().fold(bytes, |sum, object| sum.saturating_add(object.size));
+        next = page.next;
+    }
+    // In the other order, an upload that completes in between would count twice, and writes would fail for good.
+    for upload in paced(turn, objects.uploads(bucket)).await? {
+        bytes = bytes.saturating_add(paced(turn, objects.part_bytes(upload.id)).await?);
+    }
+    Ok(bytes)
+}
+
+/// Runs one step of a listing, and pauses. Buckets take turns, so that a large one does not hold up the others.
+async fn paced<T>(turn: &Mutex<()>, step: impl Future<Output = T>) -> T {
+    let _turn = turn.lock().await;
+    let started = Instant::now();
+    let result = step.await;
+    sleep((started.elapsed() * PAUSE_FACTOR).min(ROUND_INTERVAL)).await;
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tombstones_do_not_count() {
+        assert_eq!(counted_bytes(Usage { items: 11, live_items: 1, bytes: 1_000 + 10 * RECORD_BYTES_MIN }), 1_000);
+        assert_eq!(counted_bytes(Usage { items: 10, live_items: 0, bytes: 5_000 }), 0);
+    }
+}

@@ -1,0 +1,257 @@
+//! Enforcement of storage quotas and rate quotas on the node that receives a request. Members trust each other's
+//! checks. `deploy/quotas.md` states the guarantees.
+//!
+//! Each quota has a meter on every node. One member measures a table or bucket (`measure`), and all members exchange
+//! their measurements and the demand of principals every second ([`run`]).
+//!
+//! Without quotas, a check is one atomic load. Otherwise each thread caches the meters, as in `access`.
+
+mod measure;
+mod rate_meter;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use quorate_frontend::StorageMeter;
+use quorate_http::MemberQuery;
+use quorate_model::objects::added_bytes;
+use quorate_model::registers::is_lock_value;
+use quorate_pki::Role;
+use quorate_protocol::access::{QuotaStatus, QuotaSubject, Quotas};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, OBJECTS_TABLE};
+use quorate_protocol::wire::{AccessRule, Failure, Frame, Kind, PutRequest, UpdateRequest, decode_control};
+use tokio::time::sleep;
+
+pub(crate) use self::measure::run_measurements;
+use self::rate_meter::RateMeter;
+use crate::cluster::member_queries;
+use crate::state::NodeShared;
+
+/// The pause between two measurements, and between two exchanges with the other members.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which token buckets are refilled and pending bytes are sampled.
+const REFILL_INTERVAL: Duration = Duration::from_millis(100);
+/// The size of the smallest item record, apart from its value. It is also that of the smallest tombstone.
+const RECORD_BYTES_MIN: u64 = 78;
+
+/// The source of versions. They are unique in the process, because `quorate dev` runs several nodes in one.
+static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
+
+thread_local! {
+    /// The meters that this thread used last, and their version.
+    static CACHED_METERS: RefCell<(u64, Arc<Meters>)> = RefCell::default();
+}
+
+/// The meters of the quotas in effect, by name.
+#[derive(Debug, Default)]
+struct Meters {
+    tables: BTreeMap<String, Arc<StorageMeter>>,
+    buckets: BTreeMap<String, Arc<StorageMeter>>,
+    principals: BTreeMap<String, Arc<RateMeter>>,
+}
+
+impl Meters {
+    fn storage(&self) -> impl Iterator<Item = &Arc<StorageMeter>> {
+        self.tables.values().chain(self.buckets.values())
+    }
+
+    /// Admits a write to a table. Deletes and resolves always pass, and the shard rejects a malformed request.
+    fn admit_write(&self, kind: Kind, body: &Bytes) -> Result<(), Failure> {
+        if self.tables.is_empty() {
+            return Ok(());
+        }
+        let meter = |address: &Address| self.tables.get(address.table().as_str());
+        let charge = match kind {
+            Kind::Put => PutRequest::decode(body.clone())
+                .ok()
+                .filter(|put| !put.mode.is_delete())
+                .and_then(|put| Some((meter(&put.address)?, put.value.len()))),
+            Kind::Update => UpdateRequest::decode(body.clone()).ok().and_then(|update| {
+                let meter = meter(&update.address)?;
+                match (update.change, update.condition) {
+                    // Releasing a lock rewrites its queue, unless that becomes empty.
+                    (Change::Put { value, .. }, Condition::Revision(_)) if is_lock_value(&value) => None,
+                    (Change::Put { value, .. }, _) => Some((meter, value.len())),
+                    (Change::Add { .. }, _) => Some((meter, 0)),
+                    (Change::Delete | Change::Resolve, _) => None,
+                }
+            }),
+            _ => None,
+        };
+        charge.map_or(Ok(()), |(meter, bytes)| meter.admit(RECORD_BYTES_MIN + bytes as u64))
+    }
+
+    /// Admits an update of a client that runs the object store itself. Of its writes, only upload records and manifests
+    /// name their bucket.
+    fn admit_object_update(&self, body: &Bytes) -> Result<(), Failure> {
+        if !self.buckets.is_empty()
+            && let Ok(UpdateRequest { address, change: Change::Put { value, .. }, .. }) =
+                UpdateRequest::decode(body.clone())
+            && address.table().as_str() == OBJECTS_TABLE
+            && let Some(meter) = str::from_utf8(address.key()).ok().and_then(|bucket| self.buckets.get(bucket))
+        {
+            return meter.admit(added_bytes(&address, &value));
+        }
+        Ok(())
+    }
+
+    fn admit_request(&self, role: &Role) -> Result<(), Failure> {
+        let Role::Client(principal) = role else { return Ok(()) };
+        self.principals.get(principal.as_str()).map_or(Ok(()), |meter| meter.admit())
+    }
+
+    /// Adopts the replies of the other members to queries that were sent at `sent`.
+    fn merge_reports(&self, reports: Vec<Vec<QuotaStatus>>, sent: Instant) {
+        let others = reports.len();
+        let mut demands = BTreeMap::<String, u64>::new();
+        for QuotaStatus { subject, usage, age, local_demand, .. } in reports.into_iter().flatten() {
+            let meter = match subject {
+                QuotaSubject::Table(name) => self.tables.get(&name),
+                QuotaSubject::Bucket(name) => self.buckets.get(&name),
+                QuotaSubject::Principal(name) => {
+                    let demand = demands.entry(name).or_default();
+                    *demand = demand.saturating_add(local_demand);
+                    None
+                }
+            };
+            // Counting from `sent` makes a measurement look older with each hop, so it never replaces a later one.
+            if let (Some(meter), Some(bytes), Some(started)) = (meter, usage, sent.checked_sub(age)) {
+                meter.record(bytes, started);
+            }
+        }
+        for (name, meter) in &self.principals {
+            meter.set_share(demands.get(name).copied().unwrap_or_default(), others);
+        }
+    }
+}
+
+/// The quotas in effect on a node.
+#[derive(Debug, Default)]
+pub(crate) struct QuotaControl {
+    current: RwLock<Arc<Meters>>,
+    /// A number that changes after each change of `current`, and is 0 while there are no quotas.
+    version: AtomicU64,
+}
+
+impl QuotaControl {
+    /// Puts quotas into effect on all threads. Those that remain keep their usage.
+    pub(crate) fn set_quotas(&self, quotas: &Quotas) {
+        let old = self.meters();
+        let mut new = Meters::default();
+        for (subject, limit) in quotas.limits() {
+            let storage = |old: Option<&Arc<StorageMeter>>| {
+                let meter = old.cloned().unwrap_or_else(|| Arc::new(StorageMeter::new(subject.clone(), limit)));
+                meter.set_limit(limit);
+                meter
+            };
+            match subject {
+                QuotaSubject::Table(name) => drop(new.tables.insert(name.clone(), storage(old.tables.get(name)))),
+                QuotaSubject::Bucket(name) => drop(new.buckets.insert(name.clone(), storage(old.buckets.get(name)))),
+                QuotaSubject::Principal(name) => {
+                    let kept = old.principals.get(name).filter(|meter| meter.limit == limit).cloned();
+                    let meter = kept.unwrap_or_else(|| Arc::new(RateMeter::new(subject.clone(), limit)));
+                    new.principals.insert(name.clone(), meter);
+                }
+            }
+        }
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        let version = quotas.limits().next().map_or(0, |_| NEXT_VERSION.fetch_add(1, Ordering::Relaxed));
+        self.version.store(version, Ordering::Release);
+    }
+
+    /// Checks an authorized QUIC frame against all quotas.
+    pub(crate) fn admit_frame(&self, role: &Role, frame: &Frame) -> Result<(), Failure> {
+        self.check(|meters| match frame.kind() {
+            Some(kind) if !matches!(role, Role::Node(_)) && matches!(kind.access_rule(), AccessRule::Table(_)) => {
+                meters.admit_request(role)?;
+                meters.admit_write(kind, &frame.body)?;
+                if kind == Kind::Update { meters.admit_object_update(&frame.body) } else { Ok(()) }
+            }
+            _ => Ok(()),
+        })
+    }
+
+    /// Counts one request to a front end toward the rate quota of `role`.
+    pub(crate) fn admit_request(&self, role: &Role) -> Result<(), Failure> {
+        self.check(|meters| meters.admit_request(role))
+    }
+
+    /// Checks a front end's request to a shard against the storage quota of its table.
+    pub(crate) fn admit_write(&self, kind: Kind, body: &Bytes) -> Result<(), Failure> {
+        self.check(|meters| meters.admit_write(kind, body))
+    }
+
+    pub(crate) fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>> {
+        self.with_meters(|meters| meters.buckets.get(bucket).cloned())?
+    }
+
+    /// Returns every quota with its usage, ordered by subject.
+    pub(crate) fn status(&self) -> Vec<QuotaStatus> {
+        let meters = self.meters();
+        let now = Instant::now();
+        let rates = meters.principals.values().map(|meter| meter.status());
+        meters.storage().map(|meter| meter.status(now)).chain(rates).collect()
+    }
+
+    fn check(&self, check: impl FnOnce(&Meters) -> Result<(), Failure>) -> Result<(), Failure> {
+        self.with_meters(check).unwrap_or(Ok(()))
+    }
+
+    /// Calls `action` with this thread's copy of the meters, unless there are no quotas.
+    fn with_meters<T>(&self, action: impl FnOnce(&Meters) -> T) -> Option<T> {
+        let version = self.version.load(Ordering::Acquire);
+        (version != 0).then(|| {
+            CACHED_METERS.with_borrow_mut(|cached| {
+                if cached.0 != version {
+                    *cached = (version, self.meters());
+                }
+                action(&cached.1)
+            })
+        })
+    }
+
+    fn meters(&self) -> Arc<Meters> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Keeps the meters up to date until the node stops. A member that does not reply cannot delay the refills.
+pub(crate) async fn run(shared: Arc<NodeShared>) {
+    join(run_refills(&shared), run_exchanges(&shared)).await;
+}
+
+async fn run_refills(shared: &NodeShared) {
+    let mut last = Instant::now();
+    loop {
+        sleep(if shared.quotas.with_meters(|_| ()).is_some() { REFILL_INTERVAL } else { ROUND_INTERVAL }).await;
+        let meters = shared.quotas.meters();
+        let now = Instant::now();
+        meters.storage().for_each(|meter| meter.sample(now));
+        meters.principals.values().for_each(|meter| meter.refill(now.duration_since(last)));
+        last = now;
+    }
+}
+
+async fn run_exchanges(shared: &NodeShared) {
+    let mut last = Instant::now();
+    loop {
+        sleep(ROUND_INTERVAL).await;
+        let now = Instant::now();
+        let elapsed = now.duration_since(std::mem::replace(&mut last, now));
+        if shared.quotas.with_meters(|_| ()).is_none() {
+            continue;
+        }
+        let meters = shared.quotas.meters();
+        meters.principals.values().for_each(|meter| meter.sample_demand(elapsed));
+        let members: Vec<_> = shared.links().iter().filter(|(_, link)| link.is_up()).map(|(node, _)| *node).collect();
+        let queries = members.into_iter().map(|node| member_queries::send(shared, node, MemberQuery::Quotas));
+        let replies = join_all(queries).await.into_iter().flatten();
+        meters.merge_reports(replies.filter_map(|it| decode_control(&it.body, "quota usage").ok()).collect(), now);
+    }
+}

@@ -1,0 +1,242 @@
+//! Storage quotas and rate quotas on every protocol, and `quorate quota`.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use quorate_model::registers::LEASE_RANGE;
+use quorate_protocol::types::Address;
+use serde_json::{Value as Json, json};
+
+use crate::support::backup::{Repository, Site};
+use crate::support::cluster::runtime;
+use crate::support::http::{HttpClient, HttpResponse};
+use crate::{wait_for, wait_for_slowly};
+
+const KIB: usize = 1024;
+
+fn list(site: &Site) -> Vec<Json> {
+    let text = site.run("quota list --json").text();
+    text.lines().map(|line| serde_json::from_str(line).expect("expected JSON")).collect()
+}
+
+/// Waits until the only quota has a usage that satisfies `accept`, and returns that usage.
+fn wait_for_usage(site: &Site, accept: impl Fn(usize) -> bool) -> usize {
+    wait_for_slowly("the usage is measured", || {
+        let quota = list(site).remove(0);
+        let usage = quota["usage"].as_u64().and_then(|usage| usize::try_from(usage).ok());
+        usage.filter(|usage| accept(*usage)).ok_or_else(|| quota.to_string())
+    })
+}
+
+/// Waits until a node's metrics show the usage of `count` values of 10 KiB in the table `carts`.
+fn wait_for_values(http: &HttpClient, count: usize) {
+    wait_for_slowly("the node knows the usage", || {
+        let page = http.get("/metrics").to_string();
+        let usage = page.lines().find_map(|line| line.strip_prefix("quorate_quota_usage{quota=\"table:carts\"} "));
+        let usage = usage.and_then(|usage| usage.parse::<usize>().ok());
+        usage.filter(|usage| usage / (10 * KIB) == count).ok_or_else(|| format!("{usage:?}"))
+    });
+}
+
+/// Repeats a request until it has the given status.
+fn wait_for_status(status: u16, send: impl Fn() -> HttpResponse) -> HttpResponse {
+    wait_for("the status is as expected", || {
+        let response = send();
+        if response.status == status { Ok(response) } else { Err(response.to_string()) }
+    })
+}
+
+fn address(table: &'static str, key: &'static str) -> Address {
+    Address::new(table.into(), key.into(), Bytes::new()).expect("the address is valid")
+}
+
+#[test]
+fn table_stays_within_its_quota_and_deletes_free_space() {
+    let mut site = Site::start(3, 4);
+    site.run("quota set table:carts 100KiB");
+    let mut written = 0;
+    let refusal = wait_for("the table is full", || {
+        let response = site.cluster.http(1).put(&format!("/v1/kv/carts/{written}"), None, &[0; 10 * KIB]);
+        written += usize::from(response.status == 200);
+        if response.status == 413 { Ok(response) } else { Err(response.to_string()) }
+    });
+    refusal.expect_error(413, "too_large", &["table:carts uses ", "quota of 100", "quorate quota set table:carts"]);
+    assert!((9..=10).contains(&written), "one writer exceeds the quota by at most its write in flight: {written}");
+    wait_for_usage(&site, |usage| usage > 90 * KIB);
+
+    site.run("quota set table:carts 20KiB");
+    let http = site.cluster.http(2);
+    wait_for_status(413, || http.put("/v1/kv/carts/small", None, b"v"));
+    for line in ["put k v --table carts", "set add k v --table carts", "row put k f:c=v --table carts"] {
+        wait_for_slowly("every node refuses", || {
+            let output = site.command(line).run();
+            output.to_string().contains("storage quota").then_some(()).ok_or_else(|| output.to_string())
+        });
+    }
+    let batch = json!([
+        { "put": { "table": "carts", "key": "k", "value": "" } },
+        { "delete": { "table": "carts", "key": "0" } },
+        { "put": { "table": "other", "key": "k", "value": "" } },
+    ]);
+    let results = http.request("POST", "/v1/batch", &[], batch.to_string().as_bytes()).expect(200).json();
+    let codes = [0, 1, 2].map(|index| results[index]["error"]["code"].as_str());
+    assert_eq!(codes, [Some("too_large"), None, None], "{results}");
+    site.run("set remove k v --table carts");
+    assert!(http.metric("quorate_quota_usage") > http.metric("quorate_quota_limit"));
+    assert!(http.metric("quorate_quota_rejections_total") >= 2.0);
+    assert!(http.get("/console/quotas").expect(200).to_string().contains("table:carts"));
+    let other = crate::access_web::http_client(&site.cluster, "other");
+    assert!(!other.get("/console/quotas").expect(200).to_string().contains("table:carts"));
+
+    // Whichever member has measured the table so far, another one takes over.
+    for node in 0..3 {
+        site.cluster.nodes[node].kill();
+        let http = site.cluster.http((node + 1) % 3);
+        wait_for_status(200, || http.request("DELETE", &format!("/v1/kv/carts/{}", node + 1), &[], b""));
+        let remaining = written - node - 2;
+        wait_for_values(&http, remaining);
+        site.cluster.start_node(node);
+        site.cluster.wait_all_ready();
+        wait_for_values(&site.cluster.http(node), remaining);
+    }
+    for key in 4..written {
+        site.run(&format!("delete {key} --table carts"));
+    }
+    wait_for_status(200, || http.put("/v1/kv/carts/again", None, &[0; 10 * KIB]));
+}
+
+#[test]
+fn locks_are_released_in_a_full_table() {
+    let site = Site::small();
+    let runtime = runtime();
+    let client = site.cluster.client(&runtime);
+    let acquire = || client.lock(address("jobs.cas", "lock")).shared().lease(*LEASE_RANGE.end()).acquire();
+    let guards = [(); 2].map(|()| runtime.block_on(acquire()).unwrap());
+    site.run("put counter 1 --table jobs.cas");
+    site.run("quota set table:jobs.cas 0");
+    let revision = site.cluster.http(0).get("/v1/kv/jobs.cas/counter").expect(200).context();
+    let padded = br#"{"queue": []}"#;
+    site.cluster.http(0).put("/v1/kv/jobs.cas/counter", Some(&revision), padded).expect(413);
+    site.command("add counter 1 --table jobs.cas").run().expect_code(1).expect_stderr(&["storage quota"]);
+    for guard in guards {
+        runtime.block_on(guard.release()).unwrap();
+    }
+    site.cluster.http(0).get("/v1/kv/jobs.cas/lock").expect(404);
+    site.run("delete counter --table jobs.cas");
+}
+
+#[test]
+fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
+    let site = Site::small();
+    let s3 = &site.s3;
+    let assert_refused = |response: HttpResponse| {
+        let text = response.expect(403).to_string();
+        assert!(text.contains("<Code>QuotaExceeded</Code>") && text.contains("quota set bucket:photos"), "{text}");
+    };
+    let start_upload = |key: &str| {
+        let text = s3.request("POST", &format!("/photos/{key}?uploads="), None, b"").expect(200).to_string();
+        text.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0.to_owned()
+    };
+    s3.request("PUT", "/photos", None, b"").expect(200);
+    site.run("quota set bucket:photos 100KiB");
+    assert_refused(s3.request("PUT", "/photos/huge", None, &vec![0; 101 * KIB]));
+    let url = format!("http://{}{}", s3.http.address, s3.presign("PUT", "/photos/unsized", None));
+    let curl = format!("head -c 200000 /dev/zero | curl -s -T - '{url}'");
+    assert!(crate::support::command::shell(&curl, &site.cluster.path("")).text().contains("QuotaExceeded"));
+    wait_for_status(200, || s3.request("PUT", "/photos/a", None, &vec![0; 40 * KIB]));
+    let [completed, aborted] = ["b", "c"].map(start_upload);
+    let part = |number| format!("/photos/b?partNumber={number}&uploadId={completed}");
+    let stored = wait_for_status(200, || s3.request("PUT", &part(1), None, &vec![0; 40 * KIB]));
+    wait_for_usage(&site, |usage| usage == 80 * KIB);
+
+    assert_refused(s3.request("PUT", "/photos/d", None, &vec![0; 21 * KIB]));
+    assert_refused(s3.request("PUT", "/photos/d", Some("/photos/a"), b""));
+    assert_refused(s3.request("PUT", &part(2), None, &vec![0; 21 * KIB]));
+    assert_refused(s3.request("PUT", &part(2), Some("/photos/a"), b""));
+    let put = || site.command("object put photos/d").stdin(&vec![0; 21 * KIB]).run();
+    put().expect_code(1).expect_stderr(&["storage quota"]);
+
+    site.run("quota set bucket:photos 0");
+    assert_refused(s3.request("POST", "/photos/e?uploads=", None, b""));
+    let etag = stored.header("etag").unwrap();
+    let parts = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    );
+    s3.request("POST", &format!("/photos/b?uploadId={completed}"), None, parts.as_bytes()).expect(200);
+    s3.request("DELETE", &format!("/photos/c?uploadId={aborted}"), None, b"").expect(204);
+    s3.request("DELETE", "/photos/a?tagging=", None, b"").expect(204);
+    s3.request("DELETE", "/photos/a", None, b"").expect(204);
+    site.run("object rm photos/b");
+    wait_for_usage(&site, |usage| usage == 0);
+    site.run("quota remove bucket:photos");
+    put().expect_code(0);
+}
+
+#[test]
+fn rate_quota_is_shared_by_all_nodes_and_protocols() {
+    const RATE: u32 = 5;
+    let site = Site::start(3, 2);
+    site.run("put k v");
+    site.cluster.access("grant other read table:*").expect_code(0);
+    let other = crate::access_web::http_client(&site.cluster, "other");
+    let nodes = site.cluster.http_clients();
+    let started = Instant::now();
+    site.run(&format!("quota set principal:app {RATE}"));
+    let mut admitted = 0;
+    // Enough for several refills, so that the shares matter.
+    wait_for("the buckets are refilled", || {
+        for http in &nodes {
+            admitted += u32::from(http.get("/v1/kv/default/k").status == 200);
+        }
+        other.get("/v1/kv/default/k").expect(200);
+        (admitted >= 7 * RATE).then_some(()).ok_or_else(|| admitted.to_string())
+    });
+    let bound = f64::from(RATE) * (started.elapsed().as_secs_f64() + 3.0);
+    assert!(f64::from(admitted) <= bound + f64::from(RATE), "{admitted} requests exceed the bound of {bound}");
+
+    site.run("quota set principal:app 1");
+    let refusal = wait_for_status(429, || nodes[0].get("/v1/kv/default/k"));
+    assert!(refusal.header("retry-after").is_some());
+    refusal.expect_error(429, "overloaded", &["rate quota of 1", "quorate quota set principal:app"]);
+    let batch = Json::from(vec![json!({ "get": { "table": "default", "key": "k" } }); 100]).to_string();
+    let results = nodes[0].request("POST", "/v1/batch", &[], batch.as_bytes()).expect(200).to_string();
+    assert!(results.matches("rate quota").count() > 50, "{results}");
+    assert!(wait_for_status(503, || site.s3.request("GET", "/", None, b"")).to_string().contains("rate quota"));
+    let runtime = runtime();
+    let client = site.cluster.client(&runtime);
+    wait_for("a QUIC request is refused", || {
+        let get = client.get(address("default", "k")).timeout(std::time::Duration::from_millis(200));
+        match runtime.block_on(get.send()).map(drop) {
+            Err(error) if error.to_string().contains("rate quota") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn quotas_are_audited_and_restored_unless_removed_since() {
+    let site = Site::small();
+    let repository = Repository::local();
+    site.run("put k v --table carts");
+    let set = site.run("quota set table:carts 0 --json").json();
+    assert_eq!(set, json!({ "subject": "table:carts", "limit": 0, "unit": "bytes" }));
+    site.run("quota set principal:shop 500/s");
+    for line in ["set table:* 1", "set bucket:ab 1", "set table:a 1x", "set principal:shop 0", "set principal:a 1KiB"] {
+        site.command(&format!("quota {line}")).run().expect_code(2);
+    }
+    site.command("quota remove table:unknown").run().expect_code(4);
+    let id = crate::support::backup::id(&site.create(&repository));
+
+    let target = Site::small();
+    target.run("quota set principal:shop 7");
+    target.run("quota remove principal:shop");
+    target.restore(&repository, &id);
+    let limits: Vec<_> = list(&target).iter().map(|quota| json!([quota["subject"], quota["limit"]])).collect();
+    assert_eq!(limits, [json!(["table:carts", 0])]);
+    target.run("get k --table carts");
+    wait_for_slowly("the audit entries are stored", || {
+        let log = target.run("audit --json").text();
+        let entries = ["quota.set", "principal:shop requests_per_second=7", "quota.remove", "table:carts bytes=0"];
+        if entries.iter().all(|entry| log.contains(entry)) { Ok(()) } else { Err(log) }
+    });
+}
