@@ -171,7 +171,7 @@ fn commands_write_to_the_standard_streams_only_through_output() {
     assert_none(&violations);
 }
 
-/// The exceptions have no cluster, or only show the time.
+/// The exceptions have no cluster, only show the time, or concern certificates, which this machine may have issued.
 #[test]
 fn commands_take_the_time_from_the_cluster() {
     let exceptions = [
@@ -180,6 +180,7 @@ fn commands_take_the_time_from_the_cluster() {
         "cli/backup.rs",
         "backup/prune.rs",
         "repository/marker.rs",
+        "access/certificates.rs",
         "client/clock.rs",
     ];
     let mut violations = Vec::new();

@@ -27,7 +27,7 @@ mod certificates;
 pub(super) mod quota;
 mod session;
 
-/// Manage grants, bearer tokens and S3 access keys, and revoke certificates.
+/// Manage grants, tokens, S3 access keys and revocations.
 ///
 /// A principal is the name of a client certificate, token or key. It can use only the tables and buckets that it has
 /// been granted. These commands require an administrator certificate.

@@ -157,7 +157,7 @@ section! {
         /// The certificate of the cluster CA. During a CA rotation, the file holds the old and the new certificate.
         ca: Text = Required "\"/etc/quorate/ca.crt\"",
 
-        /// Certificate revocation list, written by `quorate cert revoke`. If unset, no certificate is revoked.
+        /// Certificate revocation list, written by `quorate cert revoke`. `quorate access cert revoke` needs none.
         crl: Text = Example "\"/etc/quorate/ca.crl\"",
     }
 }

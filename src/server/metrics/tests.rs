@@ -134,8 +134,8 @@ fn metric_names_are_unique_and_follow_prometheus_conventions() {
             name.ends_with("_total"),
             "{name}: a name must end with _total if and only if it is a counter"
         );
-        for unit in ["_ms", "_us", "_ns", "_millis", "_minutes", "_kib", "_mib", "_percent"] {
-            assert!(!name.contains(unit), "{name} is not in a base unit");
+        for unit in ["ms", "us", "ns", "millis", "milliseconds", "minutes", "kib", "mib", "percent"] {
+            assert!(name.split('_').all(|word| word != unit), "{name} is not in a base unit");
         }
         for suffix in ["_count", "_sum", "_bucket", "_info_total"] {
             assert!(!name.ends_with(suffix), "{name} has a reserved suffix");
