@@ -296,8 +296,9 @@ impl BackupArgs {
         let [age, items, objects, size, uploaded] =
             ["AGE", "ITEMS", "OBJECTS", "SIZE", "UPLOADED"].map(|name| TableColumn::number(name, 0));
         let printed = self.print(&Json::Array(all), &render(&[id, cluster, age, items, objects, size, uploaded], rows));
-        require_intact(&defects, "some backups cannot be listed", "remove them with `quorate backup prune --remove`")
-            .and(printed)
+        let remedy = "if version 0.2 has added them, run `quorate backup init --recover`; otherwise remove them with \
+                      `quorate backup prune --remove`";
+        require_intact(&defects, "some backups cannot be listed", remedy).and(printed)
     }
 
     async fn verify(&self, name: Option<BackupName>, depth: VerifyDepth) -> anyhow::Result<()> {

@@ -31,8 +31,7 @@ use clap::Args;
 use progress::{ImportCheckpoint, LineTracker};
 use quorate_client::{Client, ClientError};
 use quorate_model::item_store::Attempt;
-use quorate_protocol::ring::Tables;
-use quorate_protocol::types::{Address, ConflictPolicy, TableName, WallTime, WriteId, plural};
+use quorate_protocol::types::{Address, TableName, WallTime, WriteId, plural};
 use source::{ImportEntry, ImportItem, ImportReader};
 use store::{ExistingPolicy, WriteCounts, WriteOptions, store};
 use tokio::task::JoinSet;
@@ -163,15 +162,11 @@ pub(crate) fn run(args: &ImportArgs, connector: &Connector) -> anyhow::Result<Co
             settings::restore(client, &summary.tables).await.with_context(not_imported)?;
         }
         let run = client.start_restore().await.with_context(not_imported)?;
-        let tables = match args.existing {
-            ExistingPolicy::Add => client.tables().all().await.with_context(not_imported)?,
-            ExistingPolicy::Replace | ExistingPolicy::Skip => Tables::default(),
-        };
         let (checkpoint, attempt) = resume_or_start(&checkpoint_path, summary.digest, run.deletes().since)?;
         let options = WriteOptions { existing: args.existing, attempt, run: run.resume(checkpoint.run_id.time()) };
         let source = ImportReader::new(reader, checkpoint.run_id, args.table.clone(), checkpoint.line);
         let progress_bar = ProgressReporter::new("importing", "lines", summary.lines, checkpoint.line);
-        Importer::new(args, client, options, tables, checkpoint_path, checkpoint, progress_bar).run(source).await
+        Importer::new(args, client, options, checkpoint_path, checkpoint, progress_bar).run(source).await
     })
 }
 
@@ -198,8 +193,6 @@ struct Importer<'a> {
     args: &'a ImportArgs,
     client: &'a Client,
     options: WriteOptions,
-    /// The table settings, which only `--existing add` needs.
-    tables: Tables,
     checkpoint_path: PathBuf,
     tracker: LineTracker,
     last_checkpoint: Instant,
@@ -225,7 +218,6 @@ impl<'a> Importer<'a> {
         args: &'a ImportArgs,
         client: &'a Client,
         options: WriteOptions,
-        tables: Tables,
         checkpoint_path: PathBuf,
         checkpoint: ImportCheckpoint,
         progress_bar: ProgressReporter,
@@ -235,7 +227,6 @@ impl<'a> Importer<'a> {
             args,
             client,
             options,
-            tables,
             checkpoint_path,
             // Invalid lines that an earlier run reported still count as errors.
             stats: ImportStats { invalid: checkpoint.invalid, ..ImportStats::default() },
@@ -294,11 +285,7 @@ impl<'a> Importer<'a> {
 
     fn spawn(&mut self, item: ImportItem) {
         let client = self.client.clone();
-        let mut options = self.options;
-        // An added value would replace the live one.
-        if self.tables.settings(item.address().table().as_str()).conflicts == ConflictPolicy::LastWriterWins {
-            options.existing = ExistingPolicy::Skip;
-        }
+        let options = self.options;
         let (address, lines, bytes) = (item.address().clone(), item.lines(), item.bytes());
         self.in_flight.insert(address.clone());
         self.bytes_in_flight += bytes;

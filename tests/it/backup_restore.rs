@@ -324,16 +324,12 @@ fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
     for item in &items {
         site.run(&format!("put {item} saved"));
     }
-    let objects = ["photos/a", "photos/b"];
-    for path in objects {
-        site.put_object(path, b"saved");
-    }
     site.create(&repository);
 
     let mut restore = site.backup(&repository, "restore latest --existing skip --yes --rate 2KiB").spawn();
     restore.wait_for_log("restoring backup");
     restore.signal(Signal::STOP);
-    for line in items.iter().map(|item| format!("delete {item}")).chain(objects.map(|it| format!("object rm {it}"))) {
+    for line in items.iter().map(|item| format!("delete {item}")) {
         site.run(&line);
     }
     restore.signal(Signal::CONT);
@@ -341,11 +337,7 @@ fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
     for item in &items {
         site.command(&format!("get {item}")).run().expect_code(4);
     }
-    assert!(site.objects("photos").is_empty());
-    assert_counts(&site.restore(&repository, "latest --existing skip"), &[("restored", 8), ("concurrent", 0)]);
-
-    let line = br#"{"table":"lww","key":"a","value":"imported"}"#;
-    site.command("import - --existing add").stdin(line).run().expect_code(0).expect_stderr(&["1 skipped"]);
+    assert_counts(&site.restore(&repository, "latest --existing skip"), &[("restored", 6), ("concurrent", 0)]);
 }
 
 #[test]

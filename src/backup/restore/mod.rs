@@ -9,14 +9,14 @@
 //! faster, but it would be wrong if the cluster had lost data in the meantime.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{RestoreRun, ScanEntry};
 use quorate_model::objects::BucketConfig;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{Address, TableName, WallTime};
+use quorate_protocol::types::{Address, ConflictPolicy, TableName, WallTime};
 use serde::Serialize;
 
 use crate::PARTITION_CONCURRENCY;
@@ -145,7 +145,14 @@ impl RestorePlan<'_> {
     pub async fn execute(self) -> Result<(RestoreStats, Defects)> {
         let expected: ItemCounts = self.targets.values().map(|target| target.counts).sum();
         self.cluster.progress.set_total(expected.bytes);
+        let occupied = self.find_newly_occupied().await?;
         for (collection, target) in &self.targets {
+            if occupied.contains(collection) {
+                self.cluster
+                    .progress
+                    .warn(format!("{collection} keeps its settings, because it got data after the plan"));
+                continue;
+            }
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
         self.for_each_segment(async |directory, segment| self.restore_segment(directory, segment).await).await?;
@@ -158,6 +165,26 @@ impl RestorePlan<'_> {
         self.restore_bucket_configs().await?;
         self.restore_access().await?;
         Ok((self.stats.into_inner(), self.defects.into_inner()))
+    }
+
+    /// Returns the tables that would become last-writer-wins because they were empty, but no longer are. The change
+    /// would hide their siblings, and the plan may have waited for a confirmation for any time.
+    async fn find_newly_occupied(&self) -> Result<BTreeSet<Collection>> {
+        let is_lww =
+            |settings: Option<TableSettings>| settings.is_some_and(|it| it.conflicts == ConflictPolicy::LastWriterWins);
+        let becomes_lww = |target: &RestoreTarget| is_lww(target.new_settings) && !is_lww(target.old_settings);
+        let occupied = RefCell::new(BTreeSet::new());
+        if !self.options.existing.replaces() && self.targets.values().any(becomes_lww) {
+            self.for_each_existing(async |entry| {
+                let collection = Collection::of(&entry.address);
+                if self.targets.get(&collection).is_some_and(becomes_lww) && self.cluster.exists(&entry).await? {
+                    occupied.borrow_mut().insert(collection);
+                }
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(occupied.into_inner())
     }
 
     /// Creates a bucket, or applies the settings of a table.

@@ -177,12 +177,8 @@ impl EntryWriter<'_> {
         let objects = cluster.client.objects();
         let mut is_retry = false;
         let attempt = async || {
-            let condition = match (existing.replaces(), is_retry) {
-                (true, _) => ObjectCondition::None,
-                (false, false) => ObjectCondition::AbsentSince(self.plan.run.deletes()),
-                // Abandoning the upload of a failed attempt raises the revision, as a delete does.
-                (false, true) => ObjectCondition::Absent,
-            };
+            // Abandoning an upload raises the revision of an absent object, so that does not prove a delete.
+            let condition = if existing.replaces() { ObjectCondition::None } else { ObjectCondition::Absent };
             let may_exist = std::mem::replace(&mut is_retry, true) || self.target.existing > 0;
             // `Replace` writes an object even if it looks unchanged, because the cluster may have lost its chunks.
             if may_exist && existing != ExistingPolicy::Replace {

@@ -50,7 +50,8 @@ pub(super) struct RestoreArgs {
     /// Action for items and objects that the cluster already has.
     #[arg(long, value_name = "ACTION")]
     existing: Option<ExistingAction>,
-    /// Delete everything in the restored tables and buckets (or under --key) that the backup does not have.
+    /// Delete everything in the restored tables and buckets (or under --key) that the backup does not have, even if it
+    /// is written during the restore.
     #[arg(long, requires = "existing")]
     delete_others: bool,
     /// Continue an interrupted restore. What it has written is compared instead of written again.

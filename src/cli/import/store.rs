@@ -13,7 +13,7 @@ use crate::cli::jsonl::ImportExpiry;
 /// The action that an import takes when an item already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum ExistingPolicy {
-    /// Add the imported value as a sibling. A last-writer-wins table keeps the existing item.
+    /// Add the imported value as a sibling. In a last-writer-wins table, it replaces the item like any put.
     Add,
     /// Replace the existing item, unless it is a lock.
     Replace,

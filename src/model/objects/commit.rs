@@ -24,7 +24,7 @@ use super::names::{BucketName, ObjectName};
 use super::read::manifest_address;
 use super::store::{CAS_ATTEMPTS_MAX, ObjectStore, StoreError, if_unchanged};
 use super::upload::upload_address;
-use crate::registers::{RecentDeletes, RegisterStore};
+use crate::registers::RegisterStore;
 
 /// The state that an object must have for a put, completion or delete to apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +33,6 @@ pub enum ObjectCondition {
     None,
     /// The object does not exist, as with `If-None-Match: *`.
     Absent,
-    /// The object does not exist, and was not removed by one of these deletes.
-    AbsentSince(RecentDeletes),
     /// The object exists, as with `If-Match: *`.
     Present,
     /// The object exists and has this ETag.
@@ -64,7 +62,7 @@ impl ObjectCondition {
         current: Option<&Manifest>,
     ) -> Result<(), ObjectError<E>> {
         match (self, current) {
-            (Self::None, _) | (Self::Absent | Self::AbsentSince(_), None) | (Self::Present, Some(_)) => Ok(()),
+            (Self::None, _) | (Self::Absent, None) | (Self::Present, Some(_)) => Ok(()),
             (Self::ETag(etag), Some(current)) if *etag == current.etag => Ok(()),
             (Self::Unchanged(etag, labels), Some(current)) if *etag == current.etag && **labels == current.labels => {
                 Ok(())
@@ -168,11 +166,6 @@ impl<I: RegisterStore> ObjectStore<I> {
         for _ in 0..CAS_ATTEMPTS_MAX {
             let old = self.skip_undecodable(&address, Manifest::of(&found)).flatten();
             let exists = !found.versions.is_empty();
-            if let ObjectCondition::AbsentSince(deletes) = condition
-                && found.revision().is_some_and(|revision| deletes.contains(revision, self.items.now()))
-            {
-                return Err(ObjectError::ConditionFailed(condition.clone()));
-            }
             match &old {
                 // An undecodable manifest exists, but matches no ETag.
                 None if exists && matches!(condition, ObjectCondition::None | ObjectCondition::Present) => {}

@@ -125,7 +125,7 @@ proptest! {
     fn changes_converge_in_any_order(changes in prop::collection::vec(any_change(), 1..8)) {
         let forward = changes.iter().cloned().fold(AccessPolicy::default(), AccessPolicy::join);
         prop_assert!(changes.iter().all(|change| forward.includes(change)));
-        prop_assert_eq!(decode_control(&encode_control(&forward), "policy"), Ok(forward.clone()));
+        prop_assert_eq!(AccessPolicy::from_record(&forward.to_record()), Ok(forward.clone()));
         prop_assert_eq!(changes.into_iter().rev().reduce(AccessPolicy::join), Some(forward));
     }
 }
