@@ -53,9 +53,9 @@ pub enum NodeError {
     Removed { by: RemovedBy, metadata: Box<ClusterMetadata> },
     /// The node rejoined through a node that a member knows as removed. It has passed nothing on to that member.
     #[error(
-        "this node rejoined through node {seed}, but member {member} reports that it was removed, so the data \
-         directory cannot be trusted; delete that node from `seeds`, empty the directory and restart; if it was \
-         removed only after the rejoin, start once with --accept-loss instead"
+        "this node rejoined through node {seed}, but member {member} reports that it was removed or that its \
+         certificate is revoked, so the data directory cannot be trusted; delete that node from `seeds`, empty the \
+         directory and restart; if that happened only after the rejoin, start once with --accept-loss instead"
     )]
     RemovedSource { seed: quorate_protocol::types::NodeId, member: String },
     /// The open file limit is too low for the node to start. No state changed.

@@ -1,21 +1,49 @@
 //! The quarantine of a rejoined node, which lasts until a majority of the members has confirmed its sources.
 //!
-//! A node with an empty disk cannot tell a member from a removed node that still has its key. Whatever it learns from
-//! such a *source* is suspect: metadata, token keys, purge epochs, replica configurations and items. So a quarantined
-//! node exchanges nothing with another member until it has read that member's registry, and has found all of its
-//! sources there as members. That member would accept the same from the sources directly, so the node adds nothing to
-//! their power. The member then becomes a source too.
+//! A node with an empty disk cannot tell a member from a removed node, or from the holder of a revoked key. Whatever
+//! it learns from such a *source* is suspect: metadata, token keys, purge epochs, replica configurations and items. So
+//! a quarantined node exchanges nothing with another member until it has read that member's metadata, and has found
+//! that it accepts all of its sources. That member would take the same from the sources directly, so the node adds
+//! nothing to their power. The member then becomes a source too.
 //!
-//! No node rejoins through a quarantined one, because it could not name the original sources.
+//! A quarantined node confirms only the nodes that already have all of its sources, and no node rejoins through it.
+//! Otherwise the original sources would be forgotten.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use quorate_pki::{Identity, Issuance, Role};
+use quorate_protocol::access::IssueTime;
 use quorate_protocol::ring::{ClusterMetadata, MemberRegistry};
 use quorate_protocol::types::NodeId;
+use quorate_transport::Peer;
 
-/// The nodes from which a quarantined node has learned anything. The set is empty outside of a quarantine.
-pub(crate) type Sources = BTreeSet<NodeId>;
+/// The nodes from which a quarantined node has learned anything, with the time at which their certificates were
+/// issued. There are none outside of a quarantine.
+pub(crate) type Sources = BTreeMap<NodeId, IssueTime>;
+
+/// A node, as identified by the certificate that it has presented.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Source {
+    pub(crate) node: NodeId,
+    pub(crate) issued: IssueTime,
+}
+
+impl Source {
+    /// Returns `None` unless `peer` is a node.
+    pub(crate) fn of(peer: &Peer) -> Option<Self> {
+        let issued = Issuance::from_certificate(peer.chain().first()?).ok()?.issued;
+        Some(Self { node: peer.node()?, issued })
+    }
+
+    /// Returns whether `metadata` has removed the node or revoked its certificate.
+    pub(crate) fn is_rejected_by(self, metadata: &ClusterMetadata) -> bool {
+        let is_own = |identity: &str| identity.parse::<Identity>().is_ok_and(|it| it.role == Role::Node(self.node));
+        let mut revoked = metadata.access().revoked_certificates().iter();
+        metadata.registry().removal(self.node).is_some()
+            || revoked.any(|(identity, cutoff)| self.issued < cutoff && is_own(identity))
+    }
+}
 
 /// The check that restricts a quarantined node to its sources.
 #[derive(Debug, Default)]
@@ -39,10 +67,15 @@ impl Quarantine {
     pub(crate) fn check(&self, node: Option<NodeId>) -> Result<(), String> {
         let Some(node) = node else { return Ok(()) };
         let sources = self.lock();
-        if sources.is_empty() || sources.contains(&node) {
+        if sources.is_empty() || sources.contains_key(&node) {
             return Ok(());
         }
         Err(format!("node {node} has not yet confirmed the members through which the other node has rejoined"))
+    }
+
+    /// Returns whether a node with the sources `theirs` would learn from this one through no further source.
+    pub(crate) fn is_covered_by(&self, theirs: &Sources) -> bool {
+        self.lock().iter().all(|(node, issued)| theirs.get(node).is_some_and(|known| known <= issued))
     }
 
     fn lock(&self) -> MutexGuard<'_, Sources> {
@@ -62,6 +95,22 @@ pub(crate) fn is_member(registry: &MemberRegistry, node: NodeId) -> bool {
 pub(crate) fn unless_majority(sources: Sources, metadata: &ClusterMetadata) -> Sources {
     let registry = metadata.registry();
     let members = registry.members().count().max(metadata.layout().parameters().replicas.into());
-    let confirmed = sources.iter().filter(|node| is_member(registry, **node)).count();
+    let confirmed = sources.keys().filter(|node| is_member(registry, **node)).count();
     if confirmed > members / 2 || confirmed + 1 >= members { Sources::new() } else { sources }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quarantined_node_confirms_only_nodes_that_have_its_sources() {
+        let sources = |node, issued: u64| Sources::from([(NodeId::new(node), issued.into())]);
+        let quarantine = Quarantine::default();
+        assert!(quarantine.is_covered_by(&Sources::new()));
+        quarantine.set_sources(sources(4, 10));
+        assert!(quarantine.is_covered_by(&sources(4, 10)) && quarantine.is_covered_by(&sources(4, 9)));
+        assert!(!quarantine.is_covered_by(&sources(1, 10)));
+        assert!(!quarantine.is_covered_by(&sources(4, 11)), "the older certificate may be revoked");
+    }
 }

@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::format_gate::outdated_client;
 use super::peer_clocks::PeerClocks;
+use super::quarantine::{Source, Sources};
 use crate::audit::{self, AuditOutcome, PendingActions};
 use crate::limits::accept::{AcceptPolicy, SessionHandler};
 use crate::limits::control_rate::RateLimiter;
@@ -45,7 +46,7 @@ pub(crate) enum ControlCommand {
     /// Return the encoded state with which the given member can rejoin, if this node belongs to a cluster.
     Rejoin(NodeId, oneshot::Sender<Option<Bytes>>),
     /// Check the sources of this quarantined node against a member's cluster metadata.
-    ConfirmSources(NodeId, Box<ClusterMetadata>),
+    ConfirmSources(Source, Box<ClusterMetadata>),
     /// Change the keys that authenticate context tokens.
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Return the node's identity and, if it has joined a cluster, that cluster's definition.
@@ -286,7 +287,7 @@ impl ControlHandler {
             Some(Kind::Compact) => self.handle_compact(frame).map(|reply| Some((Kind::CompactReply, reply))),
             Some(Kind::Reach) => self.handle_reach(frame, responder).map(|()| None),
             Some(Kind::RecordBackup) => self.handle_record_backup(frame, responder).map(|()| None),
-            Some(Kind::Rejoin) => self.handle_rejoin(peer, responder).map(|()| None),
+            Some(Kind::Rejoin) => self.handle_rejoin(peer, &frame.body, responder).map(|()| None),
             Some(Kind::PurgeGossip) => self.handle_purge_gossip(peer, frame).map(|()| None),
             Some(Kind::EpochCheck) => self.handle_epoch_check(peer, frame, responder).map(|()| None),
             _ => Err(Failure::new(
@@ -373,8 +374,17 @@ impl ControlHandler {
         Ok(())
     }
 
-    fn handle_rejoin(&self, peer: &Peer, responder: &mut Responder) -> Result<(), Failure> {
-        let node = peer.node().ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
+    /// Handles a `Rejoin` request, whose body has the sources of the sender if it is quarantined.
+    fn handle_rejoin(&self, peer: &Peer, body: &[u8], responder: &mut Responder) -> Result<(), Failure> {
+        let Source { node, issued } =
+            Source::of(peer).ok_or_else(|| Failure::new(FailureCode::NotAllowed, "only nodes can rejoin"))?;
+        let sources = if body.is_empty() { Ok(Sources::new()) } else { decode_control(body, "rejoin sources") };
+        let mut sources = sources.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
+        sources.insert(node, issued);
+        if !self.0.shared.quarantine.is_covered_by(&sources) {
+            let message = "this node has itself rejoined, and the members have not confirmed its sources yet";
+            return Err(Failure::new(FailureCode::Unreadable, message));
+        }
         let command = |reply_tx| ControlCommand::Rejoin(node, reply_tx);
         self.submit(responder, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(uninitialized)?)));
         Ok(())

@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use super::bootstrap::{Bootstrap, SOURCES_RECORD};
 use super::control_thread::ControlPlane;
 use crate::cluster::epoch::persist_records;
-use crate::cluster::quarantine::{self, Sources};
+use crate::cluster::quarantine::{self, Source, Sources};
 use crate::cluster::rpc::{ControlCommand, ControlContext};
 use crate::cluster::seeds::dial_seed;
 use crate::error::NodeError;
@@ -46,7 +46,7 @@ const OTHER_MEMBERS_MAX: usize = 8;
 
 /// One member's answer to a `Rejoin` request.
 struct SeedState {
-    node: NodeId,
+    source: Source,
     address: HostPort,
     reply: RejoinReply,
     metadata: ClusterMetadata,
@@ -61,8 +61,9 @@ impl ControlPlane {
         Some([encode_control(&reply), self.shared.metadata()?.to_record().into()].concat().into())
     }
 
-    /// Makes `member` a source if its metadata confirms the present ones. Fails if it reports the removal of one.
-    pub(super) async fn confirm_sources(&mut self, member: NodeId, theirs: ClusterMetadata) -> Result<(), NodeError> {
+    /// Makes `member` a source if its metadata confirms the present ones. Fails if it rejects one.
+    pub(super) async fn confirm_sources(&mut self, source: Source, theirs: ClusterMetadata) -> Result<(), NodeError> {
+        let member = source.node;
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         if self.shared.quarantine.check(Some(member)).is_ok()
             || !quarantine::is_member(ours.registry(), member)
@@ -71,14 +72,15 @@ impl ControlPlane {
             return Ok(());
         }
         let mut sources = self.shared.quarantine.sources();
-        if let Some(seed) = sources.iter().find(|source| theirs.registry().removal(**source).is_some()) {
-            return Err(NodeError::RemovedSource { seed: *seed, member: ours.roster().name_of(member) });
+        let mut known = sources.iter().map(|(&node, &issued)| Source { node, issued });
+        if let Some(seed) = known.find(|seed| seed.is_rejected_by(&theirs)) {
+            return Err(NodeError::RemovedSource { seed: seed.node, member: ours.roster().name_of(member) });
         }
         // The member may have missed the addition of a source, and can still learn of it from the others.
-        if !sources.iter().all(|source| quarantine::is_member(theirs.registry(), *source)) {
+        if !sources.keys().all(|source| quarantine::is_member(theirs.registry(), *source)) {
             return Ok(());
         }
-        sources.insert(member);
+        sources.insert(member, source.issued);
         self.set_sources(quarantine::unless_majority(sources, &ClusterMetadata::clone(&ours).join(theirs.clone())))
             .await?;
         Ok(self.merge_metadata(theirs).await?)
@@ -128,8 +130,12 @@ pub(super) async fn run(cx: ControlContext) {
 async fn request_confirmations(cx: &ControlContext) {
     let Some(view) = cx.shared.view() else { return };
     let sources = cx.shared.quarantine.sources();
-    let pending: Vec<_> =
-        view.roster.members().iter().filter(|member| member.id != view.me && !sources.contains(&member.id)).collect();
+    let pending: Vec<_> = view
+        .roster
+        .members()
+        .iter()
+        .filter(|member| member.id != view.me && !sources.contains_key(&member.id))
+        .collect();
     if pending.is_empty() {
         return;
     }
@@ -141,7 +147,9 @@ async fn request_confirmations(cx: &ControlContext) {
     while let Some(result) = queries.next().await {
         match result {
             // The request is repeated if the queue is full.
-            Ok(state) => drop(cx.commands.try_send(ControlCommand::ConfirmSources(state.node, state.metadata.into()))),
+            Ok(state) => {
+                drop(cx.commands.try_send(ControlCommand::ConfirmSources(state.source, state.metadata.into())));
+            }
             Err(error) => tracing::debug!(%error, "failed to ask a member to confirm the rejoin"),
         }
     }
@@ -166,8 +174,10 @@ async fn try_rejoin(cx: &ControlContext, attempt: usize) -> Result<(), String> {
 fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     // A node certificate alone must not suffice to add grants or members. An answer that disowns the real members
     // achieves only that the node keeps waiting.
-    let is_member =
-        |state: &&SeedState| states.iter().all(|other| quarantine::is_member(other.metadata.registry(), state.node));
+    let accepts = |metadata: &ClusterMetadata, source: Source| {
+        quarantine::is_member(metadata.registry(), source.node) && !source.is_rejected_by(metadata)
+    };
+    let is_member = |state: &&SeedState| states.iter().all(|other| accepts(&other.metadata, state.source));
     let (members, others): (Vec<_>, Vec<_>) = states.iter().partition(is_member);
     if members.is_empty() {
         let addresses: Vec<_> = others.iter().map(|state| state.address.to_string()).collect();
@@ -187,7 +197,12 @@ fn combine(me: NodeId, states: &[SeedState]) -> Result<Bootstrap, String> {
     }
     let adopted = members.iter().filter(|state| state.reply.remembers_disk);
     let metadata = adopted.clone().fold(base.metadata.clone(), |merged, state| merged.join(state.metadata.clone()));
-    let sources = quarantine::unless_majority(adopted.map(|state| state.node).collect(), &metadata);
+    let mut sources = Sources::new();
+    // Two addresses can present different certificates of one node.
+    for Source { node, issued } in adopted.map(|state| state.source) {
+        sources.entry(node).and_modify(|earliest| *earliest = issued.min(*earliest)).or_insert(issued);
+    }
+    let sources = quarantine::unless_majority(sources, &metadata);
     let mut bootstrap = Bootstrap::joining(&base.reply.spec, metadata);
     bootstrap.sources = sources;
     Ok(bootstrap)
@@ -214,17 +229,18 @@ async fn query_all(cx: &ControlContext, addresses: impl Iterator<Item = &HostPor
 
 async fn query(cx: &ControlContext, address: &HostPort) -> Result<SeedState, Box<dyn std::error::Error + Send + Sync>> {
     let rpc = dial_seed(cx, address, CONNECT_TIMEOUT).await?;
-    let frame = rpc.call(Kind::Rejoin, Bytes::new(), REPLY_TIMEOUT).await?;
+    let frame = rpc.call(Kind::Rejoin, encode_control(&cx.shared.quarantine.sources()), REPLY_TIMEOUT).await?;
     if frame.kind() != Some(Kind::RejoinReply) {
         return Err(format!("unexpected reply of kind {}", frame.header.kind).into());
     }
     let (reply, record) = decode_with_layout(&frame.body, "rejoin reply")?;
-    let node = rpc.peer().node().ok_or("the seed is not a node")?;
-    Ok(SeedState { node, address: address.clone(), reply, metadata: ClusterMetadata::from_record(record)? })
+    let source = Source::of(rpc.peer()).ok_or("the seed is not a node")?;
+    Ok(SeedState { source, address: address.clone(), reply, metadata: ClusterMetadata::from_record(record)? })
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::access::AccessPolicy;
     use quorate_protocol::purge::DiskOrigin;
     use quorate_protocol::ring::{Layout, Member, Removal, RemovedBy, RingParameters, Roster};
     use quorate_protocol::types::ClusterId;
@@ -243,7 +259,8 @@ mod tests {
         let parameters = RingParameters { partitions: 4, replicas: 3, hash_seed };
         let metadata = ClusterMetadata::initial(&roster, Layout::initial(&roster, parameters).unwrap()).unwrap();
         let spec = ClusterSpec::initial(ClusterId::new(1), roster, parameters, [7; 16]).unwrap();
-        SeedState { node: SEED, address, reply: RejoinReply { spec, remembers_disk }, metadata }
+        let source = Source { node: SEED, issued: 5.into() };
+        SeedState { source, address, reply: RejoinReply { spec, remembers_disk }, metadata }
     }
 
     #[test]
@@ -255,7 +272,17 @@ mod tests {
     /// The seed claims that it and this node are the only members, but there are three replicas.
     #[test]
     fn short_member_list_does_not_make_one_seed_a_majority() {
-        assert_eq!(combine(ME, &[seed(1, true)]).unwrap().sources, [SEED].into());
+        assert_eq!(combine(ME, &[seed(1, true)]).unwrap().sources, [(SEED, 5.into())].into());
+    }
+
+    #[test]
+    fn seed_with_a_revoked_certificate_is_not_adopted() {
+        let identity = quorate_pki::Identity { cluster: ClusterId::new(1), role: quorate_pki::Role::Node(SEED) };
+        let revocation = AccessPolicy::certificate_revocation(identity.to_string(), 6.into());
+        let mut renewed = seed(1, true);
+        renewed.source.issued = 6.into();
+        renewed.metadata = renewed.metadata.with_access(revocation);
+        assert_eq!(combine(ME, &[seed(1, true), renewed]).unwrap().sources, [(SEED, 6.into())].into());
     }
 
     #[test]
