@@ -16,7 +16,9 @@ use crate::wait_for;
 
 #[test]
 fn prune_keeps_the_backup_of_every_reader() {
-    let (source, store, target) = (Site::small(), Site::small(), Site::small());
+    let source = Site::small();
+    let store = Site::small();
+    let target = Site::small();
     let repository = store.host_repository("r");
     for line in ["restore ID --yes", "verify ID --read-data", "verify"] {
         let old = write_and_back_up(&source, &repository, 0);
@@ -33,7 +35,9 @@ fn prune_keeps_the_backup_of_every_reader() {
 
 #[test]
 fn restore_that_starts_just_before_the_manifest_is_deleted_finishes() {
-    let (source, store, target) = (Site::small(), Site::small(), Site::small());
+    let source = Site::small();
+    let store = Site::small();
+    let target = Site::small();
     let repository = store.host_repository("r");
     let old = write_and_back_up(&source, &repository, 0);
     let expected = source.contents();
@@ -59,7 +63,8 @@ fn start_slow_restore(site: &Site, repository: &Repository, prepare: impl FnOnce
 
 #[test]
 fn killed_restore_keeps_its_backup_until_both_clocks_show_seven_days() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     let (mut restore, old) = start_slow_restore(&site, &repository, || ());
     restore.kill();
     let marker = File::open(repository.path(&repository.files(".restore")[0])).unwrap();
@@ -74,7 +79,8 @@ fn killed_restore_keeps_its_backup_until_both_clocks_show_seven_days() {
 
 #[test]
 fn reader_that_cannot_write_to_a_directory_locks_it() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     let markers = repository.path("started");
     // Permissions would not stop root.
     let block_markers = || fs::remove_dir(&markers).and_then(|()| fs::write(&markers, "")).unwrap();
@@ -89,7 +95,9 @@ fn reader_that_cannot_write_to_a_directory_locks_it() {
 
 #[test]
 fn restore_with_read_only_credentials_warns_and_succeeds() {
-    let (source, store, target) = (Site::small(), Site::small(), Site::small());
+    let source = Site::small();
+    let store = Site::small();
+    let target = Site::small();
     let repository = store.host_repository("r");
     write_and_back_up(&source, &repository, 0);
     let (code, log) = repository.proxied(target.backup(&repository, "restore latest --yes")).deny(S3Request::is_write);
@@ -99,7 +107,8 @@ fn restore_with_read_only_credentials_warns_and_succeeds() {
 
 #[test]
 fn seven_backups_read_every_file_again_and_each_about_a_seventh() {
-    let (source, store) = (Site::start(1, 8), Site::small());
+    let source = Site::start(1, 8);
+    let store = Site::small();
     let repository = store.host_repository("r");
     source.fill("t", 0..1000, 0);
     (0..42).for_each(|n| source.put_object(&format!("photos/{n}"), &random_bytes(n, LARGE_OBJECT_BYTES)));
@@ -148,7 +157,8 @@ fn corrupt_file_is_replaced_within_seven_backups_or_at_once_if_known() {
 
 #[test]
 fn backup_whose_upload_was_corrupted_is_not_committed() {
-    let (source, store) = (Site::small(), Site::small());
+    let source = Site::small();
+    let store = Site::small();
     let repository = store.host_repository("r");
     source.fill("t", 0..20, 0);
     let mut backup = repository.proxied(source.backup(&repository, "create"));
@@ -165,7 +175,8 @@ fn backup_whose_upload_was_corrupted_is_not_committed() {
 
 #[test]
 fn prune_keeps_the_last_intact_backup_when_a_later_one_is_corrupt() {
-    let (source, repository) = (Site::small(), Repository::local());
+    let source = Site::small();
+    let repository = Repository::local();
     let [_, intact, corrupt] = [0, 1, 2].map(|seed| write_and_back_up(&source, &repository, seed));
     let file = repository.files(".blob").pop().unwrap();
     flip_bit(&repository.path(&file));
@@ -194,7 +205,8 @@ fn run_service(source: &Site, store: &Site, repository: &Repository, capacity: u
 
 #[test]
 fn full_repository_recovers_under_the_packaged_service() {
-    let (source, store) = (Site::start(1, 1), Site::small());
+    let source = Site::start(1, 1);
+    let store = Site::small();
     let repository = store.host_repository("r");
     let run = |prune_options| run_service(&source, &store, &repository, 16, prune_options);
     source.fill("t", 0..20, 0);
@@ -221,7 +233,8 @@ fn full_repository_recovers_under_the_packaged_service() {
 #[test]
 fn planted_names_decide_nothing() {
     const PLANTED: &str = "99991231T235959Z-00000000";
-    let (source, repository) = (Site::small(), Repository::local());
+    let source = Site::small();
+    let repository = Repository::local();
     write_and_back_up(&source, &repository, 0);
     for directory in ["started", "backups"] {
         fs::write(repository.path(&format!("{directory}/{PLANTED}")), "").unwrap();
@@ -237,7 +250,8 @@ fn planted_names_decide_nothing() {
 
 #[test]
 fn backup_of_another_repository_with_the_same_key_does_not_count() {
-    let (source, other) = (Site::small(), Site::small());
+    let source = Site::small();
+    let other = Site::small();
     let repository = Repository::at("repository").with_env("QUORATE_BACKUP_KEY_FILE", "backup.key");
     let run = |script: &str| drop(shell(script, repository.dir.path()).expect_code(0));
     let release = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/releases/0.2.0/backup");
@@ -263,7 +277,9 @@ fn backup_of_another_repository_with_the_same_key_does_not_count() {
 #[test]
 fn tables_beyond_the_list_in_the_manifest_are_restored() {
     const TABLES: u64 = 66_000;
-    let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
+    let source = Site::small();
+    let target = Site::small();
+    let repository = Repository::local();
     let lines = (0..TABLES).map(|n| json!({ "table": format!("t{n}"), "key": "k", "value": "v" }).to_string() + "\n");
     source.command("import - --existing replace").stdin(lines.collect::<String>().as_bytes()).run().expect_code(0);
     assert_counts(&source.create(&repository), &[("tables", 65_537), ("items", TABLES)]);

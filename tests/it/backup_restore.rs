@@ -15,7 +15,9 @@ use crate::wait_for;
 
 #[test]
 fn restore_shows_the_same_records_cells_and_object_times() {
-    let (source, target, repository) = (Site::small(), Site::start(1, 4), Repository::local());
+    let source = Site::small();
+    let target = Site::start(1, 4);
+    let repository = Repository::local();
     source.fill_with_every_kind();
     source.create(&repository);
     target.restore(&repository, "latest");
@@ -34,7 +36,9 @@ fn restore_shows_the_same_records_cells_and_object_times() {
 
 #[test]
 fn restored_bucket_is_public_and_expires_objects_only_on_request() {
-    let (site, repository, runtime) = (Site::small(), Repository::local(), runtime());
+    let site = Site::small();
+    let repository = Repository::local();
+    let runtime = runtime();
     let (objects, bucket) = (site.cluster.client(&runtime).objects(), BucketName::new("photos").unwrap());
     let config = || runtime.block_on(objects.bucket_config(&bucket)).unwrap().1;
     let rule = LifecycleRule { is_enabled: true, expiration: Some(Expiration::Days(9)), ..LifecycleRule::default() };
@@ -58,7 +62,8 @@ fn restored_bucket_is_public_and_expires_objects_only_on_request() {
 
 #[test]
 fn restore_five_nodes_into_one() {
-    let (source, repository) = (Site::start(5, 8), Repository::local());
+    let source = Site::start(5, 8);
+    let repository = Repository::local();
     source.fill_with_every_kind();
     source.fill("t", 0..500, 0);
     // Owners that accept writes independently can leave more siblings than a single owner allows.
@@ -71,7 +76,8 @@ fn restore_five_nodes_into_one() {
 
 #[test]
 fn one_table_leaves_the_others_alone() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     for table in ["cart", "carts", "carts2"] {
         site.run(&format!("table create {table} --versions 3"));
         site.fill(table, 0..10, 0);
@@ -104,7 +110,8 @@ fn one_table_leaves_the_others_alone() {
 fn live_items_change_only_as_the_options_allow() {
     // A linearizable item is always rewritten, which gives it a new revision.
     for (table, replaced) in [("t", 1), ("t.cas", 3)] {
-        let (site, repository) = (Site::small(), Repository::local());
+        let site = Site::small();
+        let repository = Repository::local();
         let run = |line: &str| site.command(&format!("{line} --table {table}")).run();
         let write = |lines: [&str; 3]| lines.map(|line| run(line).expect_code(0));
         let values = || ["same", "changed", "deleted", "added"].map(|key| run(&format!("get {key}")).text());
@@ -131,7 +138,8 @@ fn live_items_change_only_as_the_options_allow() {
 
 #[test]
 fn one_key_is_restored_with_all_its_items() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     let run_all = |lines: [&str; 4]| lines.map(|line| site.run(line));
     run_all(["set add ann a", "set add ann b", "set add anna a", "set add anna b"]);
     site.create(&repository);
@@ -148,7 +156,8 @@ fn one_key_is_restored_with_all_its_items() {
 
 #[test]
 fn one_bucket_or_object_is_restored_into_a_live_cluster() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     for path in ["photos/a", "photos/ab", "photos/deleted", "photos2/a"] {
         site.put_object(path, &random_bytes(0, LARGE_OBJECT_BYTES));
     }
@@ -176,7 +185,8 @@ fn one_bucket_or_object_is_restored_into_a_live_cluster() {
 
 #[test]
 fn change_of_only_tags_is_backed_up_and_rolled_back() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     site.put_object("photos/a", &random_bytes(0, LARGE_OBJECT_BYTES));
     site.create(&repository);
     site.tag_object("photos/a", "saved");
@@ -192,7 +202,9 @@ fn change_of_only_tags_is_backed_up_and_rolled_back() {
 
 #[test]
 fn expired_values_are_skipped_and_counted() {
-    let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
+    let source = Site::small();
+    let target = Site::small();
+    let repository = Repository::local();
     wait_for("a backup holds values that are about to expire", || {
         for line in ["put mixed stays", "put k v --ttl 1s", "put mixed expires --sibling --ttl 1s"] {
             source.run(line);
@@ -211,7 +223,8 @@ fn expired_values_are_skipped_and_counted() {
 
 #[test]
 fn rollback_deletes_items_whose_saved_values_have_expired() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     wait_for("a backup holds values that are about to expire", || {
         site.run("put k old --ttl 1s --table t.cas");
         site.run("put k old --ttl 1s");
@@ -234,7 +247,9 @@ fn rollback_deletes_items_whose_saved_values_have_expired() {
 
 #[test]
 fn killed_restore_resumes_without_duplicates() {
-    let (source, target, repository) = (Site::small(), Site::small(), Repository::local());
+    let source = Site::small();
+    let target = Site::small();
+    let repository = Repository::local();
     source.fill_with_every_kind();
     source.fill("bulk", 0..3000, 0);
     source.create(&repository);
@@ -259,7 +274,9 @@ fn killed_restore_resumes_without_duplicates() {
 fn revisions_increase_although_the_source_clock_was_ahead() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
     set_clock(&mut cluster, 0, 24 * 3600);
-    let (source, target, repository) = (Site::launch(cluster, 2), Site::small(), Repository::local());
+    let source = Site::launch(cluster, 2);
+    let target = Site::small();
+    let repository = Repository::local();
     let number = |text: &str| text.trim().parse::<u64>().unwrap();
     let revision = |site: &Site| number(&site.run("get k --table t.cas").stderr.replace("revision:", ""));
     let fence = |site: &Site| number(&site.run("lock job -- printenv QUORATE_FENCE").text());
@@ -286,7 +303,9 @@ fn revisions_increase_although_the_source_clock_was_ahead() {
 #[test]
 fn text_from_users_is_escaped_unless_it_is_piped_data() {
     let text = "\x1b[2J\u{9b}2J\u{202e}\nforged";
-    let (site, repository, runtime) = (Site::small(), Repository::local(), runtime());
+    let site = Site::small();
+    let repository = Repository::local();
+    let runtime = runtime();
     let objects = site.cluster.client(&runtime).objects();
     site.put_object("photos/a", text.as_bytes());
     let policy = PublicReadPolicy { document: String::new(), patterns: vec![text.to_owned()] };
@@ -318,7 +337,8 @@ fn text_from_users_is_escaped_unless_it_is_piped_data() {
 /// The expected state is the same if the restore is faster than the application. The rate limit makes that unlikely.
 #[test]
 fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     site.run("table create lww --conflicts lww");
     let items = ["t", "lww", "t.cas"].map(|table| ["a", "b"].map(|key| format!("{key} --table {table}"))).concat();
     for item in &items {
@@ -342,7 +362,9 @@ fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
 
 #[test]
 fn no_restore_or_import_replaces_or_deletes_a_held_lock() {
-    let (site, repository, runtime) = (Site::small(), Repository::local(), runtime());
+    let site = Site::small();
+    let repository = Repository::local();
+    let runtime = runtime();
     let client = site.cluster.client(&runtime);
     for line in ["put saved v", "put released v", "delete released"] {
         site.run(&format!("{line} --table t.cas"));
@@ -365,7 +387,8 @@ fn no_restore_or_import_replaces_or_deletes_a_held_lock() {
 
 #[test]
 fn commands_use_the_clusters_time_whatever_the_local_clock() {
-    let (site, repository) = (Site::small(), Repository::local());
+    let site = Site::small();
+    let repository = Repository::local();
     let run_ahead = |command: CliCommand| {
         let command = command.env("LD_PRELOAD", clock_shim(&site.cluster));
         command.env("WALL_CLOCK_AHEAD", (2 * 24 * 3600).to_string()).run().expect_code(0)

@@ -123,7 +123,8 @@ impl<'a> BaseCursor<'a> {
                     has_all_blobs &= Box::pin(self.is_usable(file, BLOB_BYTES as u64)).await?;
                 }
                 entry.blobs.take_if(|_| !has_all_blobs);
-                let (position, is_reusable) = (self.order.position(&entry.address), is_reusable && has_all_blobs);
+                let position = self.order.position(&entry.address);
+                let is_reusable = is_reusable && has_all_blobs;
                 self.heads.insert((position, run), BaseEntry { entry, is_reusable, segment, ordinal, inline_bytes });
                 return Ok(());
             }

@@ -66,7 +66,8 @@ pub(super) async fn store(
 ) -> Result<WriteCounts, ClientError> {
     item.address().table().require_directly_writable()?;
     let mut counts = WriteCounts::default();
-    let (now, count) = (client.now(), item.versions.len());
+    let now = client.now();
+    let count = item.versions.len();
     item.versions.retain(|version| !matches!(version.expiry, ImportExpiry::At(expiry) if expiry <= now));
     counts.expired = (count - item.versions.len()) as u64;
     if item.versions.is_empty() {
