@@ -84,8 +84,8 @@ struct TableSetArgs {
 
 /// List the tables that have items or settings.
 ///
-/// Item counts and sizes are approximate, and count one replica. The size includes version metadata and recent
-/// tombstones, but not keys, and is measured before compression.
+/// Item counts and sizes are approximate, and count one replica. The size includes keys, version metadata and
+/// recent tombstones, and is measured before compression.
 #[derive(Debug, Args)]
 struct TableListArgs {
     /// Print JSON.

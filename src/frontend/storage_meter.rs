@@ -20,6 +20,8 @@ use quorate_report::units;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of samples. Beyond it, a slow measurement leaves more bytes pending than necessary.
 const SAMPLES_MAX: usize = 256;
+/// The part of the reserve that does not depend on the limit. It holds thousands of locks.
+const RESERVE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// The limit, the measured usage and the pending bytes of one storage quota. Admitting a write takes no lock.
 #[derive(Debug)]
@@ -63,6 +65,13 @@ impl StorageMeter {
         self.add_pending(bytes, bytes)?;
         self.finished.fetch_add(bytes, SeqCst);
         Ok(())
+    }
+
+    /// Returns whether the usage is below twice the limit plus a megabyte. That reserve is for the writes that a full
+    /// table must not refuse.
+    #[must_use]
+    pub fn has_reserve(&self) -> bool {
+        self.measured.load(SeqCst) < self.limit.load(SeqCst).saturating_mul(2).saturating_add(RESERVE_BYTES_MIN)
     }
 
     /// Adds `more` pending bytes to a write that then has `total` bytes. Even an empty write needs some space.

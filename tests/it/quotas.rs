@@ -106,6 +106,41 @@ fn table_stays_within_its_quota_and_deletes_free_space() {
 }
 
 #[test]
+fn quota_counts_keys_even_if_the_table_is_not_tracked_by_name() {
+    for tables in [0, 1_024] {
+        let site = Site::start(1, 1);
+        let lines =
+            (0..tables).map(|n| json!({ "table": format!("t{n}"), "key": "k", "value": "v" }).to_string() + "\n");
+        if tables > 0 {
+            site.command("import - --existing replace")
+                .stdin(lines.collect::<String>().as_bytes())
+                .run()
+                .expect_code(0);
+        }
+        let key = "k".repeat(KIB);
+        site.cluster.http(0).put(&format!("/v1/kv/carts/{key}/{key}"), None, b"").expect(200);
+        site.run("quota set table:carts 1MiB");
+        wait_for_usage(&site, |usage| usage > 2 * KIB);
+    }
+}
+
+#[test]
+fn empty_objects_and_values_that_look_like_locks_cannot_evade_a_quota() {
+    let site = Site::small();
+    site.put_object("photos/empty", b"");
+    site.run("quota set bucket:photos 100");
+    wait_for_status(403, || site.s3.request("PUT", "/photos/empty", None, b""));
+
+    let http = site.cluster.http(0);
+    http.put("/v1/kv/jobs.cas/a", None, &vec![0; KIB * KIB]).expect(200);
+    site.run("quota set table:jobs.cas 0");
+    wait_for_status(413, || {
+        let revision = http.get("/v1/kv/jobs.cas/b").context();
+        http.put("/v1/kv/jobs.cas/b", Some(&revision), br#"{"queue":[]}"#)
+    });
+}
+
+#[test]
 fn locks_are_released_in_a_full_table() {
     let site = Site::small();
     let runtime = runtime();
@@ -147,7 +182,7 @@ fn bucket_quota_covers_puts_copies_and_parts_but_no_deletes() {
     let [completed, aborted] = ["b", "c"].map(start_upload);
     let part = |number| format!("/photos/b?partNumber={number}&uploadId={completed}");
     let stored = wait_for_status(200, || s3.request("PUT", &part(1), None, &vec![0; 40 * KIB]));
-    wait_for_usage(&site, |usage| usage == 80 * KIB);
+    wait_for_usage(&site, |usage| usage / KIB == 80);
 
     assert_refused(s3.request("PUT", "/photos/d", None, &vec![0; 21 * KIB]));
     assert_refused(s3.request("PUT", "/photos/d", Some("/photos/a"), b""));

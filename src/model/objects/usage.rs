@@ -1,11 +1,23 @@
-//! The bytes that count toward the storage quota of a bucket, apart from those of its listed objects.
+//! The bytes that count toward the storage quota of a bucket.
 
 use quorate_protocol::types::Address;
 
-use super::manifest::Manifest;
+use super::manifest::{Manifest, ObjectLabels};
 use super::store::{ObjectStore, StoreError};
 use super::upload::is_upload_key;
 use crate::registers::RegisterStore;
+
+/// The approximate size of a manifest without its name, labels and content.
+const MANIFEST_BYTES_MIN: usize = 128;
+
+/// Returns the bytes that an object or a multipart upload of `size` bytes counts. That is at least the size of its
+/// manifest, or a bucket could hold any number of empty objects.
+#[must_use]
+pub fn quota_bytes(name: &str, labels: &ObjectLabels, size: u64) -> u64 {
+    let pairs = labels.headers.iter().chain(&labels.metadata).chain(&labels.tags);
+    let label_bytes: usize = pairs.map(|(name, value)| name.len() + value.len()).sum();
+    size.max((MANIFEST_BYTES_MIN + name.len() + label_bytes) as u64)
+}
 
 /// Returns the bytes that a bucket gains if `value` is stored at `address` in the table of manifests. The bytes of a
 /// multipart object already count as parts.

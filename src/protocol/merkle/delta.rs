@@ -47,7 +47,9 @@ impl<'a> TreeDelta<'a> {
         let items = i8::from(after.is_some()) - i8::from(before.is_some());
         let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
         let live_items = i8::from(after.live) - i8::from(before.live);
-        let usage = UsageDelta { items, live_items, bytes: after.bytes.wrapping_sub(before.bytes).cast_signed() };
+        let key_bytes = i32::from(live_items) * i32::from(u16::try_from(key.len()).unwrap_or(u16::MAX));
+        let bytes = after.bytes.wrapping_sub(before.bytes).cast_signed().wrapping_add(key_bytes);
+        let usage = UsageDelta { items, live_items, bytes };
         let table = || key.get(9..).and_then(|rest| rest.split(|byte| *byte == 0).next()).unwrap_or_default();
         Self {
             leaf: leaf_of(key, partition_bits),

@@ -83,8 +83,11 @@ proptest! {
             TreeDelta::new(&key, BITS, before.map(summary), items.get(&key).copied().map(summary)).encode(&mut deltas);
         }
         let tree = checkpoint.replay(&deltas).unwrap();
-        let usage = |it: ItemSummary| Usage { items: 1, live_items: it.live.into(), bytes: it.bytes.into() };
-        prop_assert_eq!(tree.usage().total(), items.values().copied().map(summary).map(usage).sum());
+        let usage = |(key, hash): (&Bytes, &u64)| {
+            let ItemSummary { live, bytes, .. } = summary(*hash);
+            Usage { items: 1, live_items: live.into(), bytes: u64::from(bytes) + u64::from(live) * key.len() as u64 }
+        };
+        prop_assert_eq!(tree.usage().total(), items.iter().map(usage).sum());
         prop_assert_eq!(tree, rescan(&items));
     }
 

@@ -1,21 +1,23 @@
 //! Measurement of the tables and buckets that have a storage quota.
 //!
-//! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. The first
-//! reachable owner of a bucket's manifests lists the bucket. If two nodes both measure, the later result wins.
+//! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. If a
+//! partition has more tables than it tracks by name, that member scans it for the others. The first reachable owner of
+//! a bucket's manifests lists the bucket. If two nodes both measure, the later result wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient};
-use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address};
+use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address, quota_bytes};
 use quorate_pki::Role;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{NodeId, TableOwner};
-use quorate_protocol::wire::{Failure, RANGE_ITEMS_MAX, UsageRequest};
+use quorate_protocol::types::{NodeId, PartitionId, TableOwner};
+use quorate_protocol::wire::{Failure, RANGE_ITEMS_MAX, ScanRequest, UsageRequest};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -25,8 +27,8 @@ use crate::state::NodeShared;
 
 /// The number of partitions whose usage is requested concurrently.
 const USAGE_CONCURRENCY: usize = 64;
-/// The time limit of each of those requests.
-const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit of each request.
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a page of a listing, as a multiple of its duration. Listings thus take about 10% of the time.
 const PAUSE_FACTOR: u32 = 9;
 
@@ -61,25 +63,59 @@ async fn run_tables(shared: &Arc<NodeShared>) {
         }
         let started = Instant::now();
         let requests: Vec<_> = view.layout.partitions().map(|partition| UsageRequest { partition }).collect();
-        let replies: Vec<_> = requests.iter().map(|request| shards.usage(&client, request, USAGE_TIMEOUT)).collect();
+        let fetch = async |request: &UsageRequest| (request.partition, shards.usage(&client, request, TIMEOUT).await);
+        let replies: Vec<_> = requests.iter().map(fetch).collect();
         let mut replies = stream::iter(replies).buffer_unordered(USAGE_CONCURRENCY);
-        let mut totals = BTreeMap::<&str, u64>::new();
+        let mut untracked = Vec::new();
+        let mut totals = BTreeMap::<&String, u64>::new();
+        let mut add = |name, bytes| {
+            let total = totals.entry(name).or_default();
+            *total = total.saturating_add(bytes);
+        };
         let mut is_complete = true;
-        while let Some(reply) = replies.next().await {
+        while let Some((partition, reply)) = replies.next().await {
             is_complete &= reply.is_ok();
-            for (table, usage) in reply.iter().flat_map(quorate_protocol::merkle::PartitionUsage::tables) {
-                if let Some((name, _)) = meters.tables.get_key_value(table.as_str()) {
-                    let total = totals.entry(name).or_default();
-                    *total = total.saturating_add(counted_bytes(*usage));
+            let Ok(usage) = reply else { continue };
+            for name in meters.tables.keys() {
+                match usage.tables().get(name.as_bytes()) {
+                    Some(usage) => add(name, counted_bytes(*usage)),
+                    None if usage.other().live_items > 0 => untracked.push((partition, name)),
+                    None => {}
                 }
             }
         }
+        for (partition, name) in untracked {
+            let bytes = scan_table(&shards, &client, partition, name).await;
+            is_complete &= bytes.is_ok();
+            add(name, bytes.unwrap_or_default());
+        }
         for (name, meter) in &meters.tables {
-            let bytes = totals.get(name.as_str()).copied().unwrap_or_default();
+            let bytes = totals.get(name).copied().unwrap_or_default();
             // An incomplete sum is only a lower bound.
             if is_complete || bytes > meter.status(started).usage.unwrap_or_default() {
                 meter.record(bytes, started);
             }
+        }
+    }
+}
+
+/// Returns the bytes of the live items that a table has in one partition.
+async fn scan_table(
+    shards: &ShardClient,
+    client: &ClientIdentity,
+    partition: PartitionId,
+    table: &str,
+) -> Result<u64, Failure> {
+    let table = Bytes::copy_from_slice(table.as_bytes());
+    let mut request = ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after: Bytes::new(), use_quorum: true };
+    let mut bytes = 0;
+    loop {
+        let page = shards.scan(client, &request, TIMEOUT).await?;
+        let live = page.items.iter().filter(|item| item.live);
+        bytes += live.map(|item| u64::from(item.bytes) + item.key.len() as u64).sum::<u64>();
+        match page.items.last() {
+            Some(last) if page.more => request.after = last.key.clone(),
+            _ => return Ok(bytes),
         }
     }
 }
@@ -126,12 +162,14 @@ async fn measure_bucket(
     while let Some(after) = next {
         let options = ListOptions { after, limit: RANGE_ITEMS_MAX.into(), ..ListOptions::default() };
         let page = paced(turn, objects.list(bucket, &options)).await?;
-        bytes = page.objects.iter().fold(bytes, |sum, object| sum.saturating_add(object.size));
+        let sizes = page.objects.iter().map(|object| quota_bytes(&object.name, &object.labels, object.size));
+        bytes = sizes.fold(bytes, u64::saturating_add);
         next = page.next;
     }
     // In the other order, an upload that completes in between would count twice, and writes would fail for good.
     for upload in paced(turn, objects.uploads(bucket)).await? {
-        bytes = bytes.saturating_add(paced(turn, objects.part_bytes(upload.id)).await?);
+        let parts = paced(turn, objects.part_bytes(upload.id)).await?;
+        bytes = bytes.saturating_add(quota_bytes(&upload.name, &upload.multipart.unwrap_or_default(), parts));
     }
     Ok(bytes)
 }

@@ -67,24 +67,32 @@ impl Meters {
             return Ok(());
         }
         let meter = |address: &Address| self.tables.get(address.table().as_str());
-        let charge = match kind {
-            Kind::Put => PutRequest::decode(body.clone())
-                .ok()
-                .filter(|put| !put.mode.is_delete())
-                .and_then(|put| Some((meter(&put.address)?, put.value.len()))),
-            Kind::Update => UpdateRequest::decode(body.clone()).ok().and_then(|update| {
-                let meter = meter(&update.address)?;
-                match (update.change, update.condition) {
-                    // Releasing a lock rewrites its queue, unless that becomes empty.
-                    (Change::Put { value, .. }, Condition::Revision(_)) if is_lock_value(&value) => None,
-                    (Change::Put { value, .. }, _) => Some((meter, value.len())),
-                    (Change::Add { .. }, _) => Some((meter, 0)),
-                    (Change::Delete | Change::Resolve, _) => None,
-                }
-            }),
-            _ => None,
+        let admit = |address: &Address, value_bytes: usize| {
+            let bytes = address.key().len() + address.sort().len() + value_bytes;
+            meter(address).map_or(Ok(()), |meter| meter.admit(RECORD_BYTES_MIN + bytes as u64))
         };
-        charge.map_or(Ok(()), |(meter, bytes)| meter.admit(RECORD_BYTES_MIN + bytes as u64))
+        match kind {
+            Kind::Put => match PutRequest::decode(body.clone()) {
+                Ok(put) if !put.mode.is_delete() => admit(&put.address, put.value.len()),
+                _ => Ok(()),
+            },
+            Kind::Update => {
+                let Ok(update) = UpdateRequest::decode(body.clone()) else { return Ok(()) };
+                let Some(meter) = meter(&update.address) else { return Ok(()) };
+                match (update.change, update.condition) {
+                    // Renewing or releasing a lock rewrites its queue.
+                    (Change::Put { value, .. }, Condition::Revision(_))
+                        if meter.has_reserve() && is_lock_value(&value) =>
+                    {
+                        Ok(())
+                    }
+                    (Change::Put { value, .. }, _) => admit(&update.address, value.len()),
+                    (Change::Add { .. }, _) => admit(&update.address, 0),
+                    (Change::Delete | Change::Resolve, _) => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Admits an update of a client that runs the object store itself. Of its writes, only upload records and manifests
