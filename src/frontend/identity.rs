@@ -28,9 +28,10 @@ impl HttpPeer {
         &self.identity
     }
 
-    /// Records that the current request has valid credentials, which protects its connection from anonymous ones.
-    pub fn set_authenticated(&self) {
-        self.activity.set_authenticated();
+    /// Records that the current request has the credentials of `principal`. That protects its connection from
+    /// anonymous ones, and from principals with more connections.
+    pub fn set_authenticated(&self, principal: &Role) {
+        self.activity.set_authenticated(principal);
     }
 }
 

@@ -198,7 +198,7 @@ pub(crate) fn resolve_principal(state: &AppState, parts: &Parts, token: Option<&
             return Err(ApiError::new(ErrorCode::NotAuthenticated(CHALLENGE), text));
         }
     };
-    peer.set_authenticated();
+    peer.set_authenticated(&principal);
     Ok(principal)
 }
 

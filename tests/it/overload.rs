@@ -4,12 +4,15 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use quorate_client::wall_clock_now;
 use quorate_pki::Credentials;
+use quorate_protocol::register::{Change, Condition, ReceiptKey};
 use quorate_protocol::ring::LayoutId;
-use quorate_protocol::types::{Address, Consistency, Expiry, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, PartitionId, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, WriteMode, decode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
+    WriteMode, decode_control,
 };
 use tokio::runtime::Runtime;
 
@@ -386,35 +389,67 @@ fn requests_that_expire_in_the_queue_fail_without_effect() {
 }
 
 /// Regression test: the shard's slots for range reads went to the first requests, of whichever client.
-#[test]
-fn range_reads_of_one_client_leave_slots_for_others() {
-    const REQUESTS: u64 = 2_000;
-    let mut cluster = TestCluster::start(ClusterOptions::SMALL);
-    let runtime = Runtime::new().expect("create a runtime");
-    let range = |correlation, r| {
-        let request = RangeRequest { consistency: Consistency::strict(r), ..RangeRequest::from(address("key")) };
-        frame_of(Kind::Range, correlation, 60_000, request.to_body().into())
+/// Builds a request of a principal from its correlation ID and its quorum.
+type Request = fn(u64, u8) -> Frame;
+
+fn range_request(correlation: u64, r: u8) -> Frame {
+    let request = RangeRequest { consistency: Consistency::strict(r), ..RangeRequest::from(address("key")) };
+    frame_of(Kind::Range, correlation, 60_000, request.to_body().into())
+}
+
+fn get_request(correlation: u64, r: u8) -> Frame {
+    let request = GetRequest { address: address(&correlation.to_string()), consistency: Consistency::strict(r) };
+    frame_of(Kind::Get, correlation, 60_000, request.to_body().into())
+}
+
+fn scan_request(correlation: u64, _: u8) -> Frame {
+    let partition = PartitionId::new(0);
+    let request = ScanRequest { partition, limit: 1, table: "flood".into(), after: Bytes::new(), use_quorum: true };
+    frame_of(Kind::Scan, correlation, 60_000, request.to_body().into())
+}
+
+/// Returns a write to a linearizable item, which is large if it belongs to the flood.
+fn update_request(correlation: u64, quorum: u8) -> Frame {
+    let mut request = UpdateRequest {
+        address: Address::new("flood.cas".into(), format!("{quorum} {correlation}").into(), Bytes::new())
+            .expect("a valid key"),
+        write_id: WriteId::new(u128::from(wall_clock_now().as_millis()) << 80 | u128::from(correlation)),
+        checksum: 0,
+        condition: Condition::None,
+        change: Change::put(vec![7; if quorum == 3 { 512 << 10 } else { 32 }]),
+        revision_floor: None,
+        receipt_key: ReceiptKey::WriteId,
     };
-    let [mut greedy, mut other] = ["app", "ops"].map(|name| {
-        let credentials = cluster.credentials(name);
-        runtime.block_on(RawConnection::connect(&credentials, shard_address(&cluster, 0))).expect("connect")
-    });
-    // While another owner is paused, reads from all three hold their slots.
-    cluster.nodes[2].signal(Signal::STOP);
-    let burst = (0..REQUESTS).map(|n| range(n, 3)).chain([get(REQUESTS, "key")]);
-    runtime.block_on(greedy.send_raw(&burst.flat_map(|frame| frame.to_bytes()).collect::<Vec<u8>>()));
-    // The reply to the get shows that the shard has received the burst.
-    loop {
+    request.checksum = request.expected_checksum();
+    frame_of(Kind::Update, correlation, 60_000, request.to_body().into())
+}
+
+#[test]
+fn client_that_saturates_one_resource_leaves_room_for_others() {
+    let floods: [(Request, u64); 4] =
+        [(range_request, 2_000), (get_request, 8_000), (scan_request, 8_000), (update_request, 120)];
+    for (request, count) in floods {
+        let mut cluster = TestCluster::start(ClusterOptions::SMALL);
+        let runtime = Runtime::new().expect("create a runtime");
+        let [mut greedy, mut other] = ["app", "ops"].map(|name| {
+            let credentials = cluster.credentials(name);
+            runtime.block_on(RawConnection::connect(&credentials, shard_address(&cluster, 0))).expect("connect")
+        });
+        // While the other owners are paused, every request holds its slot.
+        (1..3).for_each(|node| cluster.nodes[node].signal(Signal::STOP));
+        let burst = (0..count).map(|n| request(n, 3)).chain([frame(Kind::Ping, count, "")]);
+        runtime.block_on(greedy.send_raw(&burst.flat_map(|frame| frame.to_bytes()).collect::<Vec<u8>>()));
+        // The reply to the ping shows that the shard has received the burst.
         let response = runtime.block_on(greedy.next()).expect("receive a reply");
-        assert!(failure_of(&response).is_none_or(|it| it.code != FailureCode::Overloaded), "a burst must wait");
-        if response.header.correlation == REQUESTS {
-            break;
+        assert_eq!(response.kind(), Some(Kind::Pong), "a burst must wait: {:?}", failure_of(&response));
+        let requests = (0..100).map(|n| request(n, 2)).chain([frame(Kind::Ping, 100, "")]);
+        runtime.block_on(other.send_raw(&requests.flat_map(|frame| frame.to_bytes()).collect::<Vec<u8>>()));
+        for received in 0..=100 {
+            assert_eq!(failure_of(&runtime.block_on(other.next()).expect("receive a reply")), None);
+            if received == 0 {
+                cluster.nodes[1].signal(Signal::CONT);
+            }
         }
+        cluster.nodes[2].signal(Signal::CONT);
     }
-    for correlation in 0..20 {
-        runtime.block_on(other.send(&range(correlation, 2)));
-        let response = runtime.block_on(other.next()).expect("receive a reply");
-        assert_eq!(response.kind(), Some(Kind::RangeReply), "{:?}", failure_of(&response));
-    }
-    cluster.nodes[2].signal(Signal::CONT);
 }

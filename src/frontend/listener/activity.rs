@@ -2,6 +2,7 @@
 //!
 //! hyper does not expose the phases, so they are derived from the requests, bodies and responses that pass through.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -14,6 +15,7 @@ use axum::http::header::CONNECTION;
 use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use quorate_pki::Role;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -46,6 +48,8 @@ pub(crate) struct ConnectionActivity {
     is_write_pending: AtomicBool,
     /// Whether the latest request had valid credentials. A proxy sends the requests of many users over one connection.
     is_authenticated: AtomicBool,
+    /// A hash of the principal of the latest request with valid credentials.
+    principal: AtomicU64,
     /// The number of header bytes received so far for the current HTTP request. Once the headers are complete, it holds
     /// [`HEADER_COMPLETE`] until the response.
     header_bytes: AtomicUsize,
@@ -73,6 +77,7 @@ impl ConnectionActivity {
             is_streaming: AtomicBool::new(false),
             is_write_pending: AtomicBool::new(false),
             is_authenticated: AtomicBool::new(false),
+            principal: AtomicU64::new(0),
             header_bytes: AtomicUsize::new(0),
             close_after_response: AtomicBool::new(false),
             evicted: Notify::new(),
@@ -106,7 +111,13 @@ impl ConnectionActivity {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_authenticated(&self) {
+    /// Returns a hash of the principal of the latest request, if that had valid credentials.
+    pub(crate) fn principal(&self) -> Option<u64> {
+        self.is_authenticated().then(|| self.principal.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_authenticated(&self, principal: &Role) {
+        self.principal.store(BuildHasherDefault::<DefaultHasher>::new().hash_one(principal), Ordering::Relaxed);
         self.is_authenticated.store(true, Ordering::Relaxed);
     }
 

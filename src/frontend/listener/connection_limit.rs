@@ -9,10 +9,12 @@
 //! 3. Active anonymous connections.
 //! 4. All connections, except those whose authenticated request is being processed.
 //!
+//! Within a group, the principal with the most connections loses one, so it cannot displace those of other principals.
 //! If there is none, the new connection waits. Request deadlines bound that wait.
 //!
 //! Addresses play no part, because an attacker can have many and the users behind a proxy have only one.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -107,7 +109,11 @@ impl ConnectionLimit {
             false => &[AnonymousIdle, AuthenticatedIdle, AuthenticatedActive],
         };
         let candidates = states.into_iter().filter(|((class, _), _)| group.contains(class));
-        let Some((_, id)) = candidates.min_by_key(|((_, last_active), _)| *last_active) else { return false };
+        let mut held = BTreeMap::<u64, usize>::new();
+        table.entries.values().filter_map(|it| it.principal()).for_each(|it| *held.entry(it).or_default() += 1);
+        let held_by_owner = |id| table.entries.get(&id)?.principal().and_then(|principal| held.get(&principal));
+        let victim = candidates.min_by_key(|((_, last_active), id)| (Reverse(held_by_owner(*id)), *last_active));
+        let Some((_, id)) = victim else { return false };
         if let Some(activity) = table.entries.remove(&id) {
             activity.evict();
         }
@@ -143,12 +149,17 @@ mod tests {
 
     use axum::body::Body;
     use axum::response::Response;
+    use quorate_pki::Role;
     use tokio::time::timeout;
 
     use super::*;
     use crate::listener::activity::TrackedRequestBody;
 
     const SOON: Duration = Duration::from_millis(10);
+
+    fn client(name: &str) -> Role {
+        Role::client(name).unwrap()
+    }
 
     async fn is_evicted(permit: &ConnectionPermit) -> bool {
         timeout(Duration::ZERO, permit.activity.evicted()).await.is_ok()
@@ -159,7 +170,7 @@ mod tests {
         let limit = ConnectionLimit::new(3);
         let permits = [limit.acquire().await, limit.acquire().await, limit.acquire().await];
         // The first is busy and the second was just active, so the third has been idle the longest.
-        permits[0].activity.set_authenticated();
+        permits[0].activity.set_authenticated(&client("app"));
         permits[0].activity.on_request_complete();
         permits[1].activity.touch();
         let new_permit = limit.acquire().await;
@@ -174,7 +185,7 @@ mod tests {
         for number in 0..50 {
             permits.push(limit.acquire().await);
             if number < 5 {
-                permits[number].activity.set_authenticated();
+                permits[number].activity.set_authenticated(&client("app"));
             }
         }
         assert_eq!(limit.lock().entries.keys().copied().collect::<Vec<_>>(), [3, 4, 47, 48, 49]);
@@ -183,7 +194,7 @@ mod tests {
     /// Opens a connection that is processing an anonymous request after an authenticated one, as that of a proxy can.
     async fn anonymous_request(limit: &ConnectionLimit) -> ConnectionPermit {
         let permit = timeout(SOON * 1000, limit.acquire()).await.expect("the connection was kept out");
-        permit.activity.set_authenticated();
+        permit.activity.set_authenticated(&client("app"));
         TrackedRequestBody::new(Body::empty(), permit.activity());
         permit
     }
@@ -197,7 +208,7 @@ mod tests {
                 0 => drop(TrackedRequestBody::new(Body::from("upload"), permit.activity())),
                 _ => permit.activity.set_write_pending(true),
             }
-            permit.activity.set_authenticated();
+            permit.activity.set_authenticated(&client("app"));
             kept.push(permit);
         }
         kept.push(limit.acquire().await);
@@ -205,6 +216,21 @@ mod tests {
             flood.push(anonymous_request(&limit).await);
         }
         assert!(kept.iter().all(|permit| limit.lock().entries.contains_key(&permit.id)));
+    }
+
+    #[tokio::test]
+    async fn flood_of_one_principal_evicts_only_its_own_connections() {
+        for is_sending in [false, true] {
+            let limit = ConnectionLimit::new(16);
+            let mut permits = Vec::new();
+            for name in ["other"; 4].into_iter().chain(["greedy"; 50]) {
+                let permit = limit.acquire().await;
+                permit.activity.set_write_pending(is_sending && permits.len() != 1);
+                permit.activity.set_authenticated(&client(name));
+                permits.push(permit);
+            }
+            assert!(permits[..4].iter().all(|permit| limit.lock().entries.contains_key(&permit.id)));
+        }
     }
 
     #[tokio::test]
@@ -226,7 +252,7 @@ mod tests {
         let limit = ConnectionLimit::new(2);
         let permits = [limit.acquire().await, limit.acquire().await];
         for permit in &permits {
-            permit.activity.set_authenticated();
+            permit.activity.set_authenticated(&client("app"));
             permit.activity.on_request_complete();
         }
         assert!(timeout(SOON, limit.acquire()).await.is_err());

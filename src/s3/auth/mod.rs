@@ -65,8 +65,8 @@ impl S3Caller {
         let signer = key_id.map(|id| find_key(shared, &id).map(|(principal, _)| (id, principal))).transpose()?;
         let mut caller =
             Self { shared: shared.clone(), source: peer.identity().clone(), signer, grants: Vec::new(), public: None };
-        if !caller.is_anonymous() {
-            peer.set_authenticated();
+        if let Some((_, principal)) = &caller.signer {
+            peer.set_authenticated(principal);
             caller.grants = required_grants(operation, address, headers)?;
         }
         if let (AccessRule::ReadOrPublic, Some(bucket)) = (operation.access, &address.bucket)
