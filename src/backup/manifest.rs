@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::AddAssign;
 
-use quorate_model::objects::{BucketConfig, object_at};
+use quorate_model::objects::{BucketConfig, BucketName, object_at};
 use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,10 @@ use crate::segment::IndexEntry;
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.
 const LISTED_TABLES_MAX: usize = 1 << 16;
+/// The maximum number of buckets that a manifest lists, for the same reason.
+const LISTED_BUCKETS_MAX: usize = 1 << 16;
+/// The maximum total size of the bucket configurations in a manifest.
+const CONFIG_BYTES_MAX: usize = 32 << 20;
 
 /// The description of a finished backup. A backup exists once this file has been uploaded.
 #[derive(Debug, Serialize, Deserialize)]
@@ -27,7 +31,7 @@ pub struct BackupManifest {
     pub id: BackupId,
     /// The ID of the cluster that was backed up.
     pub cluster: String,
-    /// The time at which the backup began, by the clock of the machine that made it.
+    /// The time at which the backup began, by the cluster's clock.
     pub started: WallTime,
     /// The time at which the backup was committed.
     pub finished: WallTime,
@@ -40,7 +44,7 @@ pub struct BackupManifest {
     /// The size of the partition files that this backup wrote, after compression.
     pub uploaded_bytes: u64,
     pub(crate) tables: BTreeMap<String, TableSummary>,
-    /// The items of the tables for which `tables` had no room. Only the indexes have their names.
+    /// The entries for which `tables` or `buckets` had no room. Only the indexes have the names of those.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unlisted: Option<ItemCounts>,
     pub(crate) buckets: BTreeMap<String, BucketSummary>,
@@ -109,8 +113,11 @@ impl BackupManifest {
         if let Some(summary) = self.tables.get_mut(table) {
             summary.counts += entry.counts();
         } else if let Some((bucket, _)) = object_at(&entry.address) {
-            let unlisted = BucketSummary { created: self.started, config: None, counts: ItemCounts::default() };
-            self.buckets.entry(bucket.to_string()).or_insert(unlisted).counts += entry.counts();
+            if self.buckets.len() < LISTED_BUCKETS_MAX || self.buckets.contains_key(bucket.as_str()) {
+                self.bucket(&bucket).counts += entry.counts();
+            } else {
+                *self.unlisted.get_or_insert_default() += entry.counts();
+            }
         } else if self.tables.len() < LISTED_TABLES_MAX {
             self.tables.insert(table.to_owned(), TableSummary { settings: None, counts: entry.counts() });
         } else {
@@ -118,35 +125,69 @@ impl BackupManifest {
         }
     }
 
-    /// Lists the selected tables with their counts. If the manifest has unlisted tables, this reads all indexes.
-    pub(crate) async fn list_tables(mut self, repository: &Repository, selection: Option<&Selection>) -> Result<Self> {
+    fn bucket(&mut self, name: &BucketName) -> &mut BucketSummary {
+        let unknown = BucketSummary { created: self.started, config: None, counts: ItemCounts::default() };
+        self.buckets.entry(name.to_string()).or_insert(unknown)
+    }
+
+    /// Adds buckets with their creation times and configurations, as far as they fit. Configured buckets come first,
+    /// the smallest configuration first. Returns the buckets that are saved only with their objects.
+    pub(crate) fn add_buckets(&mut self, buckets: Vec<(BucketName, BucketSummary)>) -> Vec<BucketName> {
+        let size = |config| serde_json::to_vec(config).expect("a bucket configuration is serializable").len();
+        let sizes: Vec<_> = buckets.iter().map(|(_, summary)| summary.config.as_ref().map(size)).collect();
+        let mut buckets: Vec<_> = sizes.into_iter().zip(buckets).collect();
+        buckets.sort_by_key(|(size, _)| size.unwrap_or(usize::MAX));
+        self.buckets.values_mut().for_each(|bucket| bucket.config = None);
+        let mut room = CONFIG_BYTES_MAX;
+        let mut omitted = Vec::new();
+        for (size, (name, summary)) in buckets {
+            let has_slot = self.buckets.len() < LISTED_BUCKETS_MAX || self.buckets.contains_key(name.as_str());
+            match room.checked_sub(size.unwrap_or_default()).filter(|_| has_slot) {
+                Some(rest) => {
+                    room = rest;
+                    let listed = self.bucket(&name);
+                    *listed = BucketSummary { counts: listed.counts, ..summary };
+                }
+                None => omitted.push(name),
+            }
+        }
+        omitted
+    }
+
+    /// Lists the selected tables and buckets with their counts. If some are unlisted, this reads all indexes.
+    pub(crate) async fn list_all(mut self, repository: &Repository, selection: Option<&Selection>) -> Result<Self> {
         if self.unlisted.take().is_none() {
             return Ok(self);
         }
         // A table that got its settings during the backup is listed with only a part of its items.
         self.tables.values_mut().for_each(|table| table.counts = ItemCounts::default());
+        self.buckets.values_mut().for_each(|bucket| bucket.counts = ItemCounts::default());
         // The plan of the restore reads the same files, and reports their defects.
         let mut defects = Defects::default();
-        for (partition, file) in self.partitions.iter().enumerate() {
+        for (partition, file) in self.partitions.clone().iter().enumerate() {
             let Some(file) = file else { continue };
             let directory = repository.partition(self.source, partition);
             for segment in defects.absorb(self.id, directory.read_manifest(file).await)?.unwrap_or_default().segments {
                 let index = defects.absorb(self.id, segment.read_index(&directory).await)?;
                 for (_, entry) in index.into_iter().flatten().flatten() {
                     let source = Collection::of(&entry.address);
-                    if let Collection::Table(table) = &source
-                        && selection.is_none_or(|only| only.source == source)
-                    {
-                        entry.require_supported(self.id)?;
-                        self.tables.entry(table.as_str().to_owned()).or_default().counts += entry.counts();
+                    if selection.is_some_and(|only| only.source != source) {
+                        continue;
                     }
+                    entry.require_supported(self.id)?;
+                    *match &source {
+                        Collection::Table(table) => {
+                            &mut self.tables.entry(table.as_str().to_owned()).or_default().counts
+                        }
+                        Collection::Bucket(bucket) => &mut self.bucket(bucket).counts,
+                    } += entry.counts();
                 }
             }
         }
         Ok(self)
     }
 
-    /// Iterates over the tables that have items or settings. All unlisted tables together count as one.
+    /// Iterates over the tables that have items or settings. All unlisted tables and buckets count as one table.
     pub fn tables(&self) -> impl Iterator<Item = ItemCounts> {
         self.tables.values().map(|table| table.counts).chain(self.unlisted)
     }
@@ -166,5 +207,39 @@ impl BackupManifest {
     /// Returns the manifest of a partition, unless it is empty or belongs to another source.
     pub(crate) fn partition(&self, source: u64, partition: usize) -> Option<FileRef> {
         self.partitions.get(partition).copied().flatten().filter(|_| self.source == source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::objects::CorsRule;
+    use serde_json::json;
+
+    use super::*;
+
+    fn manifest() -> BackupManifest {
+        let id = BackupId::generate(WallTime::default(), None);
+        let json = json!({
+            "id": id, "cluster": "", "started": 0, "finished": 0, "pending_hints": 0, "changed": 0, "deleted": 0,
+            "uploaded_bytes": 0, "tables": {}, "buckets": {}, "access": null, "source": 0, "partitions": [],
+        });
+        serde_json::from_value(json).unwrap()
+    }
+
+    fn bucket(number: usize, config_bytes: Option<usize>) -> (BucketName, BucketSummary) {
+        let rule = |bytes| CorsRule { origins: vec!["o".repeat(bytes)], ..CorsRule::default() };
+        let config = config_bytes.map(|bytes| BucketConfig { cors: vec![rule(bytes)], ..BucketConfig::default() });
+        let summary = BucketSummary { created: WallTime::default(), config, counts: ItemCounts::default() };
+        (BucketName::new(&format!("bucket-{number}")).unwrap(), summary)
+    }
+
+    #[test]
+    fn many_or_large_buckets_displace_no_small_configuration() {
+        for (count, config_bytes) in [(LISTED_BUCKETS_MAX, None), (32, Some(CONFIG_BYTES_MAX / 32))] {
+            let mut manifest = manifest();
+            let buckets = (1..=count).map(|number| bucket(number, config_bytes)).chain([bucket(0, Some(1))]);
+            assert_eq!(manifest.add_buckets(buckets.collect()), [bucket(count, None).0]);
+            assert!(manifest.buckets["bucket-0"].config.is_some());
+        }
     }
 }

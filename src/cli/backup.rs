@@ -1,5 +1,6 @@
 //! `quorate backup`: the arguments and the output of the operations in `quorate_backup`.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::os::unix::process::CommandExt as _;
@@ -83,7 +84,9 @@ enum BackupCommand {
     },
     /// List the backups, oldest first.
     List,
-    /// Check that all files of backups exist and have the right size. No cluster is needed.
+    /// Check that all files of backups exist and have the right size.
+    ///
+    /// No cluster is needed. If one is reachable, it is told when its last verified backup turns out to be corrupt.
     Verify {
         /// Backup ID, or `latest`. Default: all backups.
         backup: Option<BackupName>,
@@ -139,6 +142,14 @@ struct DepthArgs {
     read_data: bool,
 }
 
+/// The error of a command that has found backups that cannot be restored.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct IncompleteBackups {
+    ids: BTreeSet<BackupId>,
+    message: String,
+}
+
 /// A backup as it is named on the command line.
 #[derive(Debug, Clone, Copy)]
 enum BackupName {
@@ -189,8 +200,9 @@ fn restart_without_purge_delay() -> anyhow::Result<()> {
 pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     restart_without_purge_delay()?;
     let dev_admin = connector.dev_admin();
-    let (connector, timeout) = (dev_admin.as_ref().unwrap_or(connector), Some(REQUEST_TIMEOUT));
-    match &args.command {
+    let connector = dev_admin.as_ref().unwrap_or(connector);
+    let timeout = Some(REQUEST_TIMEOUT);
+    let result = match &args.command {
         BackupCommand::Init { no_encryption, .. } if *no_encryption == args.key_file.is_some() => {
             Err(UsageError("pass either --key-file FILE or --no-encryption".to_owned()).into())
         }
@@ -210,8 +222,15 @@ pub(crate) fn run(args: &BackupArgs, connector: &Connector) -> anyhow::Result<Co
             let options = restore.validate()?;
             connector.with_client(timeout, async |client| Box::pin(restore.run(args, options, client)).await)
         }
+    };
+    if let Some(IncompleteBackups { ids, .. }) = result.as_ref().err().and_then(|error| error.downcast_ref()) {
+        let is_corrupt = |id: &str| id.parse().is_ok_and(|id| ids.contains(&id));
+        let record = async |client: &Client| Ok(client.record_corrupt_backups(is_corrupt).await?);
+        if let Err(error) = connector.with_client(timeout, record) {
+            output::print_stderr(&format!("warning: `quorate status` may still call the backup verified: {error:#}"));
+        }
     }
-    .map(|()| CommandOutcome::Success)
+    result.map(|()| CommandOutcome::Success)
 }
 
 impl BackupArgs {
@@ -365,8 +384,8 @@ impl BackupName {
         let latest = repository.latest(&mut defects).await?;
         if !defects.is_empty() {
             output::print_stderr(&format!(
-                "warning: `latest` ignores these files:\n{}",
-                defects.to_string().trim_end()
+                "warning: `latest` ignores these files:\n{defects}if version 0.2 has added them, run `quorate backup \
+                 init --recover`"
             ));
         }
         latest.map(|backup| backup.id).ok_or_else(|| no_backup(repository))
@@ -378,7 +397,10 @@ fn no_backup(repository: &Repository) -> anyhow::Error {
 }
 
 fn require_intact(defects: &Defects, summary: &str, remedy: &str) -> anyhow::Result<()> {
-    if defects.is_empty() { Ok(()) } else { bail!("{summary}:\n{defects}{remedy}") }
+    if defects.is_empty() {
+        return Ok(());
+    }
+    bail!(IncompleteBackups { ids: defects.backups(), message: format!("{summary}:\n{defects}{remedy}") })
 }
 
 /// Runs `work`, and shows its progress and its warnings on standard error.

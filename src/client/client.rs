@@ -238,6 +238,20 @@ impl Client {
         result
     }
 
+    /// Withdraws the record of each verified backup for whose ID `is_corrupt` holds, so that `quorate status` and the
+    /// metrics ask for a new one. Requires the same access as [`Self::record_backup`], and fails like it.
+    pub async fn record_corrupt_backups(&self, is_corrupt: impl Fn(&str) -> bool) -> Result<(), ClientError> {
+        let readings = self.read_member_clocks().await?;
+        let mut backups: Vec<_> = readings.into_iter().filter_map(|it| it.status.backups).flatten().collect();
+        // A member can be a minute behind.
+        backups.sort_by(|a, b| a.repository.cmp(&b.repository).then(b.started.cmp(&a.started)));
+        backups.dedup_by(|a, b| a.repository == b.repository);
+        for backup in backups.iter().filter(|backup| is_corrupt(&backup.id)) {
+            self.record_backup(&backup.repository, &backup.id_if_corrupt(), Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
     /// Opens a connection for administrative requests to a member, sharing this client's UDP socket.
     ///
     /// A member that the client knows as a seed with another address is also tried there.

@@ -92,13 +92,17 @@ pub struct LastBackup {
     pub repository: String,
     /// The backup's ID.
     pub id: String,
-    /// The milliseconds since the backup began.
+    /// The milliseconds since the backup began, or since it was found to be corrupt.
     pub age_ms: u64,
+    /// Whether a later check has found that the backup cannot be restored.
+    pub corrupt: bool,
 }
 
 impl From<BackupStatus> for LastBackup {
-    fn from(BackupStatus { repository, id, age_ms, .. }: BackupStatus) -> Self {
-        Self { repository, id, age_ms }
+    fn from(status: BackupStatus) -> Self {
+        let corrupt_id = status.corrupt_id().map(str::to_owned);
+        let BackupStatus { repository, id, age_ms, .. } = status;
+        Self { repository, corrupt: corrupt_id.is_some(), id: corrupt_id.unwrap_or(id), age_ms }
     }
 }
 

@@ -94,7 +94,10 @@ pub fn last_backups(members: &[MemberStatus]) -> Option<Vec<LastBackup>> {
 #[must_use]
 pub fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
     let line = |style, text: &str| (style, format!("last verified backup: {text}"));
-    let describe = |LastBackup { repository, id, age_ms }: &LastBackup| {
+    let describe = |LastBackup { repository, id, age_ms, corrupt }: &LastBackup| {
+        if *corrupt {
+            return line(TextStyle::Warn, &format!("none; {id} in {repository} is corrupt; create a new backup"));
+        }
         let age = Duration::from_millis(*age_ms);
         let style = if age > BACKUP_LATE_AGE { TextStyle::Warn } else { TextStyle::Dim };
         line(style, &format!("{} old ({id} in {repository})", units::age(age)))

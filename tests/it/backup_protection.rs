@@ -156,6 +156,26 @@ fn corrupt_file_is_replaced_within_seven_backups_or_at_once_if_known() {
 }
 
 #[test]
+fn backup_that_is_found_corrupt_is_no_longer_shown_as_verified() {
+    let source = Site::small();
+    source.fill("t", 0..20, 0);
+    let repository = Repository::local();
+    let last_success = || source.cluster.http(0).metric("quorate_backup_last_success_timestamp_seconds");
+    source.create(&repository);
+    flip_bit(&repository.path(&repository.files(".data")[0]));
+    repository.command("verify --read-data").run().expect_code(1).expect_stderr(&["may still call the backup"]);
+    source.backup(&repository, "verify").run().expect_code(1);
+    assert!(source.run("status").text().contains("is corrupt; create a new backup"));
+    assert!(last_success() < 1.0);
+
+    // The first backup is still corrupt, but it is not the last one.
+    source.create(&repository);
+    source.backup(&repository, "verify").run().expect_code(1);
+    assert_eq!(source.run("status --json").json()["backups"][0]["corrupt"], false);
+    assert!(last_success() > 1.0);
+}
+
+#[test]
 fn backup_whose_upload_was_corrupted_is_not_committed() {
     let source = Site::small();
     let store = Site::small();

@@ -1,6 +1,9 @@
 //! `quorate backup restore`, into empty and into live clusters.
 
-use quorate_client::{Address, wall_clock_now};
+use quorate_backup::{
+    BackupKey, Cluster, Defects, ExistingPolicy, Location, Progress, RestoreOptions, RestorePlan, RestoreStats,
+};
+use quorate_client::{Address, Client, ClientOptions, wall_clock_now};
 use quorate_model::objects::{
     BucketAcl, BucketConfig, BucketName, CorsRule, Expiration, LifecycleRule, PublicReadPolicy,
 };
@@ -11,7 +14,7 @@ use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::command::CliCommand;
 use crate::support::process::Signal;
 use crate::support::pty::{TerminalAction, TerminalSize, run_on_terminal};
-use crate::wait_for;
+use crate::{DEADLINE, wait_for};
 
 #[test]
 fn restore_shows_the_same_records_cells_and_object_times() {
@@ -358,6 +361,66 @@ fn skipping_restore_keeps_the_writes_and_deletes_made_during_it() {
         site.command(&format!("get {item}")).run().expect_code(4);
     }
     assert_counts(&site.restore(&repository, "latest --existing skip"), &[("restored", 6), ("concurrent", 0)]);
+}
+
+/// Restores the latest backup with `--existing skip`, and calls `interfere` between the plan and its execution.
+fn restore_with_interference(
+    site: &Site,
+    repository: &Repository,
+    interfere: impl FnOnce(),
+) -> anyhow::Result<RestoreStats> {
+    let runtime = runtime();
+    let options = ClientOptions::new(site.cluster.addresses(), site.cluster.credentials("ops"));
+    let client = runtime.block_on(Client::connect(options))?;
+    let progress = Progress::default();
+    let cluster = Cluster::new(&client, &progress, None, DEADLINE);
+    let key = BackupKey::load(&repository.dir.path().join("backup.key"))?;
+    let location = Location::Directory(repository.path(""));
+    let repository = runtime.block_on(quorate_backup::Repository::open(location, Some(key)))?;
+    let backup = runtime.block_on(repository.latest(&mut Defects::default()))?.expect("there is a backup");
+    let options = RestoreOptions {
+        selection: None,
+        existing: ExistingPolicy::Skip,
+        delete_others: false,
+        partial: false,
+        exact_bucket_config: false,
+    };
+    let plan = runtime.block_on(RestorePlan::new(&cluster, &repository, backup, options))?;
+    interfere();
+    runtime.block_on(plan.revalidate())?;
+    Ok(runtime.block_on(plan.execute())?.0)
+}
+
+#[test]
+fn restore_is_refused_if_a_table_gets_data_or_settings_after_the_plan() {
+    let source = Site::small();
+    let target = Site::small();
+    let repository = Repository::local();
+    source.run("table create sessions --ttl 1h");
+    source.run("put k v --table carts");
+    source.create(&repository);
+    for (line, change) in [("put k v --table sessions", "data"), ("table create carts --conflicts lww", "settings")] {
+        let error = restore_with_interference(&target, &repository, || drop(target.run(line))).unwrap_err();
+        assert!(error.to_string().contains(&format!("{change} since the plan")), "{error}");
+    }
+}
+
+#[test]
+fn skipping_restore_keeps_the_delete_of_an_object_but_ignores_a_failed_write() {
+    let site = Site::small();
+    let repository = Repository::local();
+    site.put_object("photos/deleted", b"saved");
+    site.put_object("photos/lost", b"saved");
+    site.create(&repository);
+    site.run("object rm photos/lost");
+    let stats = restore_with_interference(&site, &repository, || {
+        site.run("object rm photos/deleted");
+        site.s3.request_with("PUT", "/photos/lost", Some(("if-match", "\"other\"")), b"new").expect(404);
+    });
+    let stats = stats.unwrap();
+    assert_eq!((stats.restored, stats.concurrent), (1, 1));
+    site.s3.request("GET", "/photos/deleted", None, b"").expect(404);
+    assert_eq!(site.run("object get photos/lost").stdout, b"saved");
 }
 
 #[test]

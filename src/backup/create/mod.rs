@@ -22,7 +22,7 @@ use crate::PARTITION_CONCURRENCY;
 use crate::access::AccessSnapshot;
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Defects, Result};
-use crate::manifest::{BackupManifest, BucketSummary};
+use crate::manifest::{BackupManifest, BucketSummary, ItemCounts};
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::prune::PrunePlan;
@@ -190,10 +190,17 @@ impl<'a> BackupJob<'a> {
                 manifest.tables.entry(name.to_owned()).or_default().settings = Some(*settings);
             }
         }
-        for bucket in buckets {
-            let counts = manifest.buckets.get(bucket.name.as_str()).map(|it| it.counts).unwrap_or_default();
+        let summaries = buckets.into_iter().map(|bucket| {
             let config = configs.remove(&bucket.name);
-            manifest.buckets.insert(bucket.name.to_string(), BucketSummary { created: bucket.created, config, counts });
+            (bucket.name, BucketSummary { created: bucket.created, config, counts: ItemCounts::default() })
+        });
+        let omitted = manifest.add_buckets(summaries.collect());
+        if let Some(first) = omitted.first() {
+            cluster.progress.warn(format!(
+                "the backup has the objects of {} such as {first}, but no room for their configurations and creation \
+                 times; delete unused buckets, or shorten the largest configurations",
+                plural(omitted.len(), "bucket")
+            ));
         }
         Ok(tables)
     }

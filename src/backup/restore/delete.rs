@@ -76,7 +76,7 @@ impl RestorePlan<'_> {
     }
 }
 
-fn hash_of(address: &Address) -> u128 {
+pub(super) fn hash_of(address: &Address) -> u128 {
     let mut hasher = Xxh3Default::new();
     address.hash(&mut hasher);
     hasher.digest128()

@@ -16,7 +16,7 @@ use quorate_client::{RestoreRun, ScanEntry};
 use quorate_model::objects::BucketConfig;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{Address, ConflictPolicy, TableName, WallTime};
+use quorate_protocol::types::{Address, TableName, WallTime};
 use serde::Serialize;
 
 use crate::PARTITION_CONCURRENCY;
@@ -123,6 +123,8 @@ pub struct RestorePlan<'a> {
     access_additions: AccessPolicy,
     /// The sizes of the selected records that the cluster had at the time of the plan.
     existing_sizes: RefCell<RecordSizes>,
+    /// The hashes of the addresses of the selected objects that the cluster had at the time of the plan.
+    existing_objects: RefCell<BTreeSet<u128>>,
     defects: RefCell<Defects>,
     stats: RefCell<RestoreStats>,
 }
@@ -145,14 +147,7 @@ impl RestorePlan<'_> {
     pub async fn execute(self) -> Result<(RestoreStats, Defects)> {
         let expected: ItemCounts = self.targets.values().map(|target| target.counts).sum();
         self.cluster.progress.set_total(expected.bytes);
-        let occupied = self.find_newly_occupied().await?;
         for (collection, target) in &self.targets {
-            if occupied.contains(collection) {
-                self.cluster
-                    .progress
-                    .warn(format!("{collection} keeps its settings, because it got data after the plan"));
-                continue;
-            }
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
         self.for_each_segment(async |directory, segment| self.restore_segment(directory, segment).await).await?;
@@ -167,24 +162,36 @@ impl RestorePlan<'_> {
         Ok((self.stats.into_inner(), self.defects.into_inner()))
     }
 
-    /// Returns the tables that would become last-writer-wins because they were empty, but no longer are. The change
-    /// would hide their siblings, and the plan may have waited for a confirmation for any time.
-    async fn find_newly_occupied(&self) -> Result<BTreeSet<Collection>> {
-        let is_lww =
-            |settings: Option<TableSettings>| settings.is_some_and(|it| it.conflicts == ConflictPolicy::LastWriterWins);
-        let becomes_lww = |target: &RestoreTarget| is_lww(target.new_settings) && !is_lww(target.old_settings);
-        let occupied = RefCell::new(BTreeSet::new());
-        if !self.options.existing.replaces() && self.targets.values().any(becomes_lww) {
-            self.for_each_existing(async |entry| {
-                let collection = Collection::of(&entry.address);
-                if self.targets.get(&collection).is_some_and(becomes_lww) && self.cluster.exists(&entry).await? {
-                    occupied.borrow_mut().insert(collection);
-                }
-                Ok(())
-            })
-            .await?;
+    /// Checks that the decisions about table settings still hold. Planning and confirming can take any time.
+    ///
+    /// # Errors
+    /// Fails if a table has got other settings, or data that new settings would affect. Nothing was changed.
+    pub async fn revalidate(&self) -> Result<()> {
+        let tables = self.cluster.retry(async || Ok(self.cluster.client.tables().all().await?)).await?;
+        let refuse = |collection: &Collection, change: &str| {
+            Err(BackupError::Refused(format!(
+                "{collection} has got {change} since the plan was made; nothing was changed; repeat the command"
+            )))
+        };
+        for (collection, target) in &self.targets {
+            if let Collection::Table(table) = collection
+                && tables.entry(table.as_str()).and_then(|it| it.settings) != target.old_settings
+            {
+                return refuse(collection, "other settings");
+            }
         }
-        Ok(occupied.into_inner())
+        let must_be_empty = |target: &RestoreTarget| target.new_settings.is_some() && !self.options.existing.replaces();
+        if !self.targets.values().any(must_be_empty) {
+            return Ok(());
+        }
+        self.for_each_existing(async |entry| {
+            let collection = Collection::of(&entry.address);
+            match self.targets.get(&collection).is_some_and(must_be_empty) && self.cluster.exists(&entry).await? {
+                true => refuse(&collection, "data"),
+                false => Ok(()),
+            }
+        })
+        .await
     }
 
     /// Creates a bucket, or applies the settings of a table.

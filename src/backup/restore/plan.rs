@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use quorate_model::objects::BucketName;
+use quorate_model::objects::{BucketName, object_at};
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
+use super::delete::hash_of;
 use super::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreTarget};
 use crate::cluster::Cluster;
 use crate::error::{BackupError, Result};
@@ -17,6 +18,8 @@ use crate::verify::invalid_manifest;
 
 /// The maximum number of tables and buckets that an error message lists.
 const LISTED_MAX: usize = 20;
+/// The maximum number of objects whose delete during the restore is recognized. Their hashes fit into 128 MiB.
+const EXISTING_OBJECTS_MAX: usize = 4_000_000;
 
 impl<'a> RestorePlan<'a> {
     /// Plans the restore of a backup.
@@ -31,7 +34,7 @@ impl<'a> RestorePlan<'a> {
         options: RestoreOptions,
     ) -> Result<Self> {
         manifest.require_supported()?;
-        let manifest = manifest.list_tables(repository, options.selection.as_ref()).await?;
+        let manifest = manifest.list_all(repository, options.selection.as_ref()).await?;
         let targets = select_targets(&manifest, &options)?;
         let (access_additions, defects, stats) = Default::default();
         let existing_sizes = RefCell::new(RecordSizes::new());
@@ -45,6 +48,7 @@ impl<'a> RestorePlan<'a> {
             targets,
             access_additions,
             existing_sizes,
+            existing_objects: RefCell::default(),
             defects,
             stats,
         };
@@ -144,6 +148,10 @@ impl<'a> RestorePlan<'a> {
         self.for_each_existing(async |entry| {
             self.existing_sizes.borrow_mut().insert(&entry.address, entry.bytes);
             let is_live = self.cluster.exists(&entry).await?;
+            let mut objects = self.existing_objects.borrow_mut();
+            if is_live && object_at(&entry.address).is_some() && objects.len() < EXISTING_OBJECTS_MAX {
+                objects.insert(hash_of(&entry.address));
+            }
             *existing.borrow_mut().entry(Collection::of(&entry.address)).or_default() += u64::from(is_live);
             Ok(())
         })

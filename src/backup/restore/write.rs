@@ -11,6 +11,7 @@ use quorate_protocol::types::{Address, Hlc, WallTime};
 use quorate_protocol::wire::FailureCode;
 use tokio::sync::mpsc;
 
+use super::delete::hash_of;
 use super::{ExistingPolicy, RestorePlan, RestoreTarget};
 use crate::error::{BackupError, Result};
 use crate::repository::PartitionDirectory;
@@ -175,9 +176,9 @@ impl EntryWriter<'_> {
         let (bucket, name) = object_at(self.address).ok_or_else(|| invalid_manifest(self.plan.manifest.id))?;
         let snapshot = ObjectSnapshot { write_time: self.write_time(saved.write_time, Hlc::ZERO), ..saved };
         let objects = cluster.client.objects();
+        let has_existed = self.plan.existing_objects.borrow().contains(&hash_of(self.address));
         let mut is_retry = false;
         let attempt = async || {
-            // Abandoning an upload raises the revision of an absent object, so that does not prove a delete.
             let condition = if existing.replaces() { ObjectCondition::None } else { ObjectCondition::Absent };
             let may_exist = std::mem::replace(&mut is_retry, true) || self.target.existing > 0;
             // `Replace` writes an object even if it looks unchanged, because the cluster may have lost its chunks.
@@ -185,6 +186,10 @@ impl EntryWriter<'_> {
                 match objects.open(&bucket, &name).await {
                     Ok(found) if found.snapshot() == snapshot => return Ok(EntryOutcome::Unchanged),
                     Ok(_) if !existing.replaces() => return Ok(EntryOutcome::Skipped),
+                    // The revision would not prove a delete, because abandoning an upload raises it too.
+                    Err(ObjectError::NoSuchObject(..)) if !existing.replaces() && has_existed => {
+                        return Ok(EntryOutcome::Concurrent);
+                    }
                     Ok(_) | Err(ObjectError::NoSuchObject(..) | ObjectError::Record(_)) => {}
                     Err(error) => return Err(error.into()),
                 }

@@ -168,6 +168,7 @@ impl RestoreArgs {
         if !tokio::task::spawn_blocking(move || confirm(&effect, yes)).await?? {
             bail!("canceled; nothing was changed");
         }
+        show_progress("planning", &progress, plan.revalidate()).await?;
         let result = show_progress("restoring", &progress, plan.execute()).await;
         let (stats, defects) = result.context(Interrupted)?;
         let RestoreStats { restored, unchanged, skipped, expired, deleted, concurrent, locks, adjusted_times } = stats;

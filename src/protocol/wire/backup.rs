@@ -12,6 +12,8 @@ use crate::types::WallTime;
 const REPOSITORY_BYTES_MAX: usize = 160;
 /// Maximum length of a backup ID, enough for a time and a random part.
 const ID_BYTES_MAX: usize = 64;
+/// The end of the ID under which a backup is recorded again once it is known to be corrupt.
+const CORRUPT_SUFFIX: &str = " (corrupt)";
 
 /// A request to record that a backup was completed and verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +66,20 @@ pub struct BackupStatus {
     pub started: WallTime,
     /// The milliseconds since `started`, by the node's clock.
     pub age_ms: u64,
+}
+
+impl BackupStatus {
+    /// Returns the ID to record for this repository if this backup turns out to be corrupt.
+    #[must_use]
+    pub fn id_if_corrupt(&self) -> String {
+        format!("{}{CORRUPT_SUFFIX}", self.id)
+    }
+
+    /// Returns the backup's own ID if it was found to be corrupt. `started` is then the time of that discovery.
+    #[must_use]
+    pub fn corrupt_id(&self) -> Option<&str> {
+        self.id.strip_suffix(CORRUPT_SUFFIX)
+    }
 }
 
 #[cfg(test)]

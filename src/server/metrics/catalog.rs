@@ -714,10 +714,11 @@ const METRICS: &[Metric] = &[
         "quorate_backup_last_success_timestamp_seconds",
         Gauge,
         &["repository"],
-        "Time at which the last verified backup began, as a Unix timestamp.",
+        "Time at which the last verified backup began, as a Unix timestamp. 0 if it was found to be corrupt.",
         |n, out| {
             for backup in n.status.backups.iter().flatten() {
-                out.push(&[&backup.repository], (backup.started.as_millis() / 1_000) as f64);
+                let started = if backup.corrupt_id().is_some() { 0 } else { backup.started.as_millis() / 1_000 };
+                out.push(&[&backup.repository], started as f64);
             }
         },
     ),
