@@ -302,7 +302,8 @@ fn add_chosen_key(key: &AccessKey, args: &AddArgs, connector: &Connector) -> any
         let stored = session.policy().find_key(&principal, key, credential.created);
         let expires = stored.context("the key was changed concurrently")?.and_then(Credential::expires);
         anyhow::ensure!(
-            expires.is_some() == credential.expires().is_some(),
+            // Repeating a command asks for a later expiry than the first run did.
+            expires.is_some() == credential.expires().is_some() && expires <= credential.expires(),
             "this access key already exists, and its expiry cannot be changed; add a key with a new ID"
         );
         let text = match (json, created) {

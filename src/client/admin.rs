@@ -257,10 +257,12 @@ impl AdminClient {
     /// Merges `change` into the node's access policy, and returns the result once it is durable and in effect on that
     /// node. The node passes the change on to the other members. Requires an admin certificate.
     pub async fn change_access(&self, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
+        // An older node would only report a malformed request.
+        if self.check_supported(FormatLevel::V2).is_err() {
+            change.require_formats(self.metadata().await?.formats()).map_err(ClientError::Local)?;
+        }
         let mut metadata = self.call_metadata(Kind::ChangeAccess, change.to_record()).await?;
         if !change.quotas().is_empty() {
-            // A node of release 0.2 would only report an unknown frame kind.
-            metadata.formats().require(FormatLevel::V2, "a quota").map_err(ClientError::Local)?;
             metadata = self.call_metadata(Kind::ChangeQuotas, encode_control(change.quotas())).await?;
         }
         Ok(metadata.access().clone())

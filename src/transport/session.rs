@@ -45,8 +45,9 @@ impl SessionOptions {
     /// Returns the maximum frame size accepted from a sender with the given role.
     pub(crate) const fn frame_bytes_max(self, sender: SenderRole) -> usize {
         match (self.purpose, sender) {
-            (ConnectionPurpose::Control, _) => CONTROL_FRAME_BYTES_MAX,
-            (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Node) => FRAME_BYTES_MAX,
+            (ConnectionPurpose::Control, SenderRole::Client) => CONTROL_FRAME_BYTES_MAX,
+            // These frames carry the cluster metadata, whose sections can add up to more than 4 MiB.
+            (ConnectionPurpose::Control, SenderRole::Admin) | (_, SenderRole::Node) => FRAME_BYTES_MAX,
             (ConnectionPurpose::Data | ConnectionPurpose::Client, SenderRole::Client | SenderRole::Admin) => {
                 CLIENT_FRAME_BYTES_MAX
             }

@@ -273,7 +273,7 @@ fn malformed_frames_from_a_member_close_only_its_session() {
     });
     runtime.block_on(async {
         send_malformed_frames(&member, shard, FRAME_BYTES_MAX).await;
-        send_malformed_frames(&member, control, CONTROL_FRAME_BYTES_MAX).await;
+        send_malformed_frames(&member, control, FRAME_BYTES_MAX).await;
         let mut conn = RawConnection::connect(&member, shard).await.expect("a member's certificate is accepted");
         for body in [&b""[..], b"\x04kept\0\x010\0\0", &[0; 64], &[0xff; 4096]] {
             for kind in [Kind::Merge, Kind::Read] {

@@ -124,13 +124,23 @@ fn new_cluster_starts_at_the_highest_level() {
 }
 
 #[test]
-fn quota_is_refused_until_level_2_is_enabled() {
+fn new_kinds_of_access_changes_are_refused_until_level_2_is_enabled() {
     let cluster = start_at_level_1(1);
-    let set = || admin(&cluster, "quota set table:carts 1GiB").run();
-    set().expect_code(1).expect_stderr(&["a quota needs format level 2", "quorate cluster enable-formats"]);
+    assert_access_changes_need_level_2(&cluster);
     admin(&cluster, "quota list").run().expect_code(0).expect_stderr(&["found no quotas"]);
     admin(&cluster, "cluster enable-formats").run().expect_code(0);
-    set().expect_code(0);
+    for line in LEVEL_2_ACCESS_CHANGES {
+        admin(&cluster, line).run().expect_code(0);
+    }
+}
+
+const LEVEL_2_ACCESS_CHANGES: [&str; 3] =
+    ["quota set table:carts 1GiB", "access key add app --expires 1d", "access cert revoke client/app"];
+
+pub(crate) fn assert_access_changes_need_level_2(cluster: &TestCluster) {
+    for line in LEVEL_2_ACCESS_CHANGES {
+        admin(cluster, line).run().expect_code(1).expect_stderr(&["needs format level 2", "cluster enable-formats"]);
+    }
 }
 
 #[test]

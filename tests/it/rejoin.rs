@@ -80,6 +80,7 @@ fn lost_disk_rejoins_while_another_node_is_down() {
 #[test]
 fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
     const ITEM: &str = "/v1/kv/t.cas/k?timeout_ms=500";
+    const QUARANTINE_ENDED: &str = "the quarantine after the rejoin has ended";
     let mut cluster = start_with_seeds(3, 3);
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -112,7 +113,10 @@ fn majority_loss_is_reported_and_blocks_cas_items_until_accepted() {
         http.get("/v1/kv/t/k?quorum=strict").expect(404);
     }
 
+    // The two emptied nodes cannot confirm the survivor to each other.
+    assert!(!cluster.nodes[1].log().contains(QUARANTINE_ENDED), "{}", cluster.nodes[1].log());
     admin(&cluster, "cluster accept-loss --yes").run().expect_code(0);
+    cluster.nodes[1].wait_for_log(QUARANTINE_ENDED);
     assert_eq!(wait_for_ok(&cluster, "GET"), b"old");
     admin(&cluster, "status").run().expect_code(0);
 }

@@ -41,6 +41,7 @@ fn access_key_is_refused_once_it_has_expired() {
     let first = add("--json --expires 1h").expect_code(0).json();
     assert_eq!(add("--json --expires 1h").expect_code(0).json()["expires"], first["expires"]);
     add("--json").expect_code(1).expect_stderr(&["expiry cannot be changed"]);
+    add("--json --expires 1m").expect_code(1).expect_stderr(&["expiry cannot be changed"]);
 }
 
 /// Runs a command line with the default profile, in the cluster's directory.

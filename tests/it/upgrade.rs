@@ -281,6 +281,10 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     let output = admin(&cluster, "cluster enable-formats").run().expect_code(1);
     output.expect_stderr(&["nothing was changed", &format!("n2: {TOO_OLD}"), &format!("n3: {TOO_OLD}")]);
     assert_eq!(storage_format(&cluster, 0), 9);
+    // Only old members are left to receive the changes.
+    cluster.nodes[0].kill();
+    crate::formats::assert_access_changes_need_level_2(&cluster);
+    start(&mut cluster, 0, PROGRAM);
 
     (1..3).for_each(|node| cluster.nodes[node].kill());
     shell("cp -a n3 copy", &cluster.path("")).expect_code(0);

@@ -19,9 +19,9 @@ use super::credential::{AccessKey, AccessKeyError, AccessSecret, Credential, Tok
 use super::grant::{AccessLevel, Principal, ResourcePattern};
 use super::quota::Quotas;
 use super::revoked_certificates::{IssueTime, RevokedCertificates};
-use crate::formats::FormatLevel;
+use crate::formats::{ClusterFormats, FormatLevel};
 use crate::types::{Hlc, WallTime};
-use crate::wire::{WireError, decode_control, decode_with_layout, encode_control};
+use crate::wire::{Failure, WireError, decode_control, decode_with_layout, encode_control};
 
 /// The encoded size up to which a policy accepts additions: about 25,000 grants or 12,000 credentials. The cluster
 /// metadata must fit in a control frame of four times this size.
@@ -244,6 +244,15 @@ impl AccessPolicy {
     pub fn format_level(&self) -> FormatLevel {
         let grants = self.grants.keys().map(|(_, pattern)| pattern.format_level());
         grants.chain(self.credentials().map(|(_, credential)| credential.format_level())).max().unwrap_or_default()
+    }
+
+    /// Fails unless the cluster has enabled the format level of every part of this change.
+    pub fn require_formats(&self, formats: ClusterFormats) -> Result<(), Failure> {
+        let level_2_unless = |is_empty| if is_empty { FormatLevel::V1 } else { FormatLevel::V2 };
+        formats.require(self.format_level(), "this kind of grant or access key")?;
+        let revocation = "revoking a certificate without `quorate cert revoke`";
+        formats.require(level_2_unless(self.certificates.is_empty()), revocation)?;
+        formats.require(level_2_unless(self.quotas.is_empty()), "a quota")
     }
 
     /// Returns a hash of the policy, or 0 if it has no entries.

@@ -100,8 +100,8 @@ impl TableSettings {
 impl Tables {
     /// Maximum number of tables that have settings at the same time.
     pub const CONFIGURED_MAX: usize = 4_096;
-    /// Maximum number of entries, including those of dropped tables. Members exchange all entries in one control frame
-    /// of up to 4 MiB, and the longest names and authors take 2.3 MiB at this limit.
+    /// Maximum number of entries, including those of dropped tables. Members exchange all entries in one frame, and
+    /// the longest names and authors take 2.3 MiB at this limit.
     pub const NAMES_MAX: usize = 16_384;
 
     /// Creates the entries for the tables that are defined when a cluster is created.

@@ -7,7 +7,13 @@
 //! nothing to their power. The member then becomes a source too.
 //!
 //! A quarantined node confirms only the nodes that already have all of its sources, and no node rejoins through it.
-//! Otherwise the original sources would be forgotten.
+//! Otherwise the original sources would be forgotten. Its confirmation cannot end a quarantine either. If a majority
+//! has lost its disks, the administrator ends it by accepting the loss.
+//!
+//! # Limitations
+//!
+//! The sources supply the member list. Removed nodes that hold the keys of a majority of the replication factor, or one
+//! key if that is two, can therefore pose as the whole cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -43,6 +49,15 @@ impl Source {
         metadata.registry().removal(self.node).is_some()
             || revoked.any(|(identity, cutoff)| self.issued < cutoff && is_own(identity))
     }
+}
+
+/// A member's answer to a quarantined node.
+#[derive(Debug)]
+pub(crate) struct Confirmation {
+    pub(crate) source: Source,
+    pub(crate) metadata: ClusterMetadata,
+    /// Whether the member knew this node before its rejoin. A quarantined member never says so.
+    pub(crate) remembers_disk: bool,
 }
 
 /// The check that restricts a quarantined node to its sources.

@@ -27,7 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::format_gate::outdated_client;
 use super::peer_clocks::PeerClocks;
-use super::quarantine::{Source, Sources};
+use super::quarantine::{Confirmation, Source, Sources};
 use crate::audit::{self, AuditOutcome, PendingActions};
 use crate::limits::accept::{AcceptPolicy, SessionHandler};
 use crate::limits::control_rate::RateLimiter;
@@ -46,7 +46,9 @@ pub(crate) enum ControlCommand {
     /// Return the encoded state with which the given member can rejoin, if this node belongs to a cluster.
     Rejoin(NodeId, oneshot::Sender<Option<Bytes>>),
     /// Check the sources of this quarantined node against a member's cluster metadata.
-    ConfirmSources(Source, Box<ClusterMetadata>),
+    ConfirmSources(Box<Confirmation>),
+    /// End the quarantine, because an administrator has accepted a majority loss.
+    EndQuarantine,
     /// Change the keys that authenticate context tokens.
     Rekey(Box<RekeyRequest>, oneshot::Sender<Result<NodeState, Failure>>),
     /// Return the node's identity and, if it has joined a cluster, that cluster's definition.
@@ -321,7 +323,12 @@ impl ControlHandler {
         shared.view().ok_or_else(uninitialized)?;
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
         let responder = responder.defer();
+        let commands = self.0.commands.clone();
         tokio::spawn(async move {
+            if shared.quarantine.is_active() {
+                // The queue closes only when the node stops.
+                drop(commands.send(ControlCommand::EndQuarantine).await);
+            }
             // A shard handles its inputs in order, so its report confirms the acceptance.
             let reply = match shared.reports().await.len() == shared.inboxes.len() {
                 true => Ok((Kind::Pong, Bytes::new())),

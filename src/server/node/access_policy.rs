@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_protocol::access::AccessPolicy;
-use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::wire::{Failure, FailureCode};
@@ -38,12 +37,8 @@ impl ControlPlane {
     /// Persists and applies an administrator's change, and sends it to all members.
     pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
         let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
-        metadata.formats().require(change.format_level(), "this kind of grant or access key")?;
-        if !change.revoked_certificates().is_empty() {
-            metadata.formats().require(FormatLevel::V2, "revoking a certificate without `quorate cert revoke`")?;
-        }
+        change.require_formats(metadata.formats())?;
         if !change.quotas().is_empty() {
-            metadata.formats().require(FormatLevel::V2, "a quota")?;
             let validated = metadata.access().quotas().validate(change.quotas());
             validated.map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))?;
         }

@@ -265,7 +265,8 @@ impl ControlPlane {
                 }
             }
             ControlCommand::Rejoin(member, reply_tx) => drop(reply_tx.send(self.rejoin_reply(member))),
-            ControlCommand::ConfirmSources(member, metadata) => self.confirm_sources(member, *metadata).await?,
+            ControlCommand::ConfirmSources(confirmation) => self.confirm_sources(*confirmation).await?,
+            ControlCommand::EndQuarantine => self.set_sources([].into()).await?,
             ControlCommand::Rekey(rekey, reply_tx) => drop(reply_tx.send(self.rekey(&rekey))),
             ControlCommand::EpochCheck(node, check, reply_tx) => {
                 let check_reply = self.epochs.handle_check(self.shared.clock.instant(), node, &check);

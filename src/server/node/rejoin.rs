@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use super::bootstrap::{Bootstrap, SOURCES_RECORD};
 use super::control_thread::ControlPlane;
 use crate::cluster::epoch::persist_records;
-use crate::cluster::quarantine::{self, Source, Sources};
+use crate::cluster::quarantine::{self, Confirmation, Source, Sources};
 use crate::cluster::rpc::{ControlCommand, ControlContext};
 use crate::cluster::seeds::dial_seed;
 use crate::error::NodeError;
@@ -62,7 +62,8 @@ impl ControlPlane {
     }
 
     /// Makes `member` a source if its metadata confirms the present ones. Fails if it rejects one.
-    pub(super) async fn confirm_sources(&mut self, source: Source, theirs: ClusterMetadata) -> Result<(), NodeError> {
+    pub(super) async fn confirm_sources(&mut self, confirmation: Confirmation) -> Result<(), NodeError> {
+        let Confirmation { source, metadata: theirs, remembers_disk } = confirmation;
         let member = source.node;
         let Some(ours) = self.shared.metadata() else { return Ok(()) };
         if self.shared.quarantine.check(Some(member)).is_ok()
@@ -81,8 +82,11 @@ impl ControlPlane {
             return Ok(());
         }
         sources.insert(member, source.issued);
-        self.set_sources(quarantine::unless_majority(sources, &ClusterMetadata::clone(&ours).join(theirs.clone())))
-            .await?;
+        // A member that is quarantined itself only repeats what the same sources have told it.
+        if remembers_disk {
+            sources = quarantine::unless_majority(sources, &ClusterMetadata::clone(&ours).join(theirs.clone()));
+        }
+        self.set_sources(sources).await?;
         Ok(self.merge_metadata(theirs).await?)
     }
 
@@ -147,8 +151,9 @@ async fn request_confirmations(cx: &ControlContext) {
     while let Some(result) = queries.next().await {
         match result {
             // The request is repeated if the queue is full.
-            Ok(state) => {
-                drop(cx.commands.try_send(ControlCommand::ConfirmSources(state.source, state.metadata.into())));
+            Ok(SeedState { source, metadata, reply, .. }) => {
+                let confirmation = Confirmation { source, metadata, remembers_disk: reply.remembers_disk };
+                drop(cx.commands.try_send(ControlCommand::ConfirmSources(confirmation.into())));
             }
             Err(error) => tracing::debug!(%error, "failed to ask a member to confirm the rejoin"),
         }

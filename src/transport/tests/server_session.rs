@@ -171,8 +171,12 @@ async fn frame_limit_depends_on_the_sender() {
     let control =
         fixture.serve_with(SessionOptions::new(ConnectionPurpose::Control), hello(Some(SERVER)), allow_all, echo);
     let node = fixture.open_client(Role::Node(PEER), &control).await;
-    node.send(StreamClass::Normal, frame(Kind::Status, 1, vec![0; 5 * 1024 * 1024])).await;
-    node.assert_closed_with("exceeds the limit of 4194304").await;
+    let large = frame(Kind::Status, 1, vec![0; 5 * 1024 * 1024]);
+    node.send(StreamClass::Normal, large.clone()).await;
+    node.wait_for_replies(1).await;
+    let client = fixture.open_client(self::client(), &control).await;
+    client.send(StreamClass::Normal, large).await;
+    client.assert_closed_with("exceeds the limit of 4194304").await;
 }
 
 #[tokio::test]
