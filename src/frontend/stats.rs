@@ -7,25 +7,47 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use quorate_protocol::types::{Histogram, Seconds};
+use quorate_protocol::wire::{ClientInterface, FailureCode, RequestCounts, RequestOutcome};
 
 /// The request counters of all HTTP listeners of a node. A mutex is sufficient because HTTP is not the high-throughput
 /// path.
 #[derive(Debug, Default)]
 pub struct HttpCounters {
-    stats: Mutex<HttpStats>,
+    stats: Mutex<(HttpStats, RequestCounts)>,
     rejected: Arc<AtomicU64>,
 }
 
 impl HttpCounters {
     /// Records a completed request. The name of its route is static, so that clients cannot create metric labels.
-    pub fn record_route(&self, route: &'static str, status: StatusCode, elapsed: Duration) {
-        let mut routes = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+    /// `interface` is `None` for monitoring and the web console, which do not count as client requests.
+    pub fn record_route(
+        &self,
+        route: &'static str,
+        interface: Option<ClientInterface>,
+        status: StatusCode,
+        elapsed: Duration,
+    ) {
+        let (routes, client_requests) = &mut *self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(interface) = interface {
+            client_requests.record(interface, outcome_of(status, elapsed));
+        }
         let RouteStats { responses, times: latency } = routes.0.entry(route).or_default();
         let class = usize::from(status.as_u16() / 100).saturating_sub(1);
         if let Some(count) = responses.get_mut(class) {
             *count += 1;
         }
         latency.record_time(elapsed);
+    }
+
+    /// Records a request that a listener rejected before routing it.
+    pub fn record_unrouted(&self, interface: ClientInterface, code: FailureCode) {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).1.record(interface, code.into());
+    }
+
+    /// Returns the counts of the client requests since the node started.
+    #[must_use]
+    pub fn client_requests(&self) -> RequestCounts {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
     /// Returns the counter of requests that were rejected because an HTTP memory budget was exhausted.
@@ -37,7 +59,16 @@ impl HttpCounters {
     /// Returns a snapshot of the per-route stats.
     #[must_use]
     pub fn stats(&self) -> HttpStats {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+    }
+}
+
+fn outcome_of(status: StatusCode, elapsed: Duration) -> RequestOutcome {
+    match status.as_u16() {
+        // An absent item and a false condition are answers, as they are over QUIC.
+        ..400 | 404 | 412 => RequestOutcome::Served(elapsed),
+        429 | 500.. => RequestOutcome::Failed,
+        _ => RequestOutcome::Invalid,
     }
 }
 

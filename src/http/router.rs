@@ -11,7 +11,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::{HEADER_BYTES_MAX, HttpPeer, Router};
-use quorate_protocol::wire::Failure;
+use quorate_protocol::wire::{ClientInterface, Failure};
 
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::check_unsupported_headers;
@@ -35,6 +35,7 @@ impl Router for AppState {
     }
 
     fn encode_error(&self, failure: Failure) -> Response<Bytes> {
+        self.backend.counters().record_unrouted(ClientInterface::Http, failure.code);
         let error = ApiError::from(failure);
         let body = error.to_body();
         error.into_response(None).map(|_| body)
@@ -71,7 +72,8 @@ async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
     }
     response::set_common_headers(response.headers_mut());
     let name = if is_console { console::ROOT } else { route.map_or("(other)", Route::name) };
-    state.backend.counters().record_route(name, response.status(), started.elapsed());
+    let interface = route.is_some_and(Route::is_data).then_some(ClientInterface::Http);
+    state.backend.counters().record_route(name, interface, response.status(), started.elapsed());
     response
 }
 

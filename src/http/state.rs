@@ -53,6 +53,8 @@ pub trait Monitor: Debug + Send + Sync {
 pub enum MemberQuery {
     /// The member's health.
     Status,
+    /// Its recent request counts and its used disk space. A member of release 0.2 does not support this query.
+    Activity,
     /// The state and size of its partitions.
     Moves,
     /// Its settings and round-trip times.

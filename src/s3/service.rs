@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::system::wall_clock;
 use quorate_frontend::{HttpPeer, Router};
-use quorate_protocol::wire::Failure;
+use quorate_protocol::wire::{ClientInterface, Failure};
 use s3s::{S3Result, s3_error};
 
 use crate::address::{HostNameGuard, S3Address};
@@ -75,6 +75,7 @@ impl Router for S3Service {
     }
 
     fn encode_error(&self, failure: Failure) -> Response<Bytes> {
+        self.shared.backend.counters().record_unrouted(ClientInterface::S3, failure.code);
         listener_error(&failure)
     }
 }
@@ -102,7 +103,8 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     if is_head && let Some(length) = response.body().size_hint().exact() {
         response.headers_mut().entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
-    service.shared.backend.counters().record_route(context.route, response.status(), started.elapsed());
+    let interface = (context.route != HEALTH_PATH).then_some(ClientInterface::S3);
+    service.shared.backend.counters().record_route(context.route, interface, response.status(), started.elapsed());
     response
 }
 

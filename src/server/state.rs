@@ -35,6 +35,7 @@ use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
 use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
+use crate::metrics::activity::ActivityLog;
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
 use crate::node::disk_space::DiskSpaceMonitor;
@@ -125,6 +126,8 @@ pub(crate) struct NodeShared {
     pub(crate) process: ProcessSampler,
     /// Request counters of the front ends.
     pub(crate) http: HttpCounters,
+    /// The recent client requests, for the web console.
+    pub(crate) activity: ActivityLog,
     view: RwLock<Option<Arc<View>>>,
     /// The full cluster metadata from which `view` is derived.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
@@ -149,6 +152,7 @@ impl NodeShared {
         let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
         Self {
+            activity: ActivityLog::new(&config.data_dir),
             build,
             config,
             node,

@@ -225,6 +225,10 @@ kinds! {
     QuotaUsage = 107,
     /// A list of [`crate::access::QuotaStatus`].
     QuotaUsageReply = 108,
+    /// Requests a member's recent request counts for the web console. Since protocol version 8.
+    Activity = 114,
+    /// A [`super::NodeActivity`].
+    ActivityReply = 115,
 }
 
 impl Kind {
@@ -294,6 +298,7 @@ impl Kind {
             | Self::EpochCheck
             | Self::Rejoin
             | Self::Details
+            | Self::Activity
             | Self::PurgeGossip
             | Self::Members => AccessRule::Roles(&[SenderRole::Node]),
             Self::Error
@@ -301,6 +306,7 @@ impl Kind {
             | Self::EpochCheckReply
             | Self::RejoinReply
             | Self::DetailsReply
+            | Self::ActivityReply
             | Self::MembersReply
             | Self::Created
             | Self::CompactReply
@@ -337,6 +343,12 @@ impl Kind {
     #[must_use]
     pub const fn is_write(self) -> bool {
         matches!(self, Self::Put | Self::Update)
+    }
+
+    /// Returns whether this is a request with which a client reads or writes items.
+    #[must_use]
+    pub const fn is_item_request(self) -> bool {
+        matches!(self, Self::Get | Self::Put | Self::Update | Self::Range | Self::Scan)
     }
 
     /// Returns whether this is the reply to a client's write, other than an error.

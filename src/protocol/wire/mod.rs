@@ -11,6 +11,7 @@
 //! hand; control messages use serde and postcard. Every decoder checks lengths against the remaining input before
 //! allocating, rejects trailing bytes and never panics. `tests/fuzz.rs` fuzzes each message family.
 
+mod activity;
 mod backup;
 mod body;
 mod codec;
@@ -30,6 +31,9 @@ mod update;
 mod usage;
 mod vote;
 
+pub use activity::{
+    ClientInterface, NodeActivity, RequestCounts, RequestOutcome, RequestSample, SAMPLE_INTERVAL, SAMPLES_MAX,
+};
 pub use backup::{BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
@@ -116,6 +120,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<crate::access::AccessPolicy>(body, "access policy").is_ok(),
         NodeStatus::decode(body).is_ok(),
         CreateRequest::decode(body, PROTOCOL_VERSION).is_ok(),
+        decode_control::<NodeActivity>(body, "activity").is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
         decode_control::<crate::access::Quotas>(body, "quotas").is_ok(),

@@ -131,7 +131,8 @@ impl NodeShared {
         let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
         let frame = Frame::new(attempt.mark(header), body.clone());
         let (sender, receiver) = oneshot::channel();
-        let input = ShardInput::Request { reply_to: ReplyTo::Local(sender, permit), frame, arrived: self.instant() };
+        let reply_to = ReplyTo::Local(sender, permit);
+        let input = ShardInput::Request { reply_to, frame, arrived: self.instant(), is_from_client: false };
         Ok(PendingReply::new(request, receiver, inbox.push_batched(input)))
     }
 

@@ -140,6 +140,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::BulkRepair
         | Kind::Details
         | Kind::DetailsReply
+        | Kind::Activity
+        | Kind::ActivityReply
         | Kind::Rejoin
         | Kind::RejoinReply => return None,
     };

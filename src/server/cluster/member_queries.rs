@@ -16,6 +16,7 @@ use quorate_protocol::wire::{
 use quorate_transport::StreamClass;
 use tokio::sync::oneshot;
 
+use crate::metrics::activity;
 use crate::state::NodeShared;
 
 /// The time after which a member counts as not responding. It bounds the time to render a page.
@@ -68,6 +69,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
     let reply = if node == shared.node {
         match query {
             MemberQuery::Status => frame(Kind::StatusReply, 0, shared.status().encode(PROTOCOL_VERSION)),
+            MemberQuery::Activity => frame(Kind::ActivityReply, 0, encode_control(&activity::report(shared))),
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
@@ -76,6 +78,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
     } else {
         let (kind, body) = match query {
             MemberQuery::Status => (Kind::Status, Bytes::new()),
+            MemberQuery::Activity => (Kind::Activity, Bytes::new()),
             MemberQuery::Moves => (Kind::Moves, Bytes::new()),
             MemberQuery::Details => (Kind::Details, Bytes::new()),
             MemberQuery::Quotas => (Kind::QuotaUsage, Bytes::new()),

@@ -31,6 +31,7 @@ use super::quarantine::{Confirmation, Source, Sources};
 use crate::audit::{self, AuditOutcome, PendingActions};
 use crate::limits::accept::{AcceptPolicy, SessionHandler};
 use crate::limits::control_rate::RateLimiter;
+use crate::metrics::activity;
 use crate::node::bootstrap::Bootstrap;
 use crate::shard::driver::send_reply;
 use crate::shard::inbox::ShardInput;
@@ -212,6 +213,7 @@ impl ControlHandler {
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
             Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status().encode(peer.version())))),
+            Some(Kind::Activity) => Ok(Some((Kind::ActivityReply, encode_control(&activity::report(shared))))),
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),

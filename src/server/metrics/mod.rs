@@ -31,7 +31,9 @@
 //! | `snapshot` | `NodeStats`, the copy of all stats that a scrape reads |
 //! | `exposition` | Rendering in the Prometheus text format |
 //! | `process` | Process stats from `/proc` |
+//! | `activity` | The recent request counts that the web console charts |
 
+pub(crate) mod activity;
 mod catalog;
 mod exposition;
 mod families;

@@ -213,6 +213,7 @@ impl ControlPlane {
         tokio::spawn(audit::writer::run(self.shared.clone()));
         tokio::spawn(backups::run(self.shared.clone()));
         tokio::spawn(crate::quota::run(self.shared.clone()));
+        tokio::spawn(crate::metrics::activity::run(self.shared.clone()));
         if self.accept_loss {
             audit::record_local(
                 &self.shared,

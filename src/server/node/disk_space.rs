@@ -28,18 +28,24 @@ pub(crate) struct DiskSpaceMonitor {
     path: PathBuf,
     configured: Option<ByteSize>,
     last: Mutex<(DiskLevel, DiskSpace)>,
+    used: Mutex<Option<u64>>,
 }
 
 impl DiskSpaceMonitor {
     /// Creates a disk space monitor without taking a measurement. `configured` overrides the default amount of space to
     /// keep free.
     pub(crate) fn new(path: &Path, configured: Option<ByteSize>) -> Self {
-        Self { path: path.to_owned(), configured, last: Mutex::default() }
+        Self { path: path.to_owned(), configured, last: Mutex::default(), used: Mutex::default() }
     }
 
     /// Returns the latest measurement of free disk space.
     pub(crate) fn last(&self) -> (DiskLevel, DiskSpace) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the used bytes at the latest measurement. Blocks reserved for root are neither used nor free.
+    pub(crate) fn used(&self) -> Option<u64> {
+        *self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Measures free disk space, keeping the previous result on error. May block on the disk.
@@ -57,6 +63,8 @@ impl DiskSpaceMonitor {
         };
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         let total = stat.f_blocks.saturating_mul(stat.f_frsize);
+        let used = stat.f_blocks.saturating_sub(stat.f_bfree).saturating_mul(stat.f_frsize);
+        *self.used.lock().unwrap_or_else(PoisonError::into_inner) = Some(used);
         let reserve = self.configured.map_or_else(|| default_reserve(total), ByteSize::as_bytes);
         let space = DiskSpace { free, reserve };
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);

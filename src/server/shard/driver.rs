@@ -19,7 +19,9 @@ use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::BULK_FRAME_BYTES;
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Failure, FailureCode, Frame, Kind};
+use quorate_protocol::wire::{
+    ClientInterface, Failure, FailureCode, Frame, HEADER_BYTES, Kind, RequestCounts, RequestOutcome, decode_with_layout,
+};
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
 use quorate_transport::{FrameSender, SendError, StreamClass, failure_frame};
@@ -74,6 +76,7 @@ pub(crate) struct ShardDriver<'db> {
     sync_requested: u64,
     stop_at: Option<Instant>,
     turns: TurnStats,
+    client_requests: RequestCounts,
     /// The time at which the shard last published a status report.
     published_at: Instant,
     /// Whether the last report listed partitions that are unverified, await their vote check, or have lost a majority.
@@ -91,6 +94,8 @@ struct PendingReply {
     reply_to: ReplyTo,
     /// Whether the requester accepts one frame that acknowledges several replica writes.
     accepts_batched_acks: bool,
+    /// Whether the reply counts toward `ShardDriver::client_requests`.
+    is_from_client: bool,
     /// The request's claim on the fair queue, once it has started.
     slot: Option<PoolSlot>,
 }
@@ -121,6 +126,7 @@ impl<'db> ShardDriver<'db> {
             sync_requested: 0,
             stop_at: None,
             turns: TurnStats::default(),
+            client_requests: RequestCounts::default(),
             published_at: Instant::default(),
             published_conditions: [false; 3],
             report_stale: true,
@@ -228,6 +234,7 @@ impl<'db> ShardDriver<'db> {
             request_stats: self.shard.request_stats().clone(),
             slow_peers: self.shard.slow_peers(now).collect(),
             turns: self.turns,
+            client_requests: self.client_requests,
             item_cache: self.storage.item_cache_stats(),
             unverified: self.shard.is_unverified(),
             unverified_partitions: self.shard.unverified_partitions().collect(),
@@ -262,10 +269,13 @@ impl<'db> ShardDriver<'db> {
         for QueuedRequest { source, frame } in self.queue.take_expired(now.instant) {
             self.admission.record_rejection();
             let bytes = failure_frame(frame.header.correlation, &expiry_failure());
-            match take_source(&mut self.sources, &mut self.queue, source).map(|pending| pending.reply_to) {
-                Some(ReplyTo::Stream(sender, _permit)) => send_reply(&sender, bytes),
-                Some(ReplyTo::Local(reply_tx, _permit)) => drop(reply_tx.send(Frame::from_trusted(bytes))),
-                None => {}
+            let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { continue };
+            if pending.is_from_client {
+                self.client_requests.record(ClientInterface::Quic, RequestOutcome::Failed);
+            }
+            match pending.reply_to {
+                ReplyTo::Stream(sender, _permit) => send_reply(&sender, bytes),
+                ReplyTo::Local(reply_tx, _permit) => drop(reply_tx.send(Frame::from_trusted(bytes))),
             }
         }
         let mut started = 0;
@@ -286,10 +296,11 @@ impl<'db> ShardDriver<'db> {
 
     fn handle_input(&mut self, now: Now, input: ShardInput) -> Result<(), ShardExit> {
         match input {
-            ShardInput::Request { reply_to, frame, arrived } => {
+            ShardInput::Request { reply_to, frame, arrived, is_from_client } => {
                 let requester = reply_to.requester();
                 let accepts_batched_acks = frame.header.accepts_batched_acks();
-                let id = self.sources.insert(PendingReply { reply_to, accepts_batched_acks, slot: None });
+                let id =
+                    self.sources.insert(PendingReply { reply_to, accepts_batched_acks, is_from_client, slot: None });
                 let request = QueuedRequest { source: Source { id: SourceId::new(id as u64), arrived }, frame };
                 let memory = self.request_memory();
                 if let Some((request, slot)) = self.queue.push(now.instant, requester, request, memory) {
@@ -372,12 +383,12 @@ impl<'db> ShardDriver<'db> {
                 self.sync_requested = self.sequence;
                 self.storage.request_sync(self.sequence);
             }
-            self.flush_outputs();
+            self.flush_outputs(now.instant);
             for (peer, correlation) in std::mem::take(&mut self.failed_sends) {
                 self.shard.handle_send_failed(now, peer, correlation, &mut self.storage);
             }
         }
-        self.flush_outputs();
+        self.flush_outputs(now.instant);
         for slow in self.shard.take_slow_requests() {
             super::slow_log::log(self.shard.view(), &slow);
         }
@@ -387,7 +398,7 @@ impl<'db> ShardDriver<'db> {
         Ok(())
     }
 
-    fn flush_outputs(&mut self) {
+    fn flush_outputs(&mut self, now: Instant) {
         for output in self.shard.drain() {
             match output {
                 Output::Send { peer, partition, correlation, bytes } => {
@@ -398,6 +409,10 @@ impl<'db> ShardDriver<'db> {
                 }
                 Output::Reply { source, bytes } => {
                     let Some(pending) = take_source(&mut self.sources, &mut self.queue, source) else { continue };
+                    if pending.is_from_client {
+                        let outcome = outcome_of(&bytes, now.since(source.arrived));
+                        self.client_requests.record(ClientInterface::Quic, outcome);
+                    }
                     match pending.reply_to {
                         ReplyTo::Stream(sender, _permit) if pending.accepts_batched_acks => {
                             if let Some(bytes) = self.acks.push(&sender, bytes) {
@@ -409,12 +424,13 @@ impl<'db> ShardDriver<'db> {
                     }
                 }
                 Output::Forward { shard, source, frame } => {
-                    let Some(PendingReply { reply_to, .. }) = take_source(&mut self.sources, &mut self.queue, source)
+                    let Some(PendingReply { reply_to, is_from_client, .. }) =
+                        take_source(&mut self.sources, &mut self.queue, source)
                     else {
                         continue;
                     };
                     if let Some(inbox) = self.inboxes.get(usize::from(shard)) {
-                        inbox.push(ShardInput::Request { reply_to, frame, arrived: source.arrived });
+                        inbox.push(ShardInput::Request { reply_to, frame, arrived: source.arrived, is_from_client });
                     }
                 }
                 Output::Create(partition) => self.storage.create_partition(partition),
@@ -434,6 +450,16 @@ pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
         let failure = dropped_reply_failure(kind.and_then(Kind::from_u8));
         sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();
     }
+}
+
+/// Returns the outcome of the request that has this encoded reply.
+fn outcome_of(reply: &[u8], latency: Duration) -> RequestOutcome {
+    if reply.get(KIND_OFFSET) != Some(&Kind::Error.as_u8()) {
+        return RequestOutcome::Served(latency);
+    }
+    // The code is the first field of a `Failure`.
+    let code = decode_with_layout::<FailureCode>(reply.get(HEADER_BYTES..).unwrap_or_default(), "error");
+    code.map_or(RequestOutcome::Failed, |(code, _)| code.into())
 }
 
 /// Returns the error that replaces a reply of the given kind.
@@ -474,6 +500,13 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_reply_is_classified_by_its_code() {
+        let outcome = |code| outcome_of(&failure_frame(1, &Failure::new(code, "text")), Duration::ZERO);
+        assert_eq!(outcome(FailureCode::TooLarge), RequestOutcome::Invalid);
+        assert_eq!(outcome(FailureCode::QuorumNotMet), RequestOutcome::Failed);
+    }
 
     #[test]
     fn dropped_reply_does_not_rule_out_an_update() {

@@ -51,6 +51,8 @@ pub(crate) enum ShardInput {
         frame: Frame,
         /// The time at which the node received the request, before any queueing.
         arrived: Instant,
+        /// Whether a client sent this request for items over QUIC. The shard then counts its outcome.
+        is_from_client: bool,
     },
     /// A peer's reply to a request from this shard.
     Reply { peer: PeerIndex, frame: Frame },

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{OperationCounts, ShardStatsReply, buckets_of};
+use quorate_protocol::wire::{OperationCounts, RequestCounts, ShardStatsReply, buckets_of};
 use quorate_shard::{Counters, MoveStatus, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
@@ -27,6 +27,8 @@ pub(crate) struct ShardReport {
     pub(crate) counters: Counters,
     /// Request latencies and outcomes.
     pub(crate) request_stats: RequestStats,
+    /// The requests that clients sent over QUIC and that this shard answered.
+    pub(crate) client_requests: RequestCounts,
     /// The peers that the shard avoids because of their latency.
     pub(crate) slow_peers: Vec<PeerIndex>,
     /// Statistics of the shard's event loop.

@@ -228,6 +228,7 @@ impl SessionHandler for ShardSessionHandler {
         let Self { inbox, stats, clock, credentials, shared, .. } = self;
         let gate = Some(inbox.gate());
         let on_frame = move |peer: &Peer, sender: &FrameSender, frame: Frame| {
+            let is_from_client = peer.node().is_none() && frame.kind().is_some_and(Kind::is_item_request);
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             let supported = authorized.and_then(|()| shared.format_gate.check_request(peer, &frame));
@@ -244,10 +245,15 @@ impl SessionHandler for ShardSessionHandler {
                         },
                         _ => ReplyTo::Stream(sender.clone(), permit),
                     };
-                    inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant() });
+                    inbox.push(ShardInput::Request { reply_to, frame, arrived: clock.instant(), is_from_client });
                 }
-                // If the error does not fit, the peer is not reading replies anyway.
-                Err(failure) => drop(sender.try_send(failure_frame(frame.header.correlation, &failure))),
+                Err(failure) => {
+                    if is_from_client {
+                        shared.activity.record_rejected(failure.code);
+                    }
+                    // If the error does not fit, the peer is not reading replies anyway.
+                    sender.try_send(failure_frame(frame.header.correlation, &failure)).unwrap_or_default();
+                }
             }
         };
         session.reverify_on(credentials.subscribe()).serve(gate, stats, on_frame).await

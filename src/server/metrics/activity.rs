@@ -1,0 +1,94 @@
+//! The last 15 minutes of a node's client requests, which the web console charts. They are kept only in memory.
+
+use std::collections::VecDeque;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_protocol::wire::{
+    ClientInterface, FailureCode, NodeActivity, RequestCounts, RequestSample, SAMPLE_INTERVAL, SAMPLES_MAX,
+};
+
+use crate::state::NodeShared;
+
+/// The samples of a node's request counts.
+#[derive(Debug)]
+pub(crate) struct ActivityLog {
+    /// The QUIC requests that were rejected before they reached a shard.
+    rejected: Mutex<RequestCounts>,
+    /// The samples, newest first.
+    samples: Mutex<VecDeque<RequestSample>>,
+    file_system: Option<String>,
+}
+
+impl ActivityLog {
+    pub(crate) fn new(data_dir: &Path) -> Self {
+        Self { rejected: Mutex::default(), samples: Mutex::default(), file_system: file_system_id(data_dir) }
+    }
+
+    /// Counts a client's QUIC request that was rejected before it reached a shard.
+    pub(crate) fn record_rejected(&self, code: FailureCode) {
+        lock(&self.rejected).record(ClientInterface::Quic, code.into());
+    }
+
+    /// Adds the requests of the last `elapsed`. Intervals that the node missed get empty samples, so that the position
+    /// of each sample still gives its age.
+    fn push(&self, elapsed: Duration, counts: RequestCounts) {
+        let intervals = (elapsed + SAMPLE_INTERVAL / 2).as_millis() / SAMPLE_INTERVAL.as_millis();
+        let mut samples = lock(&self.samples);
+        (1..intervals).take(SAMPLES_MAX).for_each(|_| samples.push_front(RequestSample::default()));
+        let duration_ms = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
+        samples.push_front(RequestSample { duration_ms, counts });
+        samples.truncate(SAMPLES_MAX);
+    }
+}
+
+/// Returns the node's reply to an `Activity` request.
+pub(crate) fn report(shared: &NodeShared) -> NodeActivity {
+    let samples = lock(&shared.activity.samples).iter().copied().collect();
+    NodeActivity { samples, disk_used: shared.disk_space.used(), file_system: shared.activity.file_system.clone() }
+}
+
+/// Samples the counts of the shards and of the HTTP listeners until the node stops.
+pub(crate) async fn run(shared: Arc<NodeShared>) {
+    let mut sampled_at = shared.clock.instant();
+    let mut sampled = RequestCounts::default();
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let now = shared.clock.instant();
+        let mut total = shared.http.client_requests();
+        total.merge(&lock(&shared.activity.rejected));
+        shared.cached_reports().for_each(|(_, report)| total.merge(&report.client_requests));
+        shared.activity.push(now.since(sampled_at), total.since(&sampled));
+        sampled_at = now;
+        sampled = total;
+    }
+}
+
+/// Identifies a file system by the running kernel and the device. Its own UUID is equal on cloned machines.
+fn file_system_id(path: &Path) -> Option<String> {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{}/{}", boot_id.trim(), path.metadata().ok()?.dev()))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_leaves_a_gap_and_old_samples_are_dropped() {
+        let log = ActivityLog::new(Path::new("."));
+        let durations = || lock(&log.samples).iter().map(|sample| sample.duration_ms).collect::<Vec<_>>();
+        for millis in [5_001, 6_000, 14_900] {
+            log.push(Duration::from_millis(millis), RequestCounts::default());
+        }
+        assert_eq!(durations(), [14_900, 0, 0, 6_000, 5_001]);
+        log.push(Duration::from_secs(1 << 40), RequestCounts::default());
+        assert_eq!(durations()[1..], [0; SAMPLES_MAX - 1]);
+    }
+}
