@@ -61,8 +61,13 @@ if (token) {
 }
 for (const page of pages) await check(...page.split(/=(.*)/, 2));
 
-// A refresh updates the text, and keeps the focus, the scroll position and the selection.
+// The charts are on the first screen of a laptop, however many findings there are.
+await send("Emulation.setDeviceMetricsOverride", { width: 1280, height: 800, deviceScaleFactor: 1, mobile: false });
 await open("/console");
+assert.ok((await evaluate("document.querySelector('.charts').getBoundingClientRect().bottom")) <= 800);
+await send("Emulation.setDeviceMetricsOverride", { width: 1400, height: 600, deviceScaleFactor: 1, mobile: false });
+
+// A refresh updates the text, and keeps the focus, the scroll position and the selection.
 const refresh = () => evaluate("import('/console/refresh.js').then((it) => it.refresh()).then(() => stale.textContent)");
 await evaluate("document.querySelector('h1 bdi').append('!'); document.querySelector('.node').focus(); scrollTo(0, 20)");
 assert.equal(await refresh(), "");

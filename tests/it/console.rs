@@ -6,7 +6,7 @@ use std::time::Duration;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::access::ONE_NODE;
-use crate::access_web::{access, add_token, http_client, start_cluster, start_cluster_with, tls_address};
+use crate::access_web::{access, add_token, http_client, s3_client, start_cluster, start_cluster_with, tls_address};
 use crate::dev_command::DevProcess;
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
 use crate::support::command::{shell, shell_with_timeout};
@@ -230,6 +230,32 @@ fn pages_render_without_a_quorum() {
     });
 }
 
+/// The requests end before the first page is loaded. Those between nodes, for monitoring and for pages must not count.
+#[test]
+fn charts_count_each_client_request_once_and_name_missing_nodes() {
+    let mut cluster = start_cluster_with(ClusterOptions::SMALL);
+    let http = cluster.http(1);
+    let s3 = s3_client(&cluster, "app");
+    s3.request("PUT", "/photos", None, b"").expect(200);
+    s3.request("PUT", "/photos/large", None, &vec![0; 3 << 20]).expect(200);
+    HttpClient::new(cluster.s3_address(0)).with_token(None).get("/photos/large").expect(403);
+    http.put("/v1/kv/t/k", None, b"v").expect(200);
+    http.get("/v1/kv/t/absent").expect(404);
+    http.clone().with_token(None).get("/v1/kv/t/k").expect(401);
+    cluster.http(2).get("/v1/kv/t/k").expect(200);
+    http.get("/metrics").expect(200);
+    let put = || cluster.quorate().args(["put", "--sibling", "k", "v"]).run();
+    put().expect_code(0);
+    access(&cluster, "revoke app table:*");
+    put().expect_stderr(&["no write access"]);
+    let totals = ["Requests <small>9 in 15 min", "Errors <small>3 in 15 min", "p99 of ", " free<"];
+    wait_for_text(&http, "/console", &totals);
+
+    cluster.nodes[2].kill();
+    let missing = ["sent to n3 (down or unreachable)", "\"partial\"", "free on 2 of 3 nodes", ">n3 down for "];
+    wait_for_text(&http, "/console", &missing);
+}
+
 /// Opens the pages with a node down and during a ring change. Also fails on a script error or horizontal overflow.
 #[test]
 fn no_request_leaves_the_origin() {
@@ -245,7 +271,7 @@ fn no_request_leaves_the_origin() {
     let run = |line: &str| cluster.quorate().args(line.split_whitespace()).run().expect_code(0).text();
     run(&format!("{change} --commit {}", run(&change).split("--commit ").nth(1).unwrap()));
     let http = cluster.http(0);
-    wait_for_text(&http, "/console", &["<progress", "<code>quorate cluster change --remove n3 --dead</code>"]);
+    wait_for_text(&http, "/console", &["Replicas moved", "<code>quorate cluster change --remove n3 --dead</code>"]);
     let pages = DATA_PAGES.map(|(name, path, _)| format!("'{name}={path}'")).join(" ");
     let open = "cluster=/console 'node=/console/node?name=n2' 'node-down=/console/node?name=n3'";
     run_browser(&http, TOKEN, &format!("{open} {pages}"), &cluster.path(""));

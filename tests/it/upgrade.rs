@@ -277,6 +277,7 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     for node in 0..2 {
         assert!(!cluster.http(node).get("/console").expect(200).to_string().contains("not responding"));
     }
+    assert!(cluster.http(0).get("/console").expect(200).to_string().contains("n2, n3 (not upgraded yet)"));
     assert_prints(admin(&cluster, "status"), "upgrade n2, n3");
     let output = admin(&cluster, "cluster enable-formats").run().expect_code(1);
     output.expect_stderr(&["nothing was changed", &format!("n2: {TOO_OLD}"), &format!("n3: {TOO_OLD}")]);

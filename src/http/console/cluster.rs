@@ -15,6 +15,7 @@ use quorate_report::units;
 use super::page::{Cell, Element, Page, Panel, Tile};
 use super::ring::{Ring, node_cell};
 use super::snapshot::Snapshot;
+use super::{activity, capacity};
 
 /// Maximum number of findings on the page. A network partition causes one for each pair of nodes.
 const FINDINGS_MAX: usize = 12;
@@ -50,7 +51,8 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
     nodes.extend(lines.map(|(style, text)| Element::finding(style, &text)));
     let panels = [
         Panel::new("", findings(snapshot, view, metadata, &progress)).with_class("bare"),
-        Panel::new("", vec![Element::Tiles(tiles(&snapshot.members))]).with_class("bare"),
+        Panel::new("", vec![Element::Tiles(tiles(snapshot))]).with_class("bare"),
+        activity::panel(&snapshot.members, &snapshot.activity),
         Panel::new("Ring", vec![Element::Ring(Ring::new(metadata.layout(), &view.roster, &progress))])
             .with_class("side"),
         Panel::new("Nodes", nodes).with_class("primary"),
@@ -58,7 +60,20 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
     ];
     let (replicas, r, w) = (view.layout.parameters().replicas, view.read_quorum, view.write_quorum);
     let subtitle = format!("{}, r={r} w={w}, layout {}", plural(replicas, "replica"), view.layout.id());
-    Page::new("Cluster", "Cluster", &subtitle, &panels)
+    Page::new("Cluster", "Cluster", &subtitle, &panels).with_verdict(verdict(snapshot))
+}
+
+/// Sums up the findings, not all of which may fit on the first screen.
+fn verdict(snapshot: &Snapshot) -> TableCell {
+    let count = |severity| snapshot.findings().iter().filter(|finding| finding.severity == severity).count();
+    let critical = plural(count(Severity::Critical), "critical finding");
+    let warnings = plural(count(Severity::Warning), "warning");
+    match (count(Severity::Critical), count(Severity::Warning)) {
+        (0, 0) => TableCell::styled("Healthy", TextStyle::Good),
+        (0, _) => TableCell::styled(warnings, TextStyle::Warn),
+        (_, 0) => TableCell::styled(critical, TextStyle::Bad),
+        (_, _) => TableCell::styled(format!("{critical}, {warnings}"), TextStyle::Bad),
+    }
 }
 
 fn findings(snapshot: &Snapshot, view: &View, metadata: &ClusterMetadata, progress: &ChangeProgress) -> Vec<Element> {
@@ -92,17 +107,40 @@ fn findings(snapshot: &Snapshot, view: &View, metadata: &ClusterMetadata, progre
     lines.iter().map(|(style, text)| Element::finding(*style, text)).collect()
 }
 
-fn tiles(members: &[MemberStatus]) -> Vec<Tile> {
+fn tiles(snapshot: &Snapshot) -> Vec<Tile> {
+    let members = &snapshot.members;
     let statuses: Vec<_> = members.iter().filter_map(|member| member.status.as_ref().ok()).collect();
     let sum = |field: fn(&NodeStatus) -> u64| statuses.iter().copied().map(field).fold(0, u64::saturating_add);
-    let style = if statuses.len() == members.len() { TextStyle::Good } else { TextStyle::Warn };
     let hints = sum(|status| status.hints.saturating_add(status.key_hints));
+    let stored = units::bytes(sum(|status| status.stored_bytes));
+    let [disks, fullest] = capacity::tiles(members, &snapshot.activity);
     vec![
-        Tile::new("Nodes", TableCell::styled(format!("{} of {}", statuses.len(), members.len()), style), "responding"),
-        Tile::new("Stored", Cell::new(units::bytes(sum(|status| status.stored_bytes))), "on the responding nodes"),
-        Tile::new("Hints", Cell::new(units::count(hints as f64)), "waiting for delivery"),
+        nodes_tile(members),
+        disks,
+        fullest,
+        Tile::new("Stored", Cell::new(stored), &format!("{} waiting", plural(hints, "hint"))),
         backup_tile(members),
     ]
+}
+
+/// Counts the members that respond. Names the others, or their zone if they are all of it, and the longest outage.
+fn nodes_tile(members: &[MemberStatus]) -> Tile {
+    let down: Vec<_> = members.iter().filter(|member| member.status.is_err()).collect();
+    let count = format!("{} of {}", members.len() - down.len(), members.len());
+    let Some(first) = down.first() else {
+        return Tile::new("Nodes", TableCell::styled(count, TextStyle::Good), "responding");
+    };
+    let is_zone = members.iter().all(|member| (member.zone == first.zone) == member.status.is_err());
+    let names = match is_zone && down.len() > 1 && !first.zone.is_empty() {
+        true => format!("zone {}", first.zone),
+        false => activity::name_list(&down.iter().map(|member| member.label()).collect::<Vec<_>>()),
+    };
+    let detail = match down.iter().filter_map(|member| member.down_for(members)).max().map(units::age) {
+        Some(time) if down.len() > 1 => format!("{names} down for up to {time}"),
+        Some(time) => format!("{names} down for {time}"),
+        None => format!("{names} not responding"),
+    };
+    Tile::new("Nodes", TableCell::styled(count, TextStyle::Bad), &detail)
 }
 
 /// Shows the repository whose last backup is the newest, and counts the others that are late.

@@ -8,11 +8,15 @@
 //! | `session` | Login, logout and the session cookie |
 //! | `snapshot` | The cached reports of all members |
 //! | `cluster`, `ring`, `node` | The pages that are as open as `/v1/cluster/status` |
+//! | `activity`, `chart`, `capacity` | The request charts and the disk usage on those pages |
 //! | `tables`, `item`, `buckets`, `policy`, `quotas` | The pages that need a principal |
 //! | `page` | The elements of a page |
 //! | `query`, `text` | Links and their parameters, and the display of untrusted bytes |
 
+mod activity;
 mod buckets;
+mod capacity;
+mod chart;
 mod cluster;
 mod item;
 mod node;

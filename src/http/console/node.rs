@@ -13,7 +13,7 @@ use super::page::{Cell, Element, Page, Panel, Tile};
 use super::query::Link;
 use super::ring::node_cell;
 use super::snapshot::Snapshot;
-use super::uninitialized;
+use super::{activity, uninitialized};
 use crate::error::{ApiError, ErrorCode};
 
 /// The number of partitions listed, which is enough to reveal an oversized key.
@@ -35,6 +35,7 @@ pub(super) fn page(snapshot: &Snapshot, name: &str) -> Result<Page, ApiError> {
         let settings = details.settings.iter().map(|(name, value)| (name.clone(), Cell::data(value)));
         panels.extend([
             Panel::new("", vec![tiles(status)]).with_class("bare"),
+            activity::panel(std::slice::from_ref(member), &snapshot.activity),
             Panel::new("Links", vec![links(&view.roster, status, details)]).with_class("half"),
             Panel::new("Largest partitions", vec![partitions(moves)]).with_class("half"),
             facts,

@@ -5,6 +5,7 @@ use quorate_report::cell::{TableCell, TableColumn, TextStyle};
 use quorate_report::escape::escape_bytes;
 
 use super::PAGE_ROWS;
+use super::chart::Chart;
 use super::query::{Link, Query};
 use super::ring::Ring;
 use super::text::{Preview, label};
@@ -29,6 +30,7 @@ pub(super) struct Page {
     section: &'static str,
     title: String,
     subtitle: String,
+    verdict: Option<Cell>,
     parents: Vec<Cell>,
     html: String,
 }
@@ -36,7 +38,19 @@ pub(super) struct Page {
 impl Page {
     pub(super) fn new(section: &'static str, title: &str, subtitle: &str, panels: &[Panel]) -> Self {
         let html = panels.iter().filter(|panel| !panel.elements.is_empty()).map(Panel::to_string).collect();
-        Self { section, title: title.to_owned(), subtitle: subtitle.to_owned(), parents: Vec::new(), html }
+        Self {
+            section,
+            title: title.to_owned(),
+            subtitle: subtitle.to_owned(),
+            verdict: None,
+            parents: Vec::new(),
+            html,
+        }
+    }
+
+    /// Adds a badge after the title.
+    pub(super) fn with_verdict(self, verdict: TableCell) -> Self {
+        Self { verdict: Some(Cell::from(verdict).with_class("badge verdict")), ..self }
     }
 
     /// Adds a link before the title.
@@ -87,6 +101,7 @@ pub(super) enum Element {
     Facts(Vec<(String, Cell)>),
     Tiles(Vec<Tile>),
     Ring(Ring),
+    Chart(Chart),
     /// A progress bar: the finished and the total amount.
     Progress(usize, usize),
     Values(Vec<ValueCard>),
@@ -193,11 +208,17 @@ pub(super) struct Tile {
     name: &'static str,
     value: Cell,
     detail: Cell,
+    /// The filled part of a bar next to the value, in percent.
+    meter: Option<u8>,
 }
 
 impl Tile {
     pub(super) fn new(name: &'static str, value: impl Into<Cell>, detail: &str) -> Self {
-        Self { name, value: value.into(), detail: Cell::new(detail) }
+        Self { name, value: value.into(), detail: Cell::new(detail), meter: None }
+    }
+
+    pub(super) fn with_meter(self, percent: u8) -> Self {
+        Self { meter: Some(percent), ..self }
     }
 }
 

@@ -8,10 +8,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{NodeDetails, NodeMoves, NodeStatus, decode_control};
+use quorate_protocol::wire::{NodeActivity, NodeDetails, NodeMoves, NodeStatus, decode_control};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::MemberStatus;
 use serde::de::DeserializeOwned;
@@ -36,6 +37,7 @@ pub(super) struct Snapshot {
     pub(super) members: Vec<MemberStatus>,
     pub(super) reports: BTreeMap<NodeId, MemberReport>,
     pub(super) details: BTreeMap<NodeId, NodeDetails>,
+    pub(super) activity: BTreeMap<NodeId, NodeActivity>,
     cluster_page: OnceLock<Page>,
 }
 
@@ -79,7 +81,17 @@ async fn poll(monitor: &dyn Monitor, view: Arc<View>, metadata: Arc<ClusterMetad
         });
         snapshot.members.push(MemberStatus { name: Some(name), node: Some(id), address, zone, status });
     }
+    snapshot.activity = poll_activity(monitor, &snapshot.members).await;
     Snapshot { cluster: Some((view, metadata)), ..snapshot }
+}
+
+/// Queries the members that have responded and support the query, and leaves out those that fail.
+async fn poll_activity(monitor: &dyn Monitor, members: &[MemberStatus]) -> BTreeMap<NodeId, NodeActivity> {
+    let queries = members.iter().map(|member| async move {
+        member.status.as_ref().ok().filter(|status| status.formats.supported >= FormatLevel::V2)?;
+        Some((member.node?, query(monitor, member.node?, MemberQuery::Activity).await.ok()?))
+    });
+    join_all(queries).await.into_iter().flatten().collect()
 }
 
 async fn poll_member(monitor: &dyn Monitor, node: NodeId) -> Result<(NodeStatus, NodeMoves, NodeDetails), String> {
