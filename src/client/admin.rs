@@ -22,6 +22,11 @@ use serde::de::DeserializeOwned;
 
 use crate::dialer::Dialer;
 use crate::error::ClientError;
+use crate::seeds::Seeds;
+
+/// Time to wait for one node before also trying the next. It is long, so that successive commands use the same member
+/// and see each other's changes.
+const MEMBER_STAGGER: Duration = Duration::from_secs(2);
 
 /// A client that sends administrative requests to one node. Dropping it closes the connection.
 pub struct AdminClient {
@@ -42,6 +47,17 @@ impl AdminClient {
         timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::connect_with(Arc::new(Dialer::new(credentials.clone())), address.into(), None, timeout).await
+    }
+
+    /// Connects to the first of `nodes` that responds and belongs to a cluster.
+    pub async fn connect_any(
+        credentials: &Credentials,
+        nodes: &[HostPort],
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let dialer = Arc::new(Dialer::new(credentials.clone()));
+        let seeds = Seeds { addresses: nodes.to_vec(), stagger: MEMBER_STAGGER, timeout };
+        seeds.first_reply(&dialer, |admin| async move { admin.view().await.map(|_| admin) }).await
     }
 
     /// Connects to `member`, and fails if another node has taken its address.

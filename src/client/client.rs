@@ -17,6 +17,7 @@ use quorate_protocol::wire::{
 use crate::admin::AdminClient;
 use crate::batch::Batch;
 use crate::bucket::Bucket;
+use crate::cert_reload;
 use crate::error::ClientError;
 use crate::item_store::ClientItemStore;
 use crate::options::{ClientOptions, Quorums};
@@ -41,7 +42,9 @@ impl Client {
     /// Must be called on a tokio runtime with the time and I/O drivers enabled. That runtime drives the connections and
     /// must keep running while the client is in use. Requests can be sent from other runtimes.
     pub async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
+        let credentials = options.credentials.clone();
         let inner = Arc::new(ClientInner::connect(options).await?);
+        tokio::spawn(cert_reload::run(Arc::downgrade(&inner.dialer), credentials));
         tokio::spawn(refresh_periodically(Arc::downgrade(&inner)));
         Ok(Self(inner))
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
-use quorate_pki::ExpectedNode;
+use quorate_pki::{CredentialsWatch, ExpectedNode};
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
@@ -109,14 +109,10 @@ impl Drop for NodeConnection {
 
 impl NodeConnection {
     /// Creates a connection and spawns the task that connects and reconnects it.
-    pub(crate) fn open(dialer: &Dialer, options: ConnectionOptions) -> Result<Self, ClientError> {
+    pub(crate) fn open(dialer: &Arc<Dialer>, options: ConnectionOptions) -> Result<Self, ClientError> {
         let calls = Arc::new(PendingCalls::default());
         let port = (options.node, options.address.port());
-        let connect_options = ConnectOptions {
-            endpoint: dialer.endpoint(&options.address)?,
-            config: dialer.config(ExpectedNode::Node(options.node), options.purpose)?,
-            hello: dialer.hello(),
-        };
+        let endpoint = dialer.endpoint(&options.address)?;
         let link_options = LinkOptions {
             address: options.address,
             node: options.node,
@@ -126,12 +122,13 @@ impl NodeConnection {
             stats: dialer.stats.clone(),
         };
         let handler = LinkHandler {
-            connect_options,
+            dialer: dialer.clone(),
+            endpoint,
+            purpose: options.purpose,
             calls: calls.clone(),
             changed: options.changed,
             on_up: options.on_up,
             port,
-            latency: dialer.latency.clone(),
         };
         let (link, driver) = Link::new(link_options, handler);
         dialer.runtime().spawn(driver);
@@ -297,17 +294,25 @@ fn packet_count(stats: &quinn::ConnectionStats) -> u32 {
 
 /// The event handler of a client's connection to one node, which completes or fails the pending calls.
 struct LinkHandler {
-    connect_options: ConnectOptions,
+    dialer: Arc<Dialer>,
+    endpoint: quinn::Endpoint,
+    purpose: ConnectionPurpose,
     calls: Arc<PendingCalls>,
     changed: Arc<Notify>,
     on_up: OnUp,
     port: NodePort,
-    latency: Arc<SharedLatency>,
 }
 
 impl LinkOwner for LinkHandler {
     fn connect_options(&self) -> ConnectOptions {
-        self.connect_options.clone()
+        let (node, _) = self.port;
+        let config = self.dialer.config(ExpectedNode::Node(node), self.purpose);
+        let config = config.expect("credentials are validated for TLS when they are loaded");
+        ConnectOptions { endpoint: self.endpoint.clone(), config, hello: self.dialer.hello() }
+    }
+
+    fn reloads(&self) -> Option<CredentialsWatch> {
+        Some(self.dialer.credentials.subscribe())
     }
 
     fn on_up(&self, peer: &Peer) {
@@ -316,13 +321,14 @@ impl LinkOwner for LinkHandler {
     }
 
     fn on_frame(&self, frame: Frame) {
-        self.latency
+        self.dialer
+            .latency
             .with(|tracker, now| tracker.record_reply(self.port, frame.header.correlation, frame.body.len(), now));
         self.calls.complete(frame);
     }
 
     fn on_down(&self, reason: &str) {
-        self.latency.lock().forget(self.port);
+        self.dialer.latency.lock().forget(self.port);
         self.calls.fail_all(reason);
     }
 }
@@ -331,7 +337,7 @@ impl Drop for LinkHandler {
     /// Fails all pending requests, so that callers do not hang if the runtime drops the task that drives the
     /// connection.
     fn drop(&mut self) {
-        self.latency.lock().forget(self.port);
+        self.dialer.latency.lock().forget(self.port);
         self.calls.fail_all("the client's runtime has stopped");
     }
 }

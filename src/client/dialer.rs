@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_pki::tls::quic_client_config;
-use quorate_pki::{Credentials, ExpectedNode, Role, TlsError};
+use quorate_pki::{Credentials, ExpectedNode, ReloadableCredentials, Role, TlsError};
 use quorate_protocol::types::{BootGeneration, DiskId, HostPort, NodeId};
 use quorate_protocol::wire::{Hello, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use quorate_transport::{
@@ -22,7 +22,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The credentials and UDP sockets with which a client opens all its connections.
 pub(crate) struct Dialer {
-    credentials: Credentials,
+    pub(crate) credentials: ReloadableCredentials,
     /// The runtime that drives the sockets and connections, regardless of the calling thread.
     runtime: Handle,
     endpoints: Mutex<Endpoints>,
@@ -42,12 +42,17 @@ struct Endpoints {
 impl Dialer {
     /// Creates the dialer through which a client opens its QUIC connections. Must be called on a tokio runtime.
     pub(crate) fn new(credentials: Credentials) -> Self {
-        let (endpoints, stats) = (Mutex::default(), Arc::default());
-        Self { credentials, runtime: Handle::current(), endpoints, stats, latency: Arc::default() }
+        Self {
+            credentials: ReloadableCredentials::new(credentials),
+            runtime: Handle::current(),
+            endpoints: Mutex::default(),
+            stats: Arc::default(),
+            latency: Arc::default(),
+        }
     }
 
-    pub(crate) fn role(&self) -> &Role {
-        &self.credentials.identity().role
+    pub(crate) fn role(&self) -> Role {
+        self.credentials.current().identity().role.clone()
     }
 
     pub(crate) const fn runtime(&self) -> &Handle {
@@ -84,7 +89,7 @@ impl Dialer {
         expected: ExpectedNode,
         purpose: ConnectionPurpose,
     ) -> Result<quinn::ClientConfig, TlsError> {
-        let crypto = quic_client_config(&self.credentials, expected)?;
+        let crypto = quic_client_config(&self.credentials.current(), expected)?;
         Ok(quorate_transport::client_config(crypto, purpose, SegmentationOffload::On))
     }
 
@@ -93,7 +98,7 @@ impl Dialer {
         Hello {
             version_min: PROTOCOL_VERSION_MIN,
             version_max: PROTOCOL_VERSION,
-            cluster: Some(self.credentials.cluster()),
+            cluster: Some(self.credentials.current().cluster()),
             node: None,
             generation: BootGeneration::new(0),
             disk: DiskId::new(0),

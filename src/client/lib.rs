@@ -88,6 +88,11 @@
 //!                  +----------------------- response -------------------------+
 //! ```
 //!
+//! # Certificates
+//!
+//! A [`Client`] reads the files that were passed to [`Credentials::load`] every second. It adopts a renewed certificate
+//! or a changed CA without failing requests, provided that the identity is the same.
+//!
 //! # Modules
 //!
 //! | Module | Contents |
@@ -101,6 +106,8 @@
 //! | `cluster_map` | The view, the layout and the nodes; selection of a node for a request |
 //! | `node`, `connection` | The ports of a node, and a connection with its pending calls |
 //! | `dialer` | Credentials, UDP endpoints and the hello message, shared by all connections |
+//! | `seeds` | Selection of a working member among a list of addresses |
+//! | `cert_reload` | Reloading of changed certificate files |
 //! | `latency` | The latency measurements by which owners are ranked |
 //! | `liveness` | Detection of connections on which no packets arrive |
 //! | `range` | Paginated reads of the items of one key |
@@ -121,6 +128,7 @@ mod admin;
 mod attempts;
 mod batch;
 mod bucket;
+mod cert_reload;
 mod client;
 mod clock;
 mod cluster_map;
@@ -144,6 +152,7 @@ mod restore;
 mod retry;
 mod row;
 mod scan;
+mod seeds;
 mod set;
 mod shared;
 mod tables;

@@ -6,6 +6,7 @@
 //!     non-retryable rejection .............. return the error
 //!     stale view ........................... refresh the view and start over
 //!     quorum not met, corrupt reply ........ try the next owner, and one other node if most owners are unreachable
+//!     not supported by this node ........... the same, because another owner may run a newer release
 //!     connection lost, overloaded, stopping  try the next node; after the last, back off and start over
 //!     no packets at all .................... also try the next node; the first reply wins (`attempts`)
 //!     a read waits for a slow node ......... also try an owner with a better rank, within the hedge budget
@@ -351,7 +352,9 @@ impl<'a> RetryingRequest<'a> {
             self.record_failure(failure.code);
         }
         match error {
-            CallError::Rejected(failure) if !failure.code.is_retryable() => {
+            CallError::Rejected(failure)
+                if !failure.code.is_retryable() && failure.code != FailureCode::Unsupported =>
+            {
                 return Err(ClientError::Rejected { node: node(), failure });
             }
             CallError::Rejected(failure) => {
@@ -367,7 +370,8 @@ impl<'a> RetryingRequest<'a> {
                 // hours. So do writes to linearizable items, because a later attempt can still learn their outcome.
                 let persists = self.request_kind.kind == Kind::Scan
                     || self.request_kind.kind == Kind::Update && code != FailureCode::DiskFull;
-                self.failed_owners += usize::from(is_definitive && candidate.slot.is_some() && !persists);
+                let is_final = is_definitive && !persists || code == FailureCode::Unsupported;
+                self.failed_owners += usize::from(is_final && candidate.slot.is_some());
                 if code == FailureCode::Stale && self.refresh_layout().await {
                     // The new layout may have different owners, or the same owners in different slots.
                     self.tried = TriedNodes::default();

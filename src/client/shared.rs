@@ -10,7 +10,6 @@ use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{HostPort, WriteId, backoff};
 use quorate_protocol::wire::ViewReply;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::AdminClient;
@@ -21,6 +20,7 @@ use crate::connection::random_seed;
 use crate::dialer::Dialer;
 use crate::error::ClientError;
 use crate::options::{ClientOptions, Quorums, Timeouts};
+use crate::seeds::Seeds;
 
 /// Time to wait for one node to return the cluster's member list before also asking the next node.
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
@@ -61,7 +61,7 @@ impl ClientInner {
     pub(crate) async fn connect(options: ClientOptions) -> Result<Self, ClientError> {
         let dialer = Arc::new(Dialer::new(options.credentials));
         let changed = Arc::new(Notify::new());
-        let fetched = fetch_first_view(&dialer, &options.nodes, options.timeouts.connect).await?;
+        let fetched = fetch_first_view(&dialer, options.nodes.clone(), options.timeouts.connect).await?;
         let map = ClusterMap::new(fetched.view, fetched.layout, None, &dialer, &changed);
         map.record_seed(&fetched.admin);
         Ok(Self {
@@ -127,7 +127,7 @@ impl ClientInner {
                 addresses.push(address.clone());
             }
         }
-        fetch_first_view(&self.dialer, &addresses, self.timeouts.connect).await
+        fetch_first_view(&self.dialer, addresses, self.timeouts.connect).await
     }
 
     /// Starts refreshing the client's routing table in the background, unless a refresh ran recently.
@@ -187,55 +187,16 @@ pub(crate) struct FetchedView {
     clock: ClockReading,
 }
 
-/// Fetches the cluster's member list and partition layout from the first node that provides them. Tries the next node
-/// after `CONNECT_STAGGER`, or immediately when one fails.
+/// Fetches the cluster's member list and partition layout from the first node that provides them.
 async fn fetch_first_view(
     dialer: &Arc<Dialer>,
-    addresses: &[HostPort],
+    addresses: Vec<HostPort>,
     timeout: Duration,
 ) -> Result<FetchedView, ClientError> {
-    if addresses.is_empty() {
-        return Err(ClientError::NoNodes);
-    }
-    let mut remaining = addresses.iter().cloned();
-    let mut tasks = JoinSet::new();
-    let mut tried = Vec::new();
-    let mut spawn_next = |tasks: &mut JoinSet<_>| match remaining.next() {
-        Some(address) => {
-            let dialer = dialer.clone();
-            tasks.spawn(async move { (address.clone(), fetch_view(dialer, address, timeout).await) });
-            true
-        }
-        None => false,
-    };
-    spawn_next(&mut tasks);
-    loop {
-        match tokio::time::timeout(CONNECT_STAGGER, tasks.join_next()).await {
-            Ok(Some(Ok((_, Ok(fetched))))) => return Ok(fetched),
-            Ok(Some(Ok((address, Err(error))))) => {
-                // Omit the address from the reason, because `Unreachable` already prints it.
-                let reason = match error {
-                    ClientError::Session { source, .. } => source.to_string(),
-                    ClientError::Rejected { failure, .. } => failure.to_string(),
-                    error => error.to_string(),
-                };
-                tried.push((address, reason));
-                spawn_next(&mut tasks);
-            }
-            Ok(Some(Err(_))) | Err(_) => {
-                spawn_next(&mut tasks);
-            }
-            Ok(None) => {
-                if !spawn_next(&mut tasks) {
-                    return Err(ClientError::Unreachable { tried });
-                }
-            }
-        }
-    }
+    Seeds { addresses, stagger: CONNECT_STAGGER, timeout }.first_reply(dialer, fetch_view).await
 }
 
-async fn fetch_view(dialer: Arc<Dialer>, address: HostPort, timeout: Duration) -> Result<FetchedView, ClientError> {
-    let admin = AdminClient::connect_with(dialer, address, None, timeout).await?;
+async fn fetch_view(admin: AdminClient) -> Result<FetchedView, ClientError> {
     let ((view, layout), clock) = tokio::try_join!(admin.ring(), ClockReading::fetch(&admin))?;
     Ok(FetchedView { admin, view, layout, clock })
 }

@@ -103,7 +103,7 @@ impl TableAdmin {
     /// # Errors
     /// Fails if no member responds.
     pub async fn all(&self) -> Result<Tables, ClientError> {
-        self.any_member().await?.tables().await
+        self.ask_any_member(|member| async move { member.tables().await }).await
     }
 
     /// Returns a table's settings. An unconfigured table keeps siblings and has no default TTL.
@@ -119,8 +119,8 @@ impl TableAdmin {
     /// # Errors
     /// Fails if access is denied or no member responds.
     pub async fn check_admin(&self, name: &TableName) -> Result<(), ClientError> {
-        let check = TableAdminCheck { name: name.as_str().to_owned(), starts_drop: false };
-        self.any_member().await?.check_table_admin(&check).await
+        let check = &TableAdminCheck { name: name.as_str().to_owned(), starts_drop: false };
+        self.ask_any_member(|member| async move { member.check_table_admin(check).await }).await
     }
 
     /// Records in the audit log that the client is about to drop a table with [`Self::delete_all`].
@@ -128,8 +128,8 @@ impl TableAdmin {
     /// # Errors
     /// Fails if the client lacks `admin` access to the table or no member responds.
     pub async fn start_drop(&self, name: &TableName) -> Result<(), ClientError> {
-        let check = TableAdminCheck { name: name.as_str().to_owned(), starts_drop: true };
-        self.any_member().await?.check_table_admin(&check).await
+        let check = &TableAdminCheck { name: name.as_str().to_owned(), starts_drop: true };
+        self.ask_any_member(|member| async move { member.check_table_admin(check).await }).await
     }
 
     /// Sets or clears a table's settings, provided that they have not changed since the caller read them as `current`.
@@ -144,10 +144,9 @@ impl TableAdmin {
         current: Option<&TableEntry>,
         settings: Option<TableSettings>,
     ) -> Result<TableChangeResult, ClientError> {
-        let member = self.any_member().await?;
         let expected = current.map(|entry| entry.stamp);
-        let change = TableChange { name: name.as_str().to_owned(), expected, settings };
-        let tables = member.change_table(&change).await?;
+        let change = &TableChange { name: name.as_str().to_owned(), expected, settings };
+        let tables = self.ask_any_member(|member| async move { member.change_table(change).await }).await?;
         let lagging = self.lagging_members(name, &tables).await;
         Ok(TableChangeResult { tables, lagging })
     }
@@ -225,19 +224,34 @@ impl TableAdmin {
         result
     }
 
-    /// Opens an administrative connection to the first member that responds, trying connected ones and seeds first.
-    async fn any_member(&self) -> Result<AdminClient, ClientError> {
-        let map = self.0.0.map();
-        let mut nodes = map.nodes().to_vec();
+    /// Sends `request` to the first member that can serve it, trying connected ones and seeds first.
+    ///
+    /// A request that got no reply may have been executed, so it is not repeated. A member must therefore first
+    /// answer a ping.
+    async fn ask_any_member<T, F: Future<Output = Result<T, ClientError>>>(
+        &self,
+        request: impl Fn(AdminClient) -> F,
+    ) -> Result<T, ClientError> {
+        let mut nodes = self.0.0.map().nodes().to_vec();
         nodes.sort_by_cached_key(|node| (!node.is_up(), node.seed_address().is_none()));
-        let mut last = None;
+        let mut refusal = None;
+        let mut unreachable = ClientError::NoNodes;
         for node in nodes {
-            match self.0.admin(node.id).await {
-                Ok(admin) => return Ok(admin),
-                Err(error) => last = Some(error),
+            let connect = async {
+                let member = self.0.admin(node.id).await?;
+                member.ping().await.map(|()| member)
+            };
+            match connect.await {
+                Ok(member) => match request(member).await {
+                    Err(error) if error.code().is_some_and(|code| code.is_retryable() && !code.may_have_applied()) => {
+                        refusal = Some(error);
+                    }
+                    result => return result,
+                },
+                Err(error) => unreachable = error,
             }
         }
-        Err(last.unwrap_or(ClientError::NoNodes))
+        Err(refusal.unwrap_or(unreachable))
     }
 
     /// Returns the names of members that do not report the table's newest settings within `PROPAGATION_TIMEOUT`.

@@ -53,6 +53,20 @@ impl CredentialFiles {
             crl: None,
         }
     }
+
+    /// Returns the absolute paths, or `None` if a file cannot be read twice, such as a pipe.
+    fn rereadable(&self) -> Option<Self> {
+        let absolute = |path: &Path| std::path::absolute(path).ok().filter(|path| path.is_file());
+        Some(Self {
+            certificate: absolute(&self.certificate)?,
+            key: absolute(&self.key)?,
+            ca: absolute(&self.ca)?,
+            crl: match &self.crl {
+                Some(crl) => Some(absolute(crl)?),
+                None => None,
+            },
+        })
+    }
 }
 
 /// A validated certificate chain, private key and set of trusted CAs. Cheap to clone.
@@ -64,6 +78,7 @@ pub struct Credentials {
     identity: Identity,
     validity: Validity,
     authority_not_after: CertTime,
+    files: Option<Arc<CredentialFiles>>,
 }
 
 impl Credentials {
@@ -86,7 +101,8 @@ impl Credentials {
         let key = pem::read_key(&paths.key)?;
         let authorities = pem::read_certificates(&paths.ca)?;
         let crls = paths.crl.as_deref().map(pem::read_revocation_lists).transpose()?.unwrap_or_default();
-        validate(chain, key, (&authorities, crls), paths, now)
+        let credentials = validate(chain, key, (&authorities, crls), paths, now)?;
+        Ok(Self { files: paths.rereadable().map(Arc::new), ..credentials })
     }
 
     /// Creates credentials from an in-memory leaf certificate, for `quorate dev` and tests.
@@ -115,6 +131,18 @@ impl Credentials {
     /// Fails if these credentials do not trust the chain.
     pub fn verify_node(&self, chain: &[CertificateDer<'_>], now: CertTime) -> Result<Identity, PeerError> {
         verifier::verify_chain(&self.trust(), chain, CertUsage::Server, now)
+    }
+
+    /// Returns the files from which these credentials were loaded, if they can be loaded again.
+    #[must_use]
+    pub fn files(&self) -> Option<&CredentialFiles> {
+        self.files.as_deref()
+    }
+
+    /// Returns whether `other` presents the same certificate chain, and trusts the same peers.
+    #[must_use]
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        self.chain() == other.chain() && self.roots().roots == other.roots().roots && self.revoked == other.revoked
     }
 
     /// Returns the leaf and intermediate certificates that are presented to peers.
@@ -239,6 +267,7 @@ fn validate(
         identity,
         validity,
         authority_not_after,
+        files: None,
     })
 }
 

@@ -22,7 +22,7 @@ use crate::session_error::SessionError;
 /// Time limit of a background lookup. It leaves time for a second name server after the usual 5 s wait for the first.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time for which one IP address is tried alone before the next one is tried too (RFC 8305).
-pub(crate) const ATTEMPT_STAGGER: Duration = Duration::from_millis(250);
+pub const ATTEMPT_STAGGER: Duration = Duration::from_millis(250);
 /// Maximum number of IP addresses used per name, which bounds the duration of a connection attempt.
 const ADDRESSES_MAX: usize = 16;
 
@@ -65,26 +65,40 @@ fn start_lookup(host: String) -> Result<Lookup, String> {
     Ok(lookup)
 }
 
-/// Runs `attempt` on the addresses in order, and returns the first success.
+/// Runs `attempt` on the targets in order, and returns the first success or all errors.
 ///
-/// The next attempt starts when one fails, or after a short delay. Each attempt must have its own timeout.
+/// The next attempt starts when one fails, or after `stagger`. Each attempt must have its own timeout.
+pub async fn first_success<A: Clone, T, E, F: Future<Output = Result<T, E>>>(
+    targets: Vec<A>,
+    stagger: Duration,
+    attempt: impl Fn(A) -> F,
+) -> Result<T, Vec<(A, E)>> {
+    let mut remaining = targets.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut errors = Vec::new();
+    loop {
+        if let Some(target) = remaining.next() {
+            let attempt = attempt(target.clone());
+            running.push(async move { (target, attempt.await) });
+        }
+        match tokio::time::timeout(stagger, running.next()).await {
+            Ok(Some((_, Ok(output)))) => return Ok(output),
+            Ok(Some((target, Err(error)))) => errors.push((target, error)),
+            Ok(None) => return Err(errors),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Opens a connection at the first of a host's addresses at which `attempt` succeeds.
 pub async fn try_each<T, F: Future<Output = Result<T, SessionError>>>(
     addresses: Vec<SocketAddr>,
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<T, SessionError> {
-    let (mut remaining, mut running, mut errors) = (addresses.into_iter(), FuturesUnordered::new(), Vec::new());
-    loop {
-        if let Some(address) = remaining.next() {
-            let attempt = attempt(address);
-            running.push(async move { (address, attempt.await) });
-        }
-        match tokio::time::timeout(ATTEMPT_STAGGER, running.next()).await {
-            Ok(Some((_, Ok(connected)))) => return Ok(connected),
-            Ok(Some((address, Err(error)))) => errors.push((address, error)),
-            Ok(None) => break,
-            Err(_) => {}
-        }
-    }
+    let errors = match first_success(addresses, ATTEMPT_STAGGER, attempt).await {
+        Ok(connected) => return Ok(connected),
+        Err(errors) => errors,
+    };
     if let [(_, error)] = errors.as_slice() {
         return Err(error.clone());
     }

@@ -73,7 +73,7 @@ pub use backpressure::ReadGate;
 pub use client_quota::ClientUsage;
 pub use client_session::{ClientSession, SessionSenders};
 pub use close_code::{CloseCode, describe_close};
-pub use dial::{LOOKUP_TIMEOUT, resolve, try_each};
+pub use dial::{ATTEMPT_STAGGER, LOOKUP_TIMEOUT, first_success, resolve, try_each};
 pub use endpoint::{BindError, NodeSecret, bind};
 pub use frame_stream::{FrameSender, SendError, StreamClass};
 pub use handshake::{AuthPolicy, accept, connect};

@@ -96,6 +96,7 @@ mod cas;
 mod cas_chaos;
 mod cert_rotation;
 mod chaos;
+mod client_failover;
 mod clock_skew;
 mod config;
 mod console;

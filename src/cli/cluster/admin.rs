@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
 use quorate_client::AdminClient;
 use quorate_pki::{Credentials, Role};
@@ -116,20 +116,13 @@ impl MemberArgs {
     }
 }
 
-/// Tries the nodes in order and returns an administrative connection to the first one that responds.
+/// Returns an administrative connection to the first of `nodes` that is a working member.
 pub(in crate::cli) async fn dial_any(
     nodes: &[HostPort],
     credentials: &Credentials,
     timeout: Duration,
 ) -> anyhow::Result<AdminClient> {
-    let mut errors = Vec::new();
-    for address in nodes {
-        match AdminClient::connect(credentials, address, timeout).await {
-            Ok(control) => return Ok(control),
-            Err(error) => errors.push(error.to_string()),
-        }
-    }
-    bail!("cannot reach any member: {}", errors.join("; "))
+    AdminClient::connect_any(credentials, nodes, timeout).await.context("cannot reach any member")
 }
 
 /// Returns the `cluster progress` command line that uses the connector's profile.

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorate_pki::Credentials;
+use quorate_pki::{CertTime, Credentials};
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_report::progress::{ChangeProgress, ProgressTrend};
@@ -71,7 +71,7 @@ async fn fetch_progress(
 
 /// Polls and redraws the progress until the rebalance is complete.
 async fn watch(
-    (nodes, credentials, timeout): (Vec<HostPort>, Credentials, Duration),
+    (nodes, mut credentials, timeout): (Vec<HostPort>, Credentials, Duration),
     first: ChangeProgress,
 ) -> anyhow::Result<CommandOutcome> {
     let (started, initial_bytes) = (Instant::now(), first.bytes_transferred);
@@ -79,8 +79,14 @@ async fn watch(
     loop {
         let fetched = match fetch_progress(&nodes, &credentials, timeout).await {
             Ok(fetched) => fetched,
-            // Retry once, because the contacted member may have just left the cluster.
-            Err(_) => fetch_progress(&nodes, &credentials, timeout).await?,
+            // Retry once, because the contacted member may have just left the cluster, or the files may have been
+            // renewed.
+            Err(_) => {
+                if let Some(files) = credentials.files() {
+                    credentials = Credentials::load_at(files, CertTime::now())?;
+                }
+                fetch_progress(&nodes, &credentials, timeout).await?
+            }
         };
         let (metadata, progress) = fetched;
         unresponsive = progress

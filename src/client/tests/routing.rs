@@ -217,3 +217,19 @@ async fn one_request_fails_over_past_all_unresponsive_owners() {
     client.put(item.clone(), "x").send().await.unwrap();
     assert!(contacted_nodes(&cluster, Kind::Put).iter().any(|node| others.contains(node)));
 }
+
+#[tokio::test]
+async fn fault_of_one_owner_does_not_fail_the_request() {
+    use FailureCode::{DiskFull, Overloaded, Stopping, Uninitialized, Unreadable, Unsupported};
+    let (cluster, client) = five_nodes().await;
+    let item = address("item");
+    let owners = cluster.owners(&item);
+    for code in [DiskFull, Overloaded, Stopping, Uninitialized, Unreadable, Unsupported] {
+        owners[..2].iter().for_each(|owner| owner.set_behavior(Behavior::Rejects(code)));
+        client.put(item.clone(), "x").send().await.unwrap();
+        client.get(item.clone()).send().await.unwrap();
+    }
+    cluster.nodes.iter().for_each(|node| node.set_behavior(Behavior::Rejects(Unsupported)));
+    let refused = within("the refusal", client.get(item).timeout(Duration::from_secs(3_600)).send()).await;
+    assert_eq!(refused.map(drop).unwrap_err().code(), Some(Unsupported));
+}
