@@ -554,3 +554,22 @@ fn denied_write_to_a_linearizable_item_has_a_known_outcome() {
     assert!(error.as_ref().is_err_and(quorate_client::ClientError::is_access_denied), "{error:?}");
     as_carol(&cluster, "lock job --table locks.cas -- true").expect_code(DENIED);
 }
+
+/// The other members may have a grant that the node has missed, so clients must try them.
+#[test]
+fn node_without_a_majority_denies_with_a_retryable_error() {
+    let mut cluster = start(ClusterOptions::SMALL);
+    let mut connection = Connection::to_shard(&cluster, "carol", 2);
+    connection.expect_denied(&get("carts"));
+    (0..2).for_each(|node| cluster.nodes[node].signal(Signal::TERM));
+    wait_for("the denial is retryable", || match connection.call(&get("carts")).expect_err("there is no grant") {
+        failure if failure.code.is_retryable() && failure.message.contains("policy may be outdated") => Ok(()),
+        failure => Err(failure.message),
+    });
+    cluster.nodes[0].wait();
+    cluster.start_node(0);
+    wait_for("the denial is final again", || match connection.call(&get("carts")).expect_err("there is no grant") {
+        failure if failure.code.is_retryable() => Err(failure.message),
+        _ => Ok(()),
+    });
+}

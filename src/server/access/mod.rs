@@ -6,7 +6,8 @@
 //!
 //! The policy on the disk of a restarted node may lack recent changes. Until the node has merged the policies of a
 //! majority of the members, its denials are retryable, so that clients try another node. For the first few seconds of
-//! that time, it also suspends all grants and credentials, because they may have been revoked.
+//! that time, it also suspends all grants and credentials, because they may have been revoked. The denials of a
+//! node that is cut off from a majority are retryable too.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,6 +37,8 @@ pub(crate) struct AccessControl {
     /// A number that changes after each change of `current`.
     version: AtomicU64,
     synchronized: AtomicBool,
+    /// Whether the node is connected to less than a majority of the members, and may therefore miss changes.
+    cut_off: AtomicBool,
     suspended: AtomicBool,
     denials: AtomicU64,
     denial_log: RateLimitedLog,
@@ -61,6 +64,10 @@ impl AccessControl {
 
     pub(crate) fn set_synchronized(&self) {
         self.synchronized.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn set_cut_off(&self, cut_off: bool) {
+        self.cut_off.store(cut_off, Ordering::Release);
     }
 
     /// Refuses the requests of all principals with a retryable error until [`Self::resume`] is called.
@@ -136,18 +143,18 @@ impl AccessControl {
     /// Runs a lookup in the policy, and turns its error message into a denial.
     fn check<T>(&self, lookup: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
         // Read this first, so that a final denial is never based on the policy from before the synchronization.
-        let is_final = self.is_synchronized();
-        if !is_final && self.is_suspended() {
+        let is_synchronized = self.is_synchronized();
+        if !is_synchronized && self.is_suspended() {
             let text = "this node has just started, so its access policy may be outdated; retry or use another node";
             return Err(Failure::new(FailureCode::Unreadable, text));
         }
         lookup().map_err(|reason| {
-            if is_final {
+            if is_synchronized && !self.cut_off.load(Ordering::Acquire) {
                 return self.deny(reason);
             }
             let text = format!(
-                "this node has not reached a majority of the members since it started, so its access policy may be \
-                 outdated; retry or use another node; by that policy, {reason}"
+                "this node is not in contact with a majority of the members, so its access policy may be outdated; \
+                 retry or use another node; by that policy, {reason}"
             );
             Failure { code: FailureCode::Unreadable, ..self.deny(text) }
         })

@@ -50,13 +50,15 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Requests the policies that this node still needs from the members that it reaches.
+    /// Records whether this node reaches a majority, and requests the policies that it still needs from the members.
     pub(super) fn poll_policy_sync(&mut self) {
         let shared = &*self.shared;
+        let links = shared.links();
+        shared.access.set_cut_off(links.values().filter(|link| link.is_up()).count() < links.len().div_ceil(2));
         if shared.access.is_synchronized() || shared.view().is_none() {
             return;
         }
-        let (links, now) = (shared.links(), shared.clock.instant());
+        let now = shared.clock.instant();
         let mut merged = 0;
         for (member, link) in links.iter() {
             match self.policy_fetches.get(member) {
