@@ -27,6 +27,17 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+      # `deploy/kubernetes/zones` copies the resulting zones into the cluster's layout.
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          # A preference would give way when a zone is full, and the volume would keep the pod in the wrong zone.
+          whenUnsatisfiable: DoNotSchedule
+          # A zone whose machines are all unreachable or reserved does not count.
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: quorate
       affinity:
         podAntiAffinity:
           # This also fits on a single machine. In production, make it a requirement.
