@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+pub(super) use files::copy;
 use files::{load_ca, write_leaf};
+pub(super) use init::{WantedCertificate, create_missing};
 use lifetime::ValidityArgs;
 use quorate_pki::authority::{
     AUTHORITY_LIFETIME, Authority, CERTIFICATE_FILE, KEY_FILE, LEAF_LIFETIME, random_cluster, random_node,
@@ -159,7 +161,7 @@ fn execute(args: CertArgs, now: CertTime) -> anyhow::Result<String> {
             write_leaf(&leaf, &dir, &name, options.force, &profile_instructions(&name))
         }
         CertCommand::Renew { name, from, lifetime } => renew::renew(&dir, &name, from, &lifetime, now),
-        CertCommand::Copy { name, target } => files::copy(&dir, &name, &target, now),
+        CertCommand::Copy { name, target } => copy(&dir, &name, &target, &name, now),
         CertCommand::Show { files, within } => show::show(&dir, files, within, now),
         CertCommand::Revoke { file } => renew::revoke(&dir, &file, now),
     }

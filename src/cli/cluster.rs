@@ -18,7 +18,8 @@ pub(super) use change::{change_unconfirmed, ensure_reachable};
 use clap::{Args, Subcommand};
 pub(super) use desired::DesiredChange;
 use enable_formats::EnableFormatsArgs;
-use name_value::{NameValue, last_value};
+pub(super) use name_value::NameValue;
+use name_value::last_value;
 use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
@@ -455,7 +456,7 @@ fn next_steps(plan: &CreatePlan) -> String {
     format!(
         "{under_replicated_note}clients have no access until you grant it; to let `app` use all tables and buckets:\n\
          \x20 quorate access grant app write 'table:*' 'bucket:*' --member {member}{admin_flags}\n\
-         next: run `quorate cert client app` if you have no client certificate, save this as \
+         next, unless `quorate config init` has written your profiles: run `quorate cert client app`, save this as \
          client.toml next to the certs directory, and pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = \
          [{}]\n\x20 certificate = \"certs/app.crt\"\n\x20 key = \"certs/app.key\"\n\x20 ca = \"certs/ca.crt\"\n",
         nodes.join(", ")

@@ -1,4 +1,5 @@
-//! `quorate config`: prints the configuration reference and validates configuration files.
+//! `quorate config`: writes the files for a cluster's hosts, prints the configuration reference and validates
+//! configuration files.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,9 @@ use quorate_pki::{CertTime, Credentials, Role};
 
 use super::output;
 
-/// Check a node configuration or print the reference.
+mod init;
+
+/// Create or check node configurations, or print the reference.
 #[derive(Debug, Args)]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
@@ -21,6 +24,7 @@ pub(crate) struct ConfigArgs {
 /// The subcommands of `quorate config`.
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
+    Init(init::InitArgs),
     /// Print a configuration with the description, limits and default of every field.
     Reference,
     /// Check a configuration file without starting the node.
@@ -46,6 +50,7 @@ enum ConfigCommand {
 /// Returns the first error in the configuration.
 pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
     match args.command {
+        ConfigCommand::Init(args) => output::print(args.run(Path::new(""), CertTime::now())?.as_bytes()),
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigCommand::Check { file, tls, show } => {
             let loaded = ServerConfig::load(file.as_deref(), std::env::vars_os())?;

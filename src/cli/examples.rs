@@ -558,6 +558,13 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         &[("quorate cert revoke certs/app.crt", "Update certs/ca.crl, which must then be copied to every node")],
     ),
     (
+        "config init",
+        &[(
+            "quorate config init n1=10.0.0.1:7400 n2=10.0.0.2:7400 n3=10.0.0.3:7400 --admin alice --client app",
+            "Write the files for three servers, an administrator and an application",
+        )],
+    ),
+    (
         "config reference",
         &[("quorate config reference > quorate.toml", "Write a commented configuration with all defaults")],
     ),

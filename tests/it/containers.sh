@@ -6,10 +6,11 @@
 #   n1 .. n5   In-memory overlays of this machine at 10.0.0.1 to 10.0.0.5, each with its own systemd, PID namespace and
 #              network namespace. n4 and n5 are spares for cluster changes.
 #   admin      This machine at 10.0.0.100, with the working directory DIRECTORY/admin.
+#   app        A network namespace at 10.0.0.9, with the working directory DIRECTORY/app.
 #
-# Each line of the file COMMANDS has a target (admin, each or a machine), a tab and a command. `each` means n1, n2 and
-# n3. The script CHECKS runs afterward, and may call `on MACHINE COMMAND` and `run_all COMMANDS`. `scp` is replaced by
-# a direct copy into the container; all other commands are real.
+# Each line of the file COMMANDS has a target (admin, app, each or a machine), a tab and a command. `each` means n1, n2
+# and n3. The script CHECKS runs afterward, and may call `on MACHINE COMMAND` and `run_all COMMANDS`. `scp` is replaced
+# by a direct copy into the container; all other commands are real.
 #
 # Run as root inside `unshare --mount --net --pid --fork --kill-child`. All state disappears with those namespaces,
 # except for the cgroups, which the script removes.
@@ -70,7 +71,7 @@ network() {
     ip link add br0 type bridge
     ip addr add "$address.100/24" dev br0
     ip link set br0 up
-    for n in 1 2 3 4 5; do
+    for n in 1 2 3 4 5 9; do
         ip netns add "n$n"
         ip link add "to-n$n" type veth peer name eth0 netns "n$n"
         ip link set "to-n$n" master br0 up
@@ -127,6 +128,11 @@ run() {
         log "admin\$ $command"
         (cd "$dir/admin" && PATH="$dir/bin:$PATH" bash -c "$command") </dev/null
         ;;
+    app)
+        log "app\$ $command"
+        (cd "$dir/app" && nsenter --net=/run/netns/n9 env -i PATH="$dir/bin:/usr/bin:/bin" HOME="$dir/app" \
+            PIP_NO_INDEX=1 bash -c "$command") </dev/null
+        ;;
     each)
         for machine in "${machines[@]}"; do
             run "$machine" "$command"
@@ -146,14 +152,15 @@ run_all() {
     done 3<"$1"
 }
 
-mkdir -p "$dir/admin" "$dir/bin"
+mkdir -p "$dir/admin" "$dir/app" "$dir/bin"
 ln -s "$program" "$dir/bin/quorate"
 cp "$package" "$dir/admin/"
 cat >"$dir/bin/scp" <<SCP
 #!/usr/bin/env bash
-# scp FILE.. root@10.0.0.N:DIRECTORY copies into the file system of machine nN.
+# scp FILE.. root@10.0.0.N:DIRECTORY copies into the file system of machine nN, and 10.0.0.9: is the application.
 set -euo pipefail
 target=\${!#}
+[[ "\$target" != $address.9: ]] || exec cp "\${@:1:\$#-1}" "$dir/app/"
 [[ "\$target" =~ ^root@$address\.([1-5]):(.*)\$ ]] || { echo "scp: no machine for \$target" >&2; exit 1; }
 into=\${BASH_REMATCH[2]}
 [[ "\$into" == /* ]] || into=/root/\$into

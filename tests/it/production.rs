@@ -1,11 +1,12 @@
-//! Runs the commands under "Three-node cluster" in `deploy/install.md` and "Cluster changes" in `deploy/README.md`
-//! verbatim, and those under "systemd" in `deploy/backup-schedule.md`. Each server is a container with its own systemd,
-//! and uses the real package and unit files.
+//! Runs the commands under "Three-node cluster" and "Other clients" in `deploy/install.md` verbatim, those under
+//! "Cluster changes" in `deploy/README.md`, and those under "systemd" in `deploy/backup-schedule.md`. Each server is a
+//! container with its own systemd, and uses the real package and unit files.
 //!
 //! | In the documentation | In this test |
 //! |---|---|
 //! | `admin$` | The administrator's working directory, on 10.0.0.100 |
 //! | `each#` | Root on n1, n2 and n3, which are copies of this machine on 10.0.0.1 to 10.0.0.3 |
+//! | `app$` | The application's working directory, in a network namespace on 10.0.0.9 |
 //! | `n4#` | Root on n4, and later on n5, which replaces n3 |
 //! | `scp` | A direct copy into the container's file system, without SSH |
 //! | `cluster change` | Run once for the plan, and again with the `--commit` option that the plan prints |
@@ -30,6 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Shell script that checks the machines after the installation. `on MACHINE COMMAND` runs a command in a container.
 const CHECKS: &str = r#"
+run_all "$dir/clients"
 show() { on "$1" systemctl show quorate --property="$2"; }
 for machine in n1 n2 n3; do
     until_succeeds "$machine is a member" on "$machine" 'systemctl show quorate --property=StatusText | grep member'
@@ -77,8 +79,8 @@ on n3 ls /etc/quorate/node.key
 on n3 'test "$(ls /var/lib/quorate | wc -l)" -gt 1 && echo "the data was kept"'
 log "--- a new machine replaces n3"
 run_all "$dir/replacing"
-run admin "quorate --profile client.toml status"
-(cd "$dir/admin" && PATH="$dir/bin:$PATH" quorate --profile client.toml get greeting)
+run admin "quorate --profile certs/alice.toml status"
+(cd "$dir/admin" && PATH="$dir/bin:$PATH" quorate --profile certs/alice.toml get greeting)
 "#;
 
 fn page(path: &str) -> String {
@@ -114,27 +116,31 @@ fn cluster_changes_section(page: &str) -> &str {
 /// Converts the "Cluster changes" section into two command lists for `containers.sh`. The first adds a node and removes
 /// another, and the second replaces a dead node.
 fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
-    let prepare = |machine: u8, line: &str| {
-        let (name, address) = (format!("n{machine}"), format!("10.0.0.{machine}"));
-        let first = format!("admin\t{}", line.replace("n4", &name).replace("10.0.0.4", &address));
-        [first].into_iter().chain(each.iter().map(|command| format!("{name}\t{command}"))).collect::<Vec<_>>()
+    let prepare = |machine: u8, lines: &[&str]| {
+        let name = format!("n{machine}");
+        let address = format!("10.0.0.{machine}");
+        let admin =
+            lines.iter().map(|line| format!("admin\t{}", line.replace("n4", &name).replace("10.0.0.4", &address)));
+        admin.chain(each.iter().map(|command| format!("{name}\t{command}"))).collect::<Vec<_>>()
     };
-    let (mut growing, mut replacing, mut preparing) = (Vec::new(), Vec::new(), "");
+    let mut growing = Vec::new();
+    let mut replacing = Vec::new();
+    let mut preparing = Vec::new();
     for line in section.lines().map(str::trim_start) {
         if let Some(command) = line.strip_prefix("n4#") {
             assert_eq!(command.trim(), "(the each# commands from install.md)");
-            growing.extend(prepare(4, preparing));
-            replacing.extend(prepare(5, preparing));
+            growing.extend(prepare(4, &preparing));
+            replacing.extend(prepare(5, &preparing));
         }
         let Some(command) = line.strip_prefix("admin$ ") else { continue };
-        if command.contains("scp ") {
-            preparing = command;
+        if !command.contains("cluster change") {
+            preparing.push(command);
             continue;
         }
         let script = if command.contains("--dead") { &mut replacing } else { &mut growing };
         script.push(format!("admin\t{command}"));
         script.push(format!("admin\t{command} --commit $({command} | sed -n 's/.*--commit //p')"));
-        script.push("admin\tquorate --profile client.toml cluster progress --admin alice --watch | tail -1".to_owned());
+        script.push("admin\tquorate --profile certs/alice.toml cluster progress --watch | tail -1".to_owned());
     }
     (growing, replacing)
 }
@@ -193,10 +199,14 @@ fn package_has_everything_a_node_needs_and_starts_nothing() {
 fn documented_installation_and_cluster_changes_work_verbatim() {
     let (install_guide, runbook) = (page("deploy/install.md"), page("deploy/README.md"));
     let backup = commands(&page("deploy/backup-schedule.md"), "systemd");
+    let clients = commands(&install_guide, "Other clients");
     let commands = commands(&install_guide, "Three-node cluster");
     assert!((5..=COMMANDS_MAX).contains(&commands.len()), "{} commands: {commands:#?}", commands.len());
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let package = package(directory.path());
+    let python = concat!(env!("CARGO_MANIFEST_DIR"), "/src/python");
+    let wheel = format!("python-client -B -m pip wheel --no-index --no-deps --no-build-isolation -w admin '{python}'");
+    shell_with_timeout(&wheel, directory.path(), TIMEOUT).expect_code(0);
     let file = |name: &str, text: &str| {
         let path = directory.path().join(name);
         fs::write(&path, text).expect("write the file");
@@ -208,8 +218,9 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     assert_eq!((growing.len(), replacing.len()), (11, 8), "{growing:#?}{replacing:#?}");
     file("growing", &(growing.join("\n") + "\n"));
     file("replacing", &(replacing.join("\n") + "\n"));
-    let [script, backup] = [commands, backup]
+    let [script, clients, backup] = [commands, clients, backup]
         .map(|list| list.iter().map(|(prompt, command)| format!("{prompt}\t{command}\n")).collect::<Vec<_>>().concat());
+    file("clients", &clients);
     file("backup", &backup);
     let (script, checks) = (file("commands", &script), file("checks", CHECKS));
     let containers = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/containers.sh");
@@ -224,14 +235,17 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
         let found = result.matches(needles).count();
         assert!(found >= count, "found {needles:?} {found} times, expected at least {count}, in\n{output}");
     };
-    has("quorate: not started. Copy node.crt", 3);
-    has("stored on n", 1);
+    has("quorate: not started", 3);
+    // These are the results of Python, curl and the command line on the application's host.
+    has("\nb'hello'\n", 1);
+    has("/v1/kv/default/greeting\nhello", 1);
+    has("--profile client.toml get greeting\nhello", 1);
     for needles in ["Type=notify", "ActiveState=active", "SubState=running", "WatchdogUSec=30s"] {
         has(needles, 3);
     }
     has("StatusText=member, serving 64 partitions", 3);
     for needles in
-        ["750 root:quorate /etc/quorate", "600 quorate:root /etc/quorate/node.key", "700 quorate:quorate /var/lib"]
+        ["750 root:quorate /etc/quorate", "640 root:quorate /etc/quorate/node.key", "700 quorate:quorate /var/lib"]
     {
         has(needles, 3);
     }

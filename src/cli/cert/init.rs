@@ -30,34 +30,51 @@ pub(super) struct InitArgs {
 impl InitArgs {
     /// Creates the missing certificates in `dir`, and returns a report with one line per certificate.
     pub(super) fn run(&self, dir: &Path, now: CertTime) -> anyhow::Result<String> {
-        let mut wanted = vec![(ADMIN, Role::admin(ADMIN)?, Vec::new())];
+        let mut wanted = vec![WantedCertificate { name: ADMIN, role: Role::admin(ADMIN)?, hosts: Vec::new() }];
         for name in &self.nodes {
             let hosts = self.hosts.iter().map(|host| host.replace("{name}", name)).collect();
-            wanted.push((name, Role::Node(random_node()?), hosts));
+            wanted.push(WantedCertificate { name, role: Role::Node(random_node()?), hosts });
         }
-        let exists = |name: &str| CredentialFiles::named(dir, name).certificate.exists();
-        let (ca, mut report) = (dir.join(CERTIFICATE_FILE), String::new());
-        // A new CA would not match existing certificates. Validating those reports the missing file.
-        if !ca.exists() && !wanted.iter().any(|(name, ..)| exists(name)) {
-            Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, now)?.write(dir)?;
-            writeln!(report, "created {}", ca.display())?;
-        }
-        for (name, role, hosts) in wanted {
-            let files = CredentialFiles::named(dir, name);
-            let path = files.certificate.display();
-            if exists(name) {
-                let credentials = Credentials::load_at(&files, now).with_context(|| format!("cannot keep {path}"))?;
-                let found = &credentials.identity().role;
-                let same_kind = std::mem::discriminant(found) == std::mem::discriminant(&role);
-                ensure!(same_kind, "{path} is the certificate of {found}; choose another name or directory");
-                writeln!(report, "kept {path}")?;
-            } else {
-                load_ca(dir)?.issue_for_hosts(name, role, &hosts, LEAF_LIFETIME, now)?.write(dir, name)?;
-                writeln!(report, "created {path}")?;
-            }
-        }
-        Ok(report)
+        create_missing(dir, wanted, now)
     }
+}
+
+/// A certificate to issue unless its file exists.
+pub(in crate::cli) struct WantedCertificate<'a> {
+    pub(in crate::cli) name: &'a str,
+    pub(in crate::cli) role: Role,
+    pub(in crate::cli) hosts: Vec<String>,
+}
+
+/// Creates the CA and the certificates that `dir` lacks, and returns a report with one line per certificate.
+pub(in crate::cli) fn create_missing(
+    dir: &Path,
+    wanted: Vec<WantedCertificate<'_>>,
+    now: CertTime,
+) -> anyhow::Result<String> {
+    let exists = |name: &str| CredentialFiles::named(dir, name).certificate.exists();
+    let ca = dir.join(CERTIFICATE_FILE);
+    let mut report = String::new();
+    // A new CA would not match existing certificates. Validating those reports the missing file.
+    if !ca.exists() && !wanted.iter().any(|certificate| exists(certificate.name)) {
+        Authority::generate(random_cluster()?, AUTHORITY_LIFETIME, now)?.write(dir)?;
+        writeln!(report, "created {}", ca.display())?;
+    }
+    for WantedCertificate { name, role, hosts } in wanted {
+        let files = CredentialFiles::named(dir, name);
+        let path = files.certificate.display();
+        if exists(name) {
+            let credentials = Credentials::load_at(&files, now).with_context(|| format!("cannot keep {path}"))?;
+            let found = &credentials.identity().role;
+            let same_kind = std::mem::discriminant(found) == std::mem::discriminant(&role);
+            ensure!(same_kind, "{path} is the certificate of {found}; choose another name or directory");
+            writeln!(report, "kept {path}")?;
+        } else {
+            load_ca(dir)?.issue_for_hosts(name, role, &hosts, LEAF_LIFETIME, now)?.write(dir, name)?;
+            writeln!(report, "created {path}")?;
+        }
+    }
+    Ok(report)
 }
 
 #[cfg(test)]
