@@ -1,10 +1,11 @@
-//! The grants, credentials and quotas in a backup.
+//! The grants, credentials, quotas and cluster settings in a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::{
     AccessLevel, AccessPolicy, Credential, Principal, QuotaSubject, Quotas, ResourcePattern, RevokedCertificates,
 };
+use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::WallTime;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,9 @@ pub(crate) struct AccessSnapshot {
     pub(crate) omitted_credentials: usize,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     quotas: Vec<(QuotaSubject, u64)>,
+    /// The replication factor, and the settings that the cluster had stored. `None` if it had stored none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) settings: Option<(u8, SettingValues)>,
 }
 
 impl AccessSnapshot {
@@ -32,6 +36,7 @@ impl AccessSnapshot {
             credentials: policy.credentials().map(|(id, credential)| (id.to_owned(), credential.clone())).collect(),
             revoked_certificates: policy.revoked_certificates().clone(),
             omitted_credentials: 0,
+            settings: None,
             quotas: policy.quotas().limits().map(|(subject, limit)| (subject.clone(), limit)).collect(),
         }
     }

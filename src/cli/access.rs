@@ -25,7 +25,7 @@ use super::text_table::{TableCell, TableColumn, TextTable};
 
 mod certificates;
 pub(super) mod quota;
-mod session;
+pub(super) mod session;
 
 /// Manage grants, tokens, S3 access keys and revocations.
 ///
@@ -270,7 +270,7 @@ async fn set_level(
             warn_of_higher_grants(session.policy(), principal, pattern, level);
         }
     }
-    Ok(if is_reduction { session::revocation_outcome(session) } else { CommandOutcome::Success })
+    Ok(if is_reduction { session::confirmed_outcome(session) } else { CommandOutcome::Success })
 }
 
 /// Prints the grants that give `principal` more than `level` on a resource that matches `pattern`.
@@ -387,7 +387,7 @@ fn revoke_credential(
         }
         session::apply(session, &AccessPolicy::credential_revocation(id.clone())).await?;
         output::print(format!("revoked {noun} {id}\n").as_bytes())?;
-        Ok(session::revocation_outcome(session))
+        Ok(session::confirmed_outcome(session))
     })
 }
 

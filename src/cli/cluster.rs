@@ -25,11 +25,14 @@ use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Member, RingParameters, Roster, partitions_for};
+use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, HostPort, TableName};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
 use quorate_report::{data_loss, label};
+pub(super) use settings::parse_value;
+use settings::{Assignment, InitialSettings, SetArgs, SettingsArgs};
 use tokens::RotateTokensArgs;
 use tokio::task::JoinSet;
 
@@ -50,6 +53,7 @@ mod plan;
 mod progress;
 mod reachability;
 mod retry;
+mod settings;
 mod tokens;
 
 /// Create a cluster, change its members and follow rebalancing.
@@ -66,6 +70,8 @@ pub(crate) struct ClusterArgs {
 enum ClusterCommand {
     Create(CreateArgs),
     Change(ChangeArgs),
+    Settings(SettingsArgs),
+    Set(SetArgs),
     Progress(ProgressArgs),
     Pause(PauseArgs),
     Resume(ResumeArgs),
@@ -92,7 +98,8 @@ struct CreateArgs {
     /// address that the node advertises.
     #[arg(required = true, value_name = "NAME=ADDR")]
     nodes: Vec<NameValue<HostPort>>,
-    /// Replication factor (N), 1 to 7. With fewer than N nodes, every node stores one replica.
+    /// Replication factor (N), 1 to 7. With fewer than N nodes, every node stores one replica. Reads and writes need a
+    /// majority of N by default.
     #[arg(long, default_value = "3", value_name = "N", value_parser = replica_count_parser())]
     replicas: u8,
     /// Number of partitions, a power of two. It cannot be changed later. Default: enough for --grow-to, and at least
@@ -113,6 +120,12 @@ struct CreateArgs {
     /// repeated.
     #[arg(long = "table", value_name = "TABLE=lww|siblings")]
     tables: Vec<NameValue<ConflictPolicyArg>>,
+    /// Cluster setting, as for `quorate cluster set`. May be repeated.
+    #[arg(long = "set", value_name = "NAME=VALUE")]
+    settings: Vec<Assignment>,
+    /// Allow a quorum below a majority. Strict reads can then miss acknowledged writes and return deleted values.
+    #[arg(long)]
+    allow_stale_reads: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Timeout for each node, such as 5s.
@@ -157,6 +170,8 @@ struct CreatePlan {
     partitions_explicit: bool,
     replicas: u8,
     tables: Vec<TableRecord>,
+    settings: SettingValues,
+    allow_stale_reads: bool,
     /// The administrator's credential flags, for suggested commands.
     admin_flags: String,
 }
@@ -202,6 +217,8 @@ impl CreateArgs {
             partitions_explicit: self.partitions.is_some(),
             admin_flags: self.admin.flags(),
             replicas: self.replicas,
+            settings: settings::resolve(&self.settings, self.replicas)?,
+            allow_stale_reads: self.allow_stale_reads,
             tables: tables.into_iter().map(|(name, policy)| TableRecord { name, policy }).collect(),
         })
     }
@@ -326,6 +343,8 @@ pub(crate) fn run(args: ClusterArgs, connector: &Connector) -> anyhow::Result<Co
     let args = match args.command {
         ClusterCommand::Create(args) => args,
         ClusterCommand::Change(args) => return change::run(args, connector),
+        ClusterCommand::Settings(args) => return args.run(connector),
+        ClusterCommand::Set(args) => return args.run(connector),
         ClusterCommand::Progress(args) => return progress::run(args, connector),
         ClusterCommand::Pause(args) => return args.run(connector),
         ClusterCommand::Resume(args) => return args.run(connector),
@@ -365,6 +384,7 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
             level.release()
         )?;
     }
+    let settings = InitialSettings::for_create(plan, &controls, level, metadata.as_ref()).await?;
     let mut outcome = CommandOutcome::Success;
     for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
         let result = match &state.spec {
@@ -380,6 +400,9 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         let label =
             if state.name == planned.name { String::new() } else { format!(", configured name {}", state.name) };
         writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
+    }
+    if outcome == CommandOutcome::Success {
+        report.push_str(&settings.store(&controls).await?);
     }
     report.push_str(&match outcome {
         CommandOutcome::Success if metadata.is_some() => "next: check the nodes with `quorate status`\n".to_owned(),

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use quorate_config::ServerConfig;
 use quorate_config::server::LoadedConfig;
 use quorate_pki::{CertTime, Credentials, Role};
+use quorate_protocol::types::plural;
 
 use super::output;
 
@@ -54,6 +55,7 @@ pub(crate) fn run(args: ConfigArgs) -> anyhow::Result<()> {
         ConfigCommand::Reference => output::print(ServerConfig::reference().as_bytes()),
         ConfigCommand::Check { file, tls, show } => {
             let loaded = ServerConfig::load(file.as_deref(), std::env::vars_os())?;
+            loaded.config.warnings().iter().for_each(|warning| output::print_stderr(&format!("warning: {warning}")));
             let identity = if tls { Some(describe_identity(&loaded.config)?) } else { None };
             let mut report = summary(&loaded, identity.as_deref());
             if show {
@@ -73,7 +75,7 @@ pub(super) fn source_name(file: Option<&Path>) -> String {
 
 fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
     let LoadedConfig { config, overridden } = loaded;
-    let last = config.shard_address(config.shards - 1).map_or(0, |address| address.port());
+    let last = config.listen.port() + config.shard_count();
     let mut lines = vec![format!(
         "  node {}, data in {}, ports {} to {last}/udp on {}, http on {}",
         config.name,
@@ -82,6 +84,10 @@ fn summary(loaded: &LoadedConfig, identity: Option<&str>) -> String {
         config.listen.ip(),
         config.http.listen
     )];
+    if config.shards.is_none() {
+        let shards = plural(config.shard_count(), "shard");
+        lines.push(format!("  a new node would have {shards} here; an existing node keeps its count and ports"));
+    }
     lines.extend(identity.map(|identity| format!("  {identity}")));
     if !overridden.is_empty() {
         lines.push(format!("  overridden by {}", overridden.join(", ")));

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_config::server::{LogFormat, validate_purge_after};
+use quorate_config::server::LogFormat;
+use quorate_protocol::settings::Setting;
 use quorate_server::node::dev;
 use quorate_server::node::dev::{DevCluster, DevOptions, NODES_MAX};
 
@@ -50,9 +51,9 @@ pub(crate) struct DevArgs {
     /// Durability mode. sync acknowledges a write after its fsync; interval and os do not wait for the fsync.
     #[arg(long, value_name = "MODE", default_value = "sync", value_parser = ["sync", "interval", "os"])]
     durability: String,
-    /// Minimum time to keep tombstones, 1s to 30days.
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_purge_after)]
-    purge_after: Duration,
+    /// Minimum time to keep tombstones, 1s to 30days, unless `quorate cluster set` has stored one. Default: 1h.
+    #[arg(long, value_name = "TIME", value_parser = parse_purge_after)]
+    purge_after: Option<u64>,
     #[command(flatten)]
     s3_key: AccessKeyArgs,
     /// Level of the log on standard error.
@@ -79,8 +80,8 @@ enum DevCommand {
     },
 }
 
-fn parse_purge_after(text: &str) -> Result<Duration, String> {
-    validate_purge_after(humantime::parse_duration(text).map_err(|error| error.to_string())?)
+fn parse_purge_after(text: &str) -> anyhow::Result<u64> {
+    cluster::parse_value(Setting::PurgeAfter, text)
 }
 
 fn node_count_parser() -> clap::builder::RangedI64ValueParser<u16> {
@@ -114,7 +115,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         base_port,
         shards,
         durability,
-        purge_after,
+        purge_after_ms: purge_after,
         s3_key: args.s3_key.read()?,
         build: BUILD,
     };

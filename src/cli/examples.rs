@@ -409,6 +409,14 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     ("cluster pause", &[("quorate cluster pause", "Finish the running moves and start no new ones")]),
+    ("cluster settings", &[("quorate cluster settings", "Show each setting, and whether the members agree")]),
+    (
+        "cluster set",
+        &[
+            ("quorate cluster set value_bytes_max=4MiB", "Accept larger values on all nodes"),
+            ("quorate cluster set write_quorum=default", "Return to a majority of the replicas"),
+        ],
+    ),
     ("cluster resume", &[("quorate cluster resume", "Continue a paused rebalance")]),
     ("cluster undo", &[("quorate cluster undo", "Return to the owners from before the last change")]),
     (

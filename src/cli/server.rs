@@ -7,6 +7,7 @@ use anyhow::Context;
 use clap::Args;
 use quorate_config::server::LoadedConfig;
 use quorate_config::{ConfigError, ServerConfig};
+use quorate_protocol::types::plural;
 use quorate_server::node::reload::ConfigReloader;
 use quorate_server::node::startup_phase::PhaseReporter;
 use quorate_server::node::{Node, NodeOptions};
@@ -40,6 +41,7 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     if args.config.is_some() && !overridden.is_empty() {
         tracing::info!(variables = overridden.join(", "), "environment variables override the configuration file");
     }
+    config.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     let (name, listen, http) = (config.name.clone(), config.listen, config.http.listen);
     quorate_storage::set_private_umask();
     let reloads = config_reloader(args.config.clone(), config.clone(), log);
@@ -55,7 +57,12 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
     let ready = |node: &Node| {
         let state =
             if node.is_member() { "member" } else { "waiting for `quorate cluster create` or `cluster change --add`" };
-        print_line(&format!("{name} ({}) listening on {listen}/udp, http on {http}: {state}", node.id()));
+        let shards = plural(node.shards(), "shard");
+        let ports = format!("UDP ports {} to {}", listen.port(), listen.port() + node.shards());
+        print_line(&format!(
+            "{name} ({}) listening on {listen}/udp ({shards}, {ports}), http on {http}: {state}",
+            node.id()
+        ));
     };
     quorate_server::node::run::run(options, reloads, ready)
         .with_context(|| format!("cannot run the node configured in {}", source_name(args.config.as_deref())))?;

@@ -11,6 +11,7 @@ use quorate_pki::Credentials;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
+use quorate_protocol::settings::{ClusterSettings, SettingsChange};
 use quorate_protocol::types::{HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Hello, Kind, NodeMoves,
@@ -284,6 +285,17 @@ impl AdminClient {
         Ok(metadata.access().clone())
     }
 
+    /// Merges a change into the node's cluster settings, and returns the result once it is durable. The node passes the
+    /// change on to the other members. Requires an admin certificate.
+    pub async fn change_settings(&self, change: &SettingsChange) -> Result<ClusterSettings, ClientError> {
+        // An older node would only report an unknown request.
+        if self.check_supported(FormatLevel::V2).is_err() {
+            let formats = self.metadata().await?.formats();
+            formats.require(FormatLevel::V2, "a cluster setting").map_err(ClientError::Local)?;
+        }
+        Ok(self.call_metadata(Kind::ChangeSettings, encode_control(change)).await?.settings().clone())
+    }
+
     /// Returns the node's quotas with their usage. Requires an admin certificate.
     pub async fn quota_usage(&self) -> Result<Vec<QuotaStatus>, ClientError> {
         self.call_decoded(Kind::QuotaUsage, Bytes::new(), Kind::QuotaUsageReply, "quota usage").await
@@ -379,6 +391,7 @@ pub(crate) const fn request_name(kind: Kind) -> &'static str {
         Kind::EnableFormats => "the request to enable formats",
         Kind::AcceptLoss => "the request to accept the loss",
         Kind::ChangeQuotas => "the quota change",
+        Kind::ChangeSettings => "the cluster settings change",
         Kind::Ping => "the ping",
         Kind::Compact => "the compaction request",
         Kind::ChangeAccess => "the access policy change",

@@ -1,16 +1,17 @@
-//! Reading and changing the access policy on all members.
+//! Reading and changing the access policy and the cluster settings on all members.
 //!
 //! A session starts from the merged policies of all reachable members, so its change supersedes every entry that any of
 //! them has. It sends the change to one member, which passes it on, and then asks each member to confirm.
 
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
-use quorate_protocol::ring::MemberRegistry;
+use quorate_protocol::ring::{ClusterMetadata, MemberRegistry};
+use quorate_protocol::settings::{ClusterSettings, SettingsChange};
 use quorate_protocol::types::WallTime;
-use quorate_protocol::wire::{Failure, FailureCode};
+use quorate_protocol::wire::{Failure, FailureCode, NodeStatus};
 
 use crate::admin::AdminClient;
 use crate::client::Client;
@@ -22,10 +23,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The number of polls after which a member is probably cut off from the others, and is sent the change directly.
 const POLLS_MAX: u32 = 80;
 
-/// An administrator's connections to the members, with the merge of their access policies.
+/// An administrator's connections to the members, with the merge of their access policies and cluster settings.
 pub struct PolicySession {
     policy: AccessPolicy,
-    registry: MemberRegistry,
+    settings: ClusterSettings,
+    /// The metadata of `first` when the session was opened.
+    metadata: ClusterMetadata,
     /// The member that was reached first, and receives changes.
     first: AdminClient,
     others: Vec<(String, AdminClient)>,
@@ -48,8 +51,8 @@ impl Client {
     }
 }
 
-/// A member's name, with its policy and the connection to it.
-type MemberReply = (String, Result<(AccessPolicy, AdminClient), ClientError>);
+/// A member's name, with its metadata and the connection to it.
+type MemberReply = (String, Result<(ClusterMetadata, AdminClient), ClientError>);
 
 impl PolicySession {
     /// Reads the policy from `first`, and from the other members through the same UDP socket.
@@ -61,14 +64,14 @@ impl PolicySession {
         let replies = join_all(others.map(|member| async {
             let fetch = async {
                 let admin = first.connect_other(member).await?;
-                Ok((admin.access_policy().await?, admin))
+                Ok((admin.metadata().await?, admin))
             };
             (member.name.clone(), fetch.await)
         }))
         .await;
-        let registry = metadata.registry().clone();
-        let mut session =
-            Self { policy: metadata.access().clone(), registry, first, others: Vec::new(), failed: Vec::new(), clock };
+        let policy = metadata.access().clone();
+        let settings = metadata.settings().clone();
+        let mut session = Self { policy, settings, metadata, first, others: Vec::new(), failed: Vec::new(), clock };
         session.record(replies);
         Ok(session)
     }
@@ -88,7 +91,29 @@ impl PolicySession {
     /// Returns the current and the removed members.
     #[must_use]
     pub const fn registry(&self) -> &MemberRegistry {
-        &self.registry
+        self.metadata.registry()
+    }
+
+    /// Returns the merged cluster settings of the members that responded.
+    #[must_use]
+    pub const fn settings(&self) -> &ClusterSettings {
+        &self.settings
+    }
+
+    /// Returns the replication factor.
+    #[must_use]
+    pub fn replicas(&self) -> u8 {
+        self.metadata.layout().parameters().replicas
+    }
+
+    /// Returns the name and status of each member that responded, ordered by name.
+    pub async fn statuses(&self) -> Result<Vec<(String, NodeStatus)>, ClientError> {
+        let admins = self.others.iter().map(|(_, admin)| admin).chain([&self.first]);
+        let statuses = try_join_all(admins.map(AdminClient::status)).await?;
+        let roster = self.metadata.roster();
+        let mut named: Vec<_> = statuses.into_iter().map(|status| (roster.name_of(status.node), status)).collect();
+        named.sort_by(|one, other| one.0.cmp(&other.0));
+        Ok(named)
     }
 
     /// Returns the time on the clock of the member that receives changes.
@@ -107,8 +132,23 @@ impl PolicySession {
         let changed = self.first.change_access(change).await?;
         self.merge(changed);
         let confirmations = self.others.drain(..).map(|(name, admin)| async move {
-            let confirmed = confirm(&admin, change).await;
-            (name, confirmed.map(|policy| (policy, admin)))
+            let send = async { admin.change_access(change).await.map(drop) };
+            let confirmed = confirm(&admin, |it| it.access().includes(change), send).await;
+            (name, confirmed.map(|metadata| (metadata, admin)))
+        });
+        let replies = join_all(confirmations).await;
+        self.record(replies);
+        Ok(())
+    }
+
+    /// Applies a change of the cluster settings, and waits until every reachable member has persisted it.
+    pub async fn apply_settings(&mut self, change: &SettingsChange) -> Result<(), ClientError> {
+        let changed = self.first.change_settings(change).await?;
+        self.settings = changed.join(self.settings.clone());
+        let confirmations = self.others.drain(..).map(|(name, admin)| async move {
+            let send = async { admin.change_settings(change).await.map(drop) };
+            let confirmed = confirm(&admin, |it| it.settings().missing(&change.settings).is_empty(), send).await;
+            (name, confirmed.map(|metadata| (metadata, admin)))
         });
         let replies = join_all(confirmations).await;
         self.record(replies);
@@ -130,8 +170,9 @@ impl PolicySession {
     fn record(&mut self, replies: Vec<MemberReply>) {
         for (name, reply) in replies {
             match reply {
-                Ok((policy, admin)) => {
-                    self.merge(policy);
+                Ok((metadata, admin)) => {
+                    self.merge(metadata.access().clone());
+                    self.settings = metadata.settings().clone().join(self.settings.clone());
                     self.others.push((name, admin));
                 }
                 Err(error) => self.failed.push((name, error)),
@@ -144,14 +185,19 @@ impl PolicySession {
     }
 }
 
-/// Returns a member's policy once it includes `change`.
-async fn confirm(admin: &AdminClient, change: &AccessPolicy) -> Result<AccessPolicy, ClientError> {
+/// Returns a member's metadata once it has a change. `send` sends the change to that member directly.
+async fn confirm(
+    admin: &AdminClient,
+    has_change: impl Fn(&ClusterMetadata) -> bool,
+    send: impl Future<Output = Result<(), ClientError>>,
+) -> Result<ClusterMetadata, ClientError> {
     for _ in 0..POLLS_MAX {
-        let policy = admin.access_policy().await?;
-        if policy.includes(change) {
-            return Ok(policy);
+        let metadata = admin.metadata().await?;
+        if has_change(&metadata) {
+            return Ok(metadata);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    admin.change_access(change).await
+    send.await?;
+    admin.metadata().await
 }

@@ -12,13 +12,15 @@
 //! ```
 //!
 //! All other fields have defaults. Relative paths are resolved against the directory of the file. Cluster-wide settings
-//! (partitions, replicas, tables) are part of the cluster metadata, which administrators manage with the CLI.
+//! (replicas, quorums, tables) are part of the cluster metadata, which administrators manage with the CLI.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::Path;
 
 use checked::shard_port;
+use quorate_protocol::settings::Setting;
 use quorate_protocol::types::HostPort;
 
 use crate::document::ConfigDocument;
@@ -27,8 +29,9 @@ use crate::error::ConfigError;
 use crate::field;
 
 pub use checked::{
-    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat, LogLevel, MEMORY_MAX,
-    NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig, WRITE_BUFFERS_MIN,
+    BLOCK_CACHE_MIN, DERIVED_SHARDS_MAX, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat,
+    LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig,
+    StorageConfig, WRITE_BUFFERS_MIN,
 };
 
 mod check;
@@ -36,8 +39,10 @@ mod checked;
 pub mod effective;
 mod raw;
 
-pub use check::validate_purge_after;
 pub(super) use check::{host_port, replicas_max, request_timeout};
+
+/// The memory for each shard that a new node derives. A shard's queues and buffers can take an eighth of it.
+const SHARD_MEMORY_BYTES: u64 = 512 << 20;
 
 /// A server configuration, with the environment variables that were applied while loading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,16 +86,51 @@ impl ServerConfig {
         check::check(&ConfigDocument::new(path, text.to_owned()))
     }
 
+    /// Returns the configured shard count, or else the one that a new node derives from the cores that it may use.
+    #[must_use]
+    pub fn shard_count(&self) -> u16 {
+        // The standard library considers the CPU affinity and the cgroup's quota.
+        let cores = || std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        self.shards.unwrap_or_else(|| self.derive_shards(cores()))
+    }
+
+    fn derive_shards(&self, cores: usize) -> u16 {
+        let by_cores = u16::try_from(cores).unwrap_or(u16::MAX);
+        let by_memory = u16::try_from(self.storage.memory.as_bytes() / SHARD_MEMORY_BYTES).unwrap_or(u16::MAX);
+        by_cores.min(by_memory).min(DERIVED_SHARDS_MAX).min(self.shards_max()).max(1)
+    }
+
+    /// Returns the highest shard count for which there are enough port numbers.
+    #[must_use]
+    pub fn shards_max(&self) -> u16 {
+        SHARDS_MAX.min(u16::MAX - self.listen.port().max(self.advertise.port()))
+    }
+
+    /// Returns a warning for each key that has become a cluster setting.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |(setting, value): (&Setting, &u64)| {
+            format!(
+                "{setting} has moved to the cluster settings, and the value {} applies only until the cluster stores \
+                 one; remove it once `quorate cluster settings` shows the source \"cluster\", or change it with \
+                 `quorate cluster set`",
+                setting.format(*value)
+            )
+        };
+        self.moved.iter().map(warning).collect()
+    }
+
     /// Returns the listen address of a shard, or `None` if this node has no such shard.
     #[must_use]
     pub fn shard_address(&self, shard: u16) -> Option<SocketAddr> {
-        (shard < self.shards).then_some(SocketAddr::new(self.listen.ip(), shard_port(self.listen.port(), shard)?))
+        (shard < self.shard_count())
+            .then_some(SocketAddr::new(self.listen.ip(), shard_port(self.listen.port(), shard)?))
     }
 
     /// Returns the advertised address of a shard, or `None` if this node has no such shard.
     #[must_use]
     pub fn shard_advertise(&self, shard: u16) -> Option<HostPort> {
-        (shard < self.shards).then_some(self.advertise.with_port(shard_port(self.advertise.port(), shard)?))
+        (shard < self.shard_count()).then_some(self.advertise.with_port(shard_port(self.advertise.port(), shard)?))
     }
 }
 

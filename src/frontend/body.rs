@@ -72,7 +72,7 @@ pub async fn read(
 #[must_use]
 pub fn too_large(found: &str, limit: usize) -> Failure {
     let text = format!(
-        "the value has {found}, but this node's limit is {limit} (value_bytes_max); split it across several \
+        "the value has {found}, but the limit is {limit} (value_bytes_max); split it across several \
              sort keys"
     );
     Failure::new(FailureCode::TooLarge, text)

@@ -18,6 +18,7 @@
 //! | [`wire`] | Frames and the encoding of messages |
 //! | [`access`] | Principals, grants and credentials, and the access that a request needs |
 //! | [`formats`] | Format levels, and the rules for enabling one |
+//! | [`settings`] | The cluster settings: default quorums and limits |
 //! | [`view`] | An immutable snapshot of roster, layout, keys and defaults |
 //! | [`latency`] | Ranking of peers by latency, and the timing and budget of hedges |
 //! | [`replica`] | One node's copy of a partition, and the storage interface |
@@ -37,6 +38,7 @@ pub mod purge;
 pub mod register;
 pub mod replica;
 pub mod ring;
+pub mod settings;
 pub mod types;
 pub mod version;
 pub mod view;

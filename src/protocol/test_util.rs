@@ -59,6 +59,7 @@ impl NodeStatus {
             s3_plain_http: false,
             formats: NodeFormats::default(),
             majority_loss_partitions: 0,
+            settings: None,
             backups: None,
             purge: None,
             generation: BootGeneration::new(1),

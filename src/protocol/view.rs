@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use crate::formats::ClusterFormats;
 use crate::ring::{ClusterMetadata, Layout, LayoutError, MemberRegistry, Roster, TableSettings, Tables};
+use crate::settings::EffectiveSettings;
+use crate::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use crate::types::{ClusterId, Expiry, NodeId, TableName, WallTime};
 use crate::version::{ConflictPolicy, TokenKeys};
 use crate::wire::{ClusterSpec, ViewReply};
@@ -56,6 +58,8 @@ pub struct View {
     pub read_quorum: u8,
     /// The default W: acknowledgments needed by a write that does not specify a quorum.
     pub write_quorum: u8,
+    /// The maximum size of a value that an application may write, in bytes.
+    pub value_bytes_max: usize,
     /// The format levels, which decide the encodings that this node may write.
     pub formats: ClusterFormats,
     /// The table settings at cluster creation. They are identical on all members and never change.
@@ -93,6 +97,7 @@ impl View {
             token_keys: spec.token_keys,
             read_quorum: quorums.0.clamp(1, n),
             write_quorum: quorums.1.clamp(1, n),
+            value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
             formats: ClusterFormats::default(),
             tables: initial_tables.clone(),
             initial_tables,
@@ -128,6 +133,17 @@ impl View {
         let tables = self.tables.clone().join(metadata.tables().clone());
         Self { roster, registry, tables, formats: metadata.formats(), ..self.clone() }
             .with_new_layout(metadata.layout().clone())
+    }
+
+    /// Replaces the default quorums and the value size limit.
+    #[must_use]
+    pub fn with_settings(self, settings: &EffectiveSettings) -> Self {
+        Self {
+            read_quorum: settings.read_quorum(),
+            write_quorum: settings.write_quorum(),
+            value_bytes_max: settings.value_bytes_max(),
+            ..self
+        }
     }
 
     /// Returns whether the layout requires this node to hand over its data and leave the cluster.

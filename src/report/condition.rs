@@ -1,5 +1,6 @@
 //! The JSON form of a node's status.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::purge::PurgeBlocker;
@@ -15,6 +16,10 @@ pub struct NodeCondition {
     role: String,
     partitions: u32,
     shards: u16,
+    /// The first and the last advertised UDP port: the control port, and one for each shard. Null for release 0.2.
+    udp_ports: Option<[u16; 2]>,
+    /// The values of the settings that should be the same on all nodes.
+    settings: BTreeMap<String, String>,
     durability: String,
     unverified: bool,
     /// The number of the node's partitions in which a majority of the owners has lost data. Their linearizable items
@@ -57,6 +62,11 @@ impl From<NodeStatus> for NodeCondition {
     fn from(status: NodeStatus) -> Self {
         Self {
             purge: PurgeCondition::of(&status),
+            udp_ports: status
+                .settings
+                .as_ref()
+                .map(|it| [it.control_port, it.control_port.saturating_add(status.shards)]),
+            settings: crate::settings::values(&status).into_iter().collect(),
             backups: status.backups.map(|backups| backups.into_iter().map(LastBackup::from).collect()),
             version: status.version,
             role: status.role,

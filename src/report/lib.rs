@@ -15,6 +15,7 @@ pub mod member_report;
 pub mod member_status;
 pub mod progress;
 pub mod quotas;
+pub mod settings;
 pub mod tables;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;

@@ -73,6 +73,14 @@ pub enum NodeError {
     /// A UDP port cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
+    /// The port of a shard cannot be bound.
+    #[error(
+        "{cause}; the node's {shards} shards need the ports after its control port, and `shards` sets their number"
+    )]
+    ShardPort { shards: u16, cause: BindError },
+    /// The shard count of the previous start does not fit the configured ports.
+    #[error("cannot keep {shards} shards: the ports after the control port allow at most {max}; set `shards`")]
+    ShardCount { shards: u16, max: u16 },
     /// An HTTP or S3 listener cannot be started.
     #[error(transparent)]
     Http(#[from] quorate_frontend::BindError),

@@ -12,6 +12,8 @@ use quorate_frontend::HttpCounters;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
+use quorate_protocol::settings::{EffectiveSettings, NodeSettings, Setting};
+use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
@@ -52,11 +54,7 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "shards",
     "durability",
     "interval",
-    "value_bytes_max",
-    "read_quorum",
-    "write_quorum",
     "request_timeout",
-    "purge_after",
     "drain_time",
     "s3.tls",
     "s3.transfer_memory",
@@ -129,6 +127,8 @@ pub(crate) struct NodeShared {
     /// The recent client requests, for the web console.
     pub(crate) activity: ActivityLog,
     view: RwLock<Option<Arc<View>>>,
+    /// A copy of the view's field, which the front ends read without a lock.
+    pub(crate) value_bytes_max: AtomicUsize,
     /// The full cluster metadata from which `view` is derived.
     metadata: RwLock<Option<Arc<ClusterMetadata>>>,
     verification: Mutex<Verification>,
@@ -149,7 +149,7 @@ impl NodeShared {
         clock: Clock,
         build: BuildInfo,
     ) -> Self {
-        let inboxes = (0..config.shards).map(|_| Arc::new(Inbox::default())).collect();
+        let inboxes = (0..config.shard_count()).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
         Self {
             activity: ActivityLog::new(&config.data_dir),
@@ -187,6 +187,7 @@ impl NodeShared {
             process: ProcessSampler::default(),
             http: HttpCounters::default(),
             view: RwLock::new(None),
+            value_bytes_max: AtomicUsize::new(VALUE_BYTES_MAX_DEFAULT),
             metadata: RwLock::new(None),
             verification: Mutex::new(Verification::Verified),
             resolve_errors: Mutex::default(),
@@ -202,12 +203,18 @@ impl NodeShared {
     }
 
     pub(crate) fn set_view(&self, view: Arc<View>) {
+        self.value_bytes_max.store(view.value_bytes_max, Ordering::Relaxed);
         *self.view.write().unwrap_or_else(PoisonError::into_inner) = Some(view);
     }
 
     /// Returns the cluster metadata, or `None` if this node has not joined a cluster yet.
     pub(crate) fn metadata(&self) -> Option<Arc<ClusterMetadata>> {
         self.metadata.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the cluster settings that this node applies under `metadata`.
+    pub(crate) fn effective_settings(&self, metadata: &ClusterMetadata) -> EffectiveSettings {
+        metadata.settings().effective(metadata.layout().parameters().replicas, &self.config.moved)
     }
 
     /// Publishes new cluster metadata to all threads. The caller must have persisted it.
@@ -358,7 +365,7 @@ impl NodeShared {
             generation: self.generation,
             disk: self.disk,
             process: self.disk_epoch,
-            shard_ports: (0..self.config.shards).map(port).collect(),
+            shard_ports: (0..self.config.shard_count()).map(port).collect(),
             hash_seed: self.view().map(|view| view.layout.parameters().hash_seed),
         }
     }
@@ -408,8 +415,14 @@ impl NodeShared {
             role: if view.is_some() { "member" } else { "waiting" }.to_owned(),
             partitions: u32::try_from(partitions).unwrap_or(u32::MAX),
             partitions_total: view.as_ref().map_or(0, |view| view.layout.parameters().partitions),
-            shards: self.config.shards,
+            shards: self.config.shard_count(),
             durability: self.config.durability.as_str().to_owned(),
+            settings: Some(NodeSettings {
+                effective: self.metadata().map(|metadata| self.effective_settings(&metadata)),
+                configured: self.config.moved.clone(),
+                compared: self.config.compared(),
+                control_port: self.config.advertise.port(),
+            }),
             unverified: self.verification() != Verification::Verified,
             majority_loss_partitions: u32::try_from(majority_losses).unwrap_or(u32::MAX),
             disk_level: level.as_str().to_owned(),
@@ -508,8 +521,10 @@ impl NodeShared {
     /// Returns the settings and round-trip times for this node's page in the web console.
     pub(crate) fn details(&self) -> NodeDetails {
         let settings = self.config.effective().into_iter().filter(|(name, _)| PUBLIC_SETTINGS.contains(name));
+        let cluster = self.metadata().map(|metadata| self.effective_settings(&metadata));
+        let cluster = cluster.iter().flat_map(|it| Setting::ALL.map(|key| (key.name(), key.format(it.get(key)))));
         NodeDetails {
-            settings: settings.map(|(name, value)| (name.to_owned(), value)).collect(),
+            settings: cluster.chain(settings).map(|(name, value)| (name.to_owned(), value)).collect(),
             round_trips: self.round_trips(self.view().as_deref()),
         }
     }

@@ -126,6 +126,7 @@ impl SimCluster {
                 }
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
                 view.formats = ClusterFormats::at(FormatLevel::LATEST);
+                view.value_bytes_max = crate::workload::sessions::VALUE_BYTES_LIMIT;
                 let metadata = ClusterMetadata::new(registry, view.layout.clone())
                     .expect("the layout contains only members")
                     .with_formats(view.formats);

@@ -24,7 +24,6 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::parse_frame;
 use crate::node::{SimNode, SimShard};
 use crate::rng::SimRng;
-use crate::workload::sessions::VALUE_BYTES_LIMIT;
 use crate::{epoch, gossip, links, purge, trace};
 
 /// The maximum number of inputs that a simulated shard handles in one event-loop iteration. The real server has the
@@ -86,7 +85,6 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             shard,
             shards,
             durability,
-            value_bytes_max: VALUE_BYTES_LIMIT,
             verification,
             hint_bytes_max: sim.options.hint_bytes_max,
             log_bytes_max: sim.options.log_bytes_max,

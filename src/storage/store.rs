@@ -267,6 +267,11 @@ impl Store {
         self.database.db().latest_sequence_number()
     }
 
+    /// Divides the item cache among `shards` handles. Must be called at most once, before any handle is created.
+    pub fn divide_item_cache(&mut self, shards: u16) {
+        self.options.item_cache_bytes /= usize::from(shards);
+    }
+
     /// Creates a handle to the store for one shard, which can be sent to the shard's thread.
     #[must_use]
     pub fn shard_handle(&self, callbacks: ShardCallbacks) -> ShardHandle {

@@ -212,7 +212,13 @@ impl<'a> BackupJob<'a> {
                 progress.warn("grants and credentials are left out; they need an administrator certificate".to_owned());
                 return Ok(());
             }
-            session => AccessSnapshot::of(session?.policy()),
+            session => {
+                let session = session?;
+                let mut access = AccessSnapshot::of(session.policy());
+                access.settings =
+                    (!session.settings().is_empty()).then(|| (session.replicas(), session.settings().values()));
+                access
+            }
         };
         let access = if self.repository.is_encrypted() { access } else { access.without_credentials() };
         if access.omitted_credentials > 0 {

@@ -16,6 +16,7 @@ use quorate_client::{RestoreRun, ScanEntry};
 use quorate_model::objects::BucketConfig;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::TableSettings;
+use quorate_protocol::settings::{ClusterSettings, SettingValues, SettingsChange};
 use quorate_protocol::types::{Address, TableName, WallTime};
 use serde::Serialize;
 
@@ -121,6 +122,7 @@ pub struct RestorePlan<'a> {
     run: RestoreRun,
     targets: BTreeMap<Collection, RestoreTarget>,
     access_additions: AccessPolicy,
+    raised_settings: SettingValues,
     /// The sizes of the selected records that the cluster had at the time of the plan.
     existing_sizes: RefCell<RecordSizes>,
     /// The hashes of the addresses of the selected objects that the cluster had at the time of the plan.
@@ -140,6 +142,11 @@ impl RestorePlan<'_> {
         &self.access_additions
     }
 
+    /// Returns the cluster settings that the restore raises to their saved values.
+    pub const fn raised_settings(&self) -> &SettingValues {
+        &self.raised_settings
+    }
+
     /// Restores everything that is intact. The restore is complete only if the returned report is empty.
     ///
     /// # Errors
@@ -147,6 +154,8 @@ impl RestorePlan<'_> {
     pub async fn execute(self) -> Result<(RestoreStats, Defects)> {
         let expected: ItemCounts = self.targets.values().map(|target| target.counts).sum();
         self.cluster.progress.set_total(expected.bytes);
+        // Large values need their size limit first.
+        self.cluster.retry(async || self.restore_settings().await).await?;
         for (collection, target) in &self.targets {
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
@@ -232,6 +241,17 @@ impl RestorePlan<'_> {
             self.absorb(writer.write(data).await.map_err(|error| error.for_item(&address))).map(drop)
         };
         stream::iter(entries).try_for_each_concurrent(REQUEST_CONCURRENCY, restore).await
+    }
+
+    async fn restore_settings(&self) -> Result<()> {
+        if self.raised_settings.is_empty() {
+            return Ok(());
+        }
+        let mut session = self.cluster.client.policy_session().await?;
+        // The earliest timestamp keeps any value that an administrator has set since the plan.
+        let settings = ClusterSettings::default().change(&self.raised_settings, WallTime::default());
+        let settings = settings.map_err(|error| BackupError::Refused(format!("invalid saved setting: {error}")))?;
+        Ok(session.apply_settings(&SettingsChange { settings, allowed: Vec::new() }).await?)
     }
 
     async fn restore_access(&self) -> Result<()> {

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use quorate_model::objects::{BucketName, object_at};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
 
 use super::delete::hash_of;
@@ -47,12 +49,14 @@ impl<'a> RestorePlan<'a> {
             run,
             targets,
             access_additions,
+            raised_settings: SettingValues::new(),
             existing_sizes,
             existing_objects: RefCell::default(),
             defects,
             stats,
         };
         plan.check_access().await?;
+        plan.check_cluster_settings().await?;
         plan.check_backup().await?;
         plan.check_existing().await?;
         plan.check_settings().await?;
@@ -84,6 +88,29 @@ impl<'a> RestorePlan<'a> {
         for collection in self.targets.keys() {
             if let Collection::Table(table) = collection {
                 self.cluster.retry(async || Ok(client.tables().check_admin(table).await?)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Selects the saved cluster settings that are higher than the cluster's, unless the cluster has stored its own.
+    async fn check_cluster_settings(&mut self) -> Result<()> {
+        let Cluster { client, progress, .. } = self.cluster;
+        let saved = self.manifest.access.as_ref().and_then(|access| access.settings.as_ref());
+        let Some((replicas, saved)) = saved.filter(|_| self.options.selection.is_none()) else { return Ok(()) };
+        let session = self.cluster.retry(async || Ok(client.policy_session().await?)).await?;
+        let members = self.cluster.retry(async || Ok(session.statuses().await?)).await?;
+        let is_enabled = members.iter().all(|(_, status)| status.formats.cluster.enabled() >= FormatLevel::V2);
+        let stored = session.settings().values();
+        for (&setting, &value) in saved {
+            let effective = members.iter().filter_map(|(_, status)| status.settings.as_ref()?.effective);
+            let current = effective.map(|settings| settings.get(setting)).max();
+            let is_applicable = is_enabled && (!setting.is_quorum() || *replicas == session.replicas());
+            if is_applicable && !stored.contains_key(&setting) && current < Some(value) {
+                self.raised_settings.insert(setting, value);
+            } else if current != Some(value) {
+                let value = setting.format(value);
+                progress.warn(format!("the setting {setting}={value} is not restored; use `quorate cluster set`"));
             }
         }
         Ok(())

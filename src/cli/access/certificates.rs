@@ -67,7 +67,7 @@ fn revoke(RevokeArgs { identity, keep, member }: RevokeArgs, connector: &Connect
         let line =
             format!("revoked the certificates of {} issued before {}\n", identity.role, format_issue_time(cutoff));
         output::print(line.as_bytes())?;
-        Ok(session::revocation_outcome(session))
+        Ok(session::confirmed_outcome(session))
     })
 }
 

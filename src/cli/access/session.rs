@@ -1,4 +1,4 @@
-//! Runs an access command in a [`PolicySession`].
+//! Runs an access or settings command in a [`PolicySession`].
 
 use anyhow::Context as _;
 use quorate_client::PolicySession;
@@ -11,7 +11,7 @@ use crate::cli::exit_code::CommandOutcome;
 use crate::cli::output;
 
 /// Connects to all members, runs `work`, and then warns of each member that failed to respond.
-pub(super) fn run<T>(
+pub(in crate::cli) fn run<T>(
     member: MemberArgs,
     connector: &Connector,
     work: impl AsyncFnOnce(&mut PolicySession) -> anyhow::Result<T>,
@@ -31,8 +31,8 @@ pub(super) fn run_in_cluster<T>(
         let result = work(&mut session, credentials.cluster()).await;
         for (name, error) in session.failed() {
             output::print_stderr(&format!(
-                "warning: {name} has not confirmed ({error}); it enforces the access policy that it last knew until \
-                 it reaches another member"
+                "warning: {name} has not confirmed ({error}); it enforces the access policy and settings that it last \
+                 knew until it reaches another member"
             ));
         }
         session.close().await;
@@ -45,7 +45,7 @@ pub(super) async fn apply(session: &mut PolicySession, change: &AccessPolicy) ->
     session.apply(change).await.context("failed to change the access policy")
 }
 
-/// Returns the outcome of a change that reduces access, which is complete only if every member has confirmed it.
-pub(super) fn revocation_outcome(session: &PolicySession) -> CommandOutcome {
+/// Returns the outcome of a revocation or a change of settings, which every member must confirm.
+pub(in crate::cli) fn confirmed_outcome(session: &PolicySession) -> CommandOutcome {
     if session.failed().is_empty() { CommandOutcome::Success } else { CommandOutcome::Unconfirmed }
 }

@@ -214,7 +214,8 @@ fn access_additions(plan: &RestorePlan<'_>) -> Vec<String> {
     let credentials = policy.credentials().map(|(id, it)| format!("credential {id} of {}", it.principal));
     let revoked = policy.revoked_certificates().iter().map(|(it, _)| format!("revocation of {}", it.escape_debug()));
     let quotas = policy.quotas().limits().map(|(subject, limit)| format!("quota {subject} {}={limit}", subject.unit()));
-    grants.chain(quotas).chain(credentials).chain(revoked).collect()
+    let settings = plan.raised_settings().iter().map(|(name, value)| format!("setting {name}={}", name.format(*value)));
+    grants.chain(quotas).chain(settings).chain(credentials).chain(revoked).collect()
 }
 
 fn plan_json(plan: &RestorePlan<'_>) -> Json {

@@ -21,6 +21,7 @@ use quorate_protocol::types::{HostPort, plural};
 use serde::Serialize;
 
 use super::admin::{MemberArgs, dial_any};
+use super::settings::InitialSettings;
 use crate::cli::connection::{Connector, block_on};
 use crate::cli::exit_code::CommandOutcome;
 use crate::cli::output;
@@ -34,6 +35,9 @@ const LEVEL: FormatLevel = FormatLevel::LATEST;
 ///
 /// Nothing is changed unless every member is running and upgraded. Requests are not interrupted. The command is safe to
 /// repeat, and completes an interrupted run.
+///
+/// Cluster settings that the nodes have in their configurations are stored in the cluster, each with the highest value
+/// that any member applies.
 #[derive(Debug, Args)]
 pub(super) struct EnableFormatsArgs {
     /// Print JSON.
@@ -88,6 +92,8 @@ async fn enable(nodes: &[HostPort], credentials: &Credentials, timeout: Duration
             format!("enabling format level {LEVEL} was interrupted; do not roll back a node, and run the command again")
         })?;
     }
+    let stored = InitialSettings::for_upgrade(&sessions, &cluster).await?.store(&sessions).await?;
+    output::write_stderr(&stored)?;
     join_all(sessions.into_iter().map(AdminClient::close)).await;
     Ok(Summary { format_level: LEVEL, changed, members: members.iter().map(|member| member.name.clone()).collect() })
 }

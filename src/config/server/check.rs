@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
-use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
+use quorate_protocol::settings::{Setting, SettingValues};
+use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use quorate_protocol::types::{Durability, HostPort, HostPortError};
 use toml::Spanned;
 
@@ -23,14 +24,6 @@ use crate::{memory, suggest};
 
 const INTERVAL_DEFAULT: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
-const PURGE_AFTER_DEFAULT: Duration = Duration::from_secs(3_600);
-/// The lowest allowed tombstone retention time. The purge horizon advances on a timer that ticks ten times a second, so
-/// purge epochs cannot be any shorter.
-const PURGE_AFTER_MIN: Duration = Duration::from_secs(1);
-/// The highest allowed tombstone retention time: three times the default of Cassandra's `gc_grace_seconds`. A longer
-/// time is probably a wrong unit.
-const PURGE_AFTER_MAX: Duration = Duration::from_secs(30 * 86_400);
-const QUORUM_DEFAULT: u8 = 2;
 /// Default threshold of the slow-request log: far above healthy latency, but below what users are willing to wait.
 const SLOW_REQUESTS_DEFAULT: Duration = Duration::from_millis(500);
 /// The lowest `storage.memory`. An idle node needs about this much.
@@ -52,9 +45,10 @@ const HOST_BYTES_MAX: usize = 253;
 
 pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigError> {
     let file = document.parse::<raw::Server>()?.overlay(document.parse_environment()?);
+    let moved = moved_settings(document, &file)?;
     let listen = document.require(file.listen, "listen", "listen = \"127.0.0.1:7400\"")?;
-    let shards = document.int_in_range(file.shards.as_ref(), 1, 1..=SHARDS_MAX)?;
-    let (listen, advertise) = addresses(document, &listen, file.advertise.as_ref(), shards)?;
+    let shards = file.shards.as_ref().map(|it| document.int_in_range(Some(it), 1, 1..=SHARDS_MAX)).transpose()?;
+    let (listen, advertise) = addresses(document, &listen, file.advertise.as_ref(), shards.unwrap_or(1))?;
     let name = node_name(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
     let (durability, interval) = durability(document, file.durability.as_ref(), &file.interval)?;
@@ -68,11 +62,8 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         shards,
         durability,
         interval,
-        value_bytes_max: value_bytes_max(document, &file.value_bytes_max)?,
-        read_quorum: quorum(document, file.read_quorum.as_ref())?,
-        write_quorum: quorum(document, file.write_quorum.as_ref())?,
+        moved,
         request_timeout: request_timeout(document, &file.request_timeout)?,
-        purge_after: purge_after(document, &file.purge_after)?,
         drain_time: drain_time(document, &file.drain_time)?,
         tls: tls(document, file.tls)?,
         http: http(document, &file.http)?,
@@ -217,27 +208,25 @@ fn drain_time(document: &ConfigDocument, value: &Time) -> Result<Duration, Confi
     }
 }
 
-fn purge_after(document: &ConfigDocument, value: &Time) -> Result<Duration, ConfigError> {
-    let Some(value) = value else { return Ok(PURGE_AFTER_DEFAULT) };
-    validate_purge_after(value.get_ref().0).map_err(|reason| document.reject(value.span(), reason))
-}
-
-/// Returns `time` if it is valid for `purge_after`, the setting for how long tombstones are kept at least.
-///
-/// # Errors
-///
-/// Otherwise fails with a message that gives the valid range.
-pub fn validate_purge_after(time: Duration) -> Result<Duration, String> {
-    if (PURGE_AFTER_MIN..=PURGE_AFTER_MAX).contains(&time) {
-        return Ok(time);
+/// Validates the keys that have become cluster settings.
+fn moved_settings(document: &ConfigDocument, file: &raw::Server) -> Result<SettingValues, ConfigError> {
+    let number = |it: &Spanned<i64>| (it.span(), u64::try_from(*it.get_ref()).ok());
+    let fields = [
+        (Setting::ReadQuorum, file.read_quorum.as_ref().map(number)),
+        (Setting::WriteQuorum, file.write_quorum.as_ref().map(number)),
+        (Setting::ValueBytesMax, file.value_bytes_max.as_ref().map(|it| (it.span(), Some(it.get_ref().as_bytes())))),
+        (
+            Setting::PurgeAfter,
+            file.purge_after.as_ref().map(|it| (it.span(), it.get_ref().0.as_millis().try_into().ok())),
+        ),
+    ];
+    let mut values = SettingValues::new();
+    for (setting, field) in fields {
+        let Some((span, value)) = field else { continue };
+        let value = setting.validate(value.unwrap_or(u64::MAX));
+        values.insert(setting, value.map_err(|error| document.reject(span, error.to_string()))?);
     }
-    let [min, max] = [PURGE_AFTER_MIN, PURGE_AFTER_MAX].map(humantime::format_duration);
-    Err(format!("must be between \"{min}\" and \"{max}\""))
-}
-
-/// Validates a default read or write quorum.
-fn quorum(document: &ConfigDocument, value: Option<&Spanned<i64>>) -> Result<u8, ConfigError> {
-    document.int_in_range(value, QUORUM_DEFAULT, 1..=replicas_max())
+    Ok(values)
 }
 
 pub(crate) fn replicas_max() -> u8 {
@@ -256,17 +245,6 @@ fn size_in_range(
         return Ok(*value.get_ref());
     }
     Err(document.reject(value.span(), format!("must be between {min} and {max}")))
-}
-
-fn value_bytes_max(document: &ConfigDocument, value: &Bytes) -> Result<usize, ConfigError> {
-    let Some(value) = value else { return Ok(VALUE_BYTES_MAX_DEFAULT) };
-    match usize::try_from(value.get_ref().as_bytes()) {
-        Ok(bytes) if (1..=VALUE_BYTES_MAX).contains(&bytes) => Ok(bytes),
-        _ => {
-            Err(document
-                .reject(value.span(), "must be between 1 B and 8 MiB; split larger values over several sort keys"))
-        }
-    }
 }
 
 fn tls(document: &ConfigDocument, tls: raw::Tls) -> Result<CredentialFiles, ConfigError> {

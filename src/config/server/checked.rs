@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
+use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::{Durability, HostPort};
 
 use crate::units::ByteSize;
@@ -14,6 +15,10 @@ pub const NODE_NAME_BYTES_MAX: usize = 32;
 
 /// Maximum number of shards per node. Each shard is a thread, so more shards than cores only add contention.
 pub const SHARDS_MAX: u16 = 64;
+
+/// Maximum number of shards that a new node derives. Each shard connects to every shard of every peer, so connections
+/// grow with the square of the count. The ports of nodes that are ten apart never collide.
+pub const DERIVED_SHARDS_MAX: u16 = 8;
 
 /// Maximum time between fsyncs with `interval` durability. A longer interval is equivalent to `os` durability.
 pub const INTERVAL_MAX: Duration = Duration::from_secs(10);
@@ -51,29 +56,19 @@ pub struct ServerConfig {
     pub advertise: HostPort,
     /// `seeds`: the control addresses through which this node finds members that it cannot reach. Empty by default.
     pub seeds: Vec<HostPort>,
-    /// `shards`: the number of threads that serve partitions, 1 to 64. Default 1. Each shard needs a socket with 8 MiB
-    /// of buffers and connections to the shards of every peer. More shards than cores increase latency.
-    pub shards: u16,
+    /// `shards`: the number of threads that serve partitions, 1 to 64. If unset, an existing node keeps its count, and
+    /// a new one has [`ServerConfig::shard_count`].
+    pub shards: Option<u16>,
     /// `durability`: whether a write is fsynced before it is acknowledged. Default `"sync"`.
     pub durability: Durability,
     /// `interval`: the time between fsyncs with `"interval"` durability, which bounds the writes lost if all replicas
     /// lose power. Default `"100ms"`.
     pub interval: Duration,
-    /// `value_bytes_max`: the maximum size of a value in bytes, up to 8 MiB. Default 1 MiB. Large values occupy streams
-    /// and memory for longer, which increases the latency of small requests.
-    pub value_bytes_max: usize,
-    /// `read_quorum`: the number of replicas that must reply to a read (R), unless the request overrides it. Default 2.
-    /// R = 1 is faster but may miss the latest write, and with R = N one unavailable node can fail a read.
-    pub read_quorum: u8,
-    /// `write_quorum`: the number of replicas that must acknowledge a write (W), unless the request overrides it.
-    /// Default 2. A lower W tolerates fewer failures, and W = N waits for the slowest replica. If R + W > N, strict
-    /// reads see all acknowledged strict writes.
-    pub write_quorum: u8,
+    /// The cluster settings that this configuration still has. Each applies unless the cluster has stored a value.
+    pub moved: SettingValues,
     /// `request_timeout`: the timeout of requests that do not specify one, `"1ms"` to `"60s"`. Default `"2s"`. When a
     /// node is slow, a shorter timeout fails sooner and a longer one keeps more requests in memory.
     pub request_timeout: Duration,
-    /// `purge_after`: the minimum time for which tombstones are kept, `"1s"` to `"30days"`. Default `"1h"`.
-    pub purge_after: Duration,
     /// `drain_time`: the time for which the node keeps serving after SIGTERM, up to `"1m"`. Default `"0s"`.
     pub drain_time: Duration,
     /// `[tls]`: the node's TLS credentials.

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_protocol::settings::Setting;
 use quorate_protocol::types::Durability;
 
 use super::checked::{S3Tls, ServerConfig};
@@ -22,20 +23,21 @@ impl ServerConfig {
             Some(S3Tls::Files { certificate, key }) => (Some("files"), Some(path(certificate)), Some(path(key))),
         };
         let hosts: Vec<String> = self.http.hosts.iter().map(text).collect();
+        let moved = |setting| self.moved.get(&setting).copied();
         let fields = [
             ("name", Some(text(&self.name))),
             ("data_dir", Some(path(&self.data_dir))),
             ("listen", Some(text(&self.listen))),
             ("advertise", Some(text(&self.advertise))),
             ("seeds", Some(format!("[{}]", self.seeds.iter().map(text).collect::<Vec<_>>().join(", ")))),
-            ("shards", Some(self.shards.to_string())),
+            ("shards", self.shards.map(|shards| shards.to_string())),
             ("durability", Some(text(&self.durability.as_str()))),
             ("interval", interval),
-            ("value_bytes_max", Some(self.value_bytes_max.to_string())),
-            ("read_quorum", Some(self.read_quorum.to_string())),
-            ("write_quorum", Some(self.write_quorum.to_string())),
+            ("value_bytes_max", moved(Setting::ValueBytesMax).map(|value| value.to_string())),
+            ("read_quorum", moved(Setting::ReadQuorum).map(|value| value.to_string())),
+            ("write_quorum", moved(Setting::WriteQuorum).map(|value| value.to_string())),
             ("request_timeout", Some(time(self.request_timeout))),
-            ("purge_after", Some(time(self.purge_after))),
+            ("purge_after", moved(Setting::PurgeAfter).map(Duration::from_millis).map(time)),
             ("drain_time", Some(time(self.drain_time))),
             ("tls.certificate", Some(path(&self.tls.certificate))),
             ("tls.key", Some(path(&self.tls.key))),
@@ -64,6 +66,20 @@ impl ServerConfig {
             ("log.slow_requests", Some(self.log.slow_requests.map_or_else(|| text(&"off"), time))),
         ];
         fields.into_iter().filter_map(|(field, value)| Some((field, value?))).collect()
+    }
+
+    /// Returns the node settings, other than `durability`, for which a difference between nodes is reported. A client
+    /// would notice it, depending on the node that it reaches. A node omits those that have no meaning for it.
+    #[must_use]
+    pub fn compared(&self) -> Vec<(String, String)> {
+        let duration = |time| humantime::format_duration(time).to_string();
+        let fields = [
+            ("interval", (self.durability == Durability::Interval).then(|| duration(self.interval))),
+            ("request_timeout", Some(duration(self.request_timeout))),
+            ("tls.crl", Some(if self.tls.crl.is_some() { "set" } else { "unset" }.to_owned())),
+            ("s3.domain", self.s3.as_ref().map(|s3| s3.domain.clone().unwrap_or_else(|| "unset".to_owned()))),
+        ];
+        fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect()
     }
 
     /// Returns the names of the fields that differ between two configurations.

@@ -76,8 +76,8 @@ section! {
     ///
     /// Without --config, a node reads only the environment. Unknown QUORATE_* variables are an error.
     ///
-    /// Cluster-wide settings (partitions, replication factor, tables) are not in this file. See `quorate cluster` and
-    /// `quorate table`.
+    /// Cluster-wide settings (replication factor, quorums, value size limit, tables) are not in this file. See
+    /// `quorate cluster settings`, `quorate table` and src/docs/settings.md.
     Server "" {
         /// The node's name in logs, metrics and status: 1 to 32 characters from a-z, 0-9 and "-".
         name: Text = Required "\"n1\"",
@@ -86,7 +86,7 @@ section! {
         data_dir: Text = Required "\"/var/lib/quorate\"",
 
         /// UDP address of the control port. Shard i listens on port + 1 + i, so a node uses 1 + shards consecutive
-        /// ports (7400 and 7401 in this example). Other nodes and clients must be able to reach all of these ports.
+        /// ports (at most 7400 to 7408 by default). Other nodes and clients must be able to reach all of these ports.
         listen: Text = Required "\"10.0.0.1:7400\"",
 
         /// Address at which other nodes reach the control port. Defaults to `listen`. Required if `listen` is 0.0.0.0
@@ -99,8 +99,10 @@ section! {
         /// node, and a name may resolve to several nodes. A member that lost its disk also rejoins through them.
         seeds: List = Example "[\"kv1.example.org:7400\", \"kv2.example.org:7400\"]",
 
-        /// Number of threads that serve partitions, 1 to 64. More shards than CPU cores increase latency.
-        shards: Number = Default "1",
+        /// Number of threads that serve partitions, 1 to 64. More shards than CPU cores increase latency. If unset, an
+        /// existing node keeps its count. A new node has one per core that it may use, but at most 8, and at most one
+        /// per 512 MiB of memory under [storage]. Set it if the node shares its cores with other nodes or services.
+        shards: Number = Example "4",
 
         /// Controls when writes are fsynced. Acknowledged writes survive a process crash in every mode.
         /// - "sync": before the acknowledgment, so writes also survive a power loss. Concurrent writes share an fsync.
@@ -111,25 +113,24 @@ section! {
         /// Time between fsyncs, "1ms" to "10s". Only valid with durability = "interval". Defaults to "100ms".
         interval: Time = Example "\"100ms\"",
 
-        /// Maximum size of a value, up to 8 MiB. Large values increase the latency of small requests.
-        value_bytes_max: Bytes = Default "\"1 MiB\"",
+        /// Maximum size of a value, up to 8 MiB. Defaults to 1 MiB.
+        /// Deprecated: this is a cluster setting. The value here applies only until the cluster stores one.
+        value_bytes_max: Bytes = Example "\"1 MiB\"",
 
-        /// Default number of replicas that must reply to a read (R), 1 to 7. If read_quorum + write_quorum exceeds the
-        /// replication factor, a strict read sees every acknowledged strict write.
-        read_quorum: Number = Default "2",
+        /// Default number of replicas that must reply to a read (R), 1 to 7. Defaults to a majority.
+        /// Deprecated: this is a cluster setting. The value here applies only until the cluster stores one.
+        read_quorum: Number = Example "2",
 
-        /// Default number of replicas that must acknowledge a write (W), 1 to 7. With a lower value, an acknowledged
-        /// write survives fewer node failures.
-        write_quorum: Number = Default "2",
+        /// Default number of replicas that must acknowledge a write (W), 1 to 7. Defaults to a majority.
+        /// Deprecated: this is a cluster setting. The value here applies only until the cluster stores one.
+        write_quorum: Number = Example "2",
 
         /// Timeout for requests that do not specify one, "1ms" to "60s".
         request_timeout: Time = Default "\"2s\"",
 
-        /// Minimum time for which tombstones are kept and retries are recognized, "1s" to "30days". The longest setting
-        /// among the members applies. A shorter time frees disk space sooner and cannot bring deleted data back.
-        /// However, anti-entropy must compare all partitions 12 times per period, and a copy of a data directory is
-        /// only usable for a twelfth of the period.
-        purge_after: Time = Default "\"1h\"",
+        /// Minimum time for which tombstones are kept and retries are recognized, "1s" to "30days". Defaults to "1h".
+        /// Deprecated: this is a cluster setting. The value here applies only until the cluster stores one.
+        purge_after: Time = Example "\"1h\"",
 
         /// Time for which the node keeps serving after SIGTERM while /readyz fails, up to "1m". Behind an HTTP load
         /// balancer, set it to more than the balancer needs to notice. The Rust client and the CLI need no drain.

@@ -110,14 +110,11 @@ fn minimal_file_uses_all_defaults() {
         listen: "10.0.0.1:7400".parse().unwrap(),
         advertise: "10.0.0.1:7400".parse().unwrap(),
         seeds: Vec::new(),
-        shards: 1,
+        shards: None,
         durability: Durability::Sync,
         interval: Duration::from_millis(100),
-        value_bytes_max: 1 << 20,
-        read_quorum: 2,
-        write_quorum: 2,
+        moved: [].into(),
         request_timeout: Duration::from_secs(2),
-        purge_after: Duration::from_secs(3_600),
         drain_time: Duration::ZERO,
         tls: CredentialFiles {
             certificate: "/etc/quorate/n1.crt".into(),
@@ -157,14 +154,11 @@ fn full_file_sets_every_field() {
         listen: "0.0.0.0:7400".parse().unwrap(),
         advertise: "[fd00::2]:7400".parse().unwrap(),
         seeds: vec!["kv1.invalid:7400".parse().unwrap(), "10.0.0.3:7400".parse().unwrap()],
-        shards: 4,
+        shards: Some(4),
         durability: Durability::Interval,
         interval: Duration::from_millis(10),
-        value_bytes_max: 4 << 20,
-        read_quorum: 1,
-        write_quorum: 3,
+        moved: Setting::ALL.into_iter().zip([1, 3, 4 << 20, 600_000]).collect(),
         request_timeout: Duration::from_secs(60),
-        purge_after: Duration::from_secs(600),
         drain_time: Duration::from_secs(5),
         tls: CredentialFiles {
             certificate: "/etc/quorate/n2.crt".into(),
@@ -296,7 +290,7 @@ fn out_of_range_errors_give_the_valid_range() {
     assert_rejected(&with_line("write_quorum = 0"), "1: write_quorum = 0: must be between 1 and 7");
     assert_rejected(&with_line("drain_time = \"61s\""), "1: drain_time = \"61s\": must be at most \"1m\"");
     for line in ["purge_after = \"999ms\"", "purge_after = \"31days\""] {
-        assert_rejected(&with_line(line), &format!("1: {line}: must be between \"1s\" and \"30days\""));
+        assert_rejected(&with_line(line), &format!("1: {line}: must be between 1s and 30d"));
     }
     assert_rejected(
         &with_line("request_timeout = \"61s\""),
@@ -306,7 +300,7 @@ fn out_of_range_errors_give_the_valid_range() {
         &with_line("request_timeout = \"0s\""),
         "1: request_timeout = \"0s\": must be between \"1ms\" and \"1m\"",
     );
-    let value = "must be between 1 B and 8 MiB; split larger values over several sort keys";
+    let value = "must be between 1B and 8MiB";
     assert_rejected(&with_line("value_bytes_max = \"9 MiB\""), &format!("1: value_bytes_max = \"9 MiB\": {value}"));
     assert_rejected(&with_line("value_bytes_max = 0"), &format!("1: value_bytes_max = 0: {value}"));
     assert_rejected(
@@ -387,6 +381,21 @@ fn unusable_addresses_are_rejected() {
             &with_line(&format!("advertise = \"{advertise}\"")),
             &format!("1: advertise = \"{advertise}\": {reason}"),
         );
+    }
+}
+
+#[test]
+fn derived_shard_count_is_bounded_by_cores_memory_and_ports() {
+    for (cores, memory, port, shards) in [
+        (1, "64 GiB", 7400, 1),
+        (6, "64 GiB", 7400, 6),
+        (128, "64 GiB", 7400, 8),
+        (32, "1 GiB", 7400, 2),
+        (32, "128 MiB", 7400, 1),
+        (32, "64 GiB", 65_532, 3),
+    ] {
+        let text = with_section(&format!("[storage]\nmemory = \"{memory}\"")).replace("7400", &port.to_string());
+        assert_eq!(parse(&text).unwrap().derive_shards(cores), shards, "{cores} cores, {memory}, port {port}");
     }
 }
 

@@ -226,6 +226,17 @@ impl PurgeTracker {
         }
     }
 
+    /// Returns the least time for which a tombstone is kept.
+    #[must_use]
+    pub const fn purge_after(&self) -> Duration {
+        self.config.purge_after
+    }
+
+    /// Changes the duration of this and all later purge epochs. Safety depends only on their number.
+    pub const fn set_purge_after(&mut self, purge_after: Duration) {
+        self.config.purge_after = purge_after;
+    }
+
     /// Handles a new connection to a member, which may be waiting to learn the current purge epoch.
     pub fn handle_link_up(&mut self, node: NodeId) {
         self.outputs.push_back(PurgeOutput::Send(node, self.gossip()));

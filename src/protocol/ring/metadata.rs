@@ -1,4 +1,4 @@
-//! The cluster metadata that members replicate: membership, layout, table settings, access policy and format levels.
+//! The cluster metadata that members replicate: membership, layout, settings, access policy and format levels.
 //!
 //! The [`MemberRegistry`] only grows, the greater of two layouts wins, and the later settings of a table win. Members
 //! therefore converge without a leader, regardless of the order of updates. The metadata describes the *desired*
@@ -11,6 +11,7 @@ pub use record::MetadataError;
 use super::{Layout, LayoutError, Member, MemberRegistry, Roster, Tables};
 use crate::access::AccessPolicy;
 use crate::formats::ClusterFormats;
+use crate::settings::ClusterSettings;
 use crate::types::{HostPort, NodeId};
 
 /// The cluster-wide state that every node stores: members, the newest partition layout, changed table settings and
@@ -24,6 +25,7 @@ pub struct ClusterMetadata {
     tables: Tables,
     access: AccessPolicy,
     formats: ClusterFormats,
+    settings: ClusterSettings,
 }
 
 impl ClusterMetadata {
@@ -39,6 +41,7 @@ impl ClusterMetadata {
                 tables: Tables::default(),
                 access: AccessPolicy::default(),
                 formats: ClusterFormats::default(),
+                settings: ClusterSettings::default(),
             }),
         }
     }
@@ -81,6 +84,19 @@ impl ClusterMetadata {
     pub fn with_formats(mut self, formats: ClusterFormats) -> Self {
         self.formats = self.formats.join(formats);
         self
+    }
+
+    /// Returns the metadata with `settings` merged in.
+    #[must_use]
+    pub fn with_settings(mut self, settings: ClusterSettings) -> Self {
+        self.settings = self.settings.join(settings);
+        self
+    }
+
+    /// Returns the stored cluster settings.
+    #[must_use]
+    pub const fn settings(&self) -> &ClusterSettings {
+        &self.settings
     }
 
     /// Returns the format levels.
@@ -141,6 +157,7 @@ impl ClusterMetadata {
             tables: self.tables.join(other.tables),
             access: self.access.join(other.access),
             formats: self.formats.join(other.formats),
+            settings: self.settings.join(other.settings),
         }
     }
 
@@ -163,6 +180,7 @@ impl ClusterMetadata {
                 ^ self.tables.digest()
                 ^ self.access.digest()
                 ^ self.access.quotas().digest()
+                ^ self.settings.digest()
                 ^ self.formats.digest(),
             self.layout.id().hash_prefix(),
         )

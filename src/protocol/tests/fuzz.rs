@@ -28,6 +28,7 @@ use quorate_protocol::replica::{DueIndex, ItemKey, RecentWrites};
 use quorate_protocol::ring::{
     ClusterMetadata, KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings,
 };
+use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting};
 use quorate_protocol::types::{
     ActorId, Address, BootGeneration, ClusterId, Consistency, DiskId, Expiry, Hlc, NodeId, PartitionId, WallTime,
     WriteId,
@@ -641,5 +642,11 @@ fn node_status() -> NodeStatus {
         backups: Some(vec![backup]),
         formats: wire::NodeFormats { supported: FormatLevel::V2, cluster: ClusterFormats::at(FormatLevel::V1) },
         majority_loss_partitions: 26,
+        settings: Some(NodeSettings {
+            effective: Some(ClusterSettings::default().effective(3, &[].into())),
+            configured: [(Setting::PurgeAfter, 2_000)].into(),
+            compared: vec![("request_timeout".to_owned(), "2s".to_owned())],
+            control_port: 7400,
+        }),
     }
 }

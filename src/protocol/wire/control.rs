@@ -11,6 +11,7 @@ use super::{BackupStatus, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
+use crate::settings::NodeSettings;
 use crate::types::{BootGeneration, ClusterId, DiskId, Hlc, HostPort, NodeId, PartitionId};
 use crate::version::{ConflictPolicy, TokenKey, TokenKeys};
 
@@ -434,6 +435,9 @@ pub struct NodeStatus {
     /// `formats`.
     #[serde(skip)]
     pub majority_loss_partitions: u32,
+    /// The node's settings, or `None` if it runs release 0.2. They follow `majority_loss_partitions`.
+    #[serde(skip)]
+    pub settings: Option<NodeSettings>,
 }
 
 impl NodeStatus {
@@ -442,7 +446,7 @@ impl NodeStatus {
     pub fn encode(&self, version: u8) -> Bytes {
         match FormatLevel::of_protocol(version) {
             FormatLevel::V1 => encode_control(self),
-            FormatLevel::V2 => encode_control(&(self, self.formats, self.majority_loss_partitions)),
+            FormatLevel::V2 => encode_control(&(self, self.formats, self.majority_loss_partitions, &self.settings)),
         }
     }
 
@@ -451,8 +455,8 @@ impl NodeStatus {
         match decode_with_layout(body, "status")? {
             (status, []) => Ok(status),
             (status, rest) => {
-                let (formats, majority_loss_partitions) = decode_control(rest, "status")?;
-                Ok(Self { formats, majority_loss_partitions, ..status })
+                let (formats, majority_loss_partitions, settings) = decode_control(rest, "status")?;
+                Ok(Self { formats, majority_loss_partitions, settings, ..status })
             }
         }
     }

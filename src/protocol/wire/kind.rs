@@ -225,6 +225,8 @@ kinds! {
     QuotaUsage = 107,
     /// A list of [`crate::access::QuotaStatus`].
     QuotaUsageReply = 108,
+    /// Applies a [`crate::settings::SettingsChange`]. The reply has the cluster metadata. Since protocol version 8.
+    ChangeSettings = 109,
     /// Requests a member's recent request counts for the web console. Since protocol version 8.
     Activity = 114,
     /// A [`super::NodeActivity`].
@@ -280,6 +282,7 @@ impl Kind {
             | Self::Join
             | Self::Reach
             | Self::ChangeQuotas
+            | Self::ChangeSettings
             | Self::Compact => AccessRule::Roles(&[SenderRole::Admin]),
             Self::Metadata | Self::QuotaUsage => AccessRule::Roles(&[SenderRole::Node, SenderRole::Admin]),
             Self::Read

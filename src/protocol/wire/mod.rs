@@ -123,6 +123,7 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         decode_control::<NodeActivity>(body, "activity").is_ok(),
         decode_control::<NodeStatsReply>(body, "stats").is_ok(),
         decode_control::<NodeMoves>(body, "moves").is_ok(),
+        decode_control::<crate::settings::SettingsChange>(body, "settings").is_ok(),
         decode_control::<crate::access::Quotas>(body, "quotas").is_ok(),
         decode_control::<Vec<crate::access::QuotaStatus>>(body, "quota usage").is_ok(),
         decode_control::<crate::purge::PurgeGossip>(body, "purge gossip").is_ok(),

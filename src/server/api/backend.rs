@@ -1,6 +1,7 @@
 //! The node's implementation of [`Backend`], and the item store of its own background tasks.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -49,7 +50,7 @@ impl Backend for NodeShared {
     }
 
     fn value_bytes_max(&self) -> usize {
-        self.config.value_bytes_max
+        self.value_bytes_max.load(Ordering::Relaxed)
     }
 
     fn now(&self) -> WallTime {

@@ -7,6 +7,7 @@ use quorate_pki::time::format_issue_time;
 use quorate_protocol::access::{AccessPolicy, CredentialKind, Quotas};
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Member, TableSettings};
+use quorate_protocol::settings::{ClusterSettings, Consequence, SettingsChange};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, RecordBackupRequest, RekeyRequest, TableAdminCheck, TableChange, decode_control,
@@ -96,6 +97,17 @@ pub(super) fn change_quotas(body: &[u8]) -> Option<Vec<Action>> {
     grouped(actions.collect())
 }
 
+pub(super) fn change_settings(body: &[u8]) -> Option<Vec<Action>> {
+    let SettingsChange { settings, allowed } = decode_control(body, "settings").ok()?;
+    Some(cluster_settings(&settings, &allowed).into_iter().collect())
+}
+
+fn cluster_settings(settings: &ClusterSettings, allowed: &[Consequence]) -> Option<Action> {
+    let values = settings.values().into_iter().map(|(setting, value)| format!("{setting}={}", setting.format(value)));
+    let words: Vec<_> = values.chain(allowed.iter().map(Consequence::to_string)).collect();
+    (!settings.is_empty()).then(|| Action::new("cluster.set", words.join(" ")))
+}
+
 fn grouped(mut entries: Vec<Action>) -> Option<Vec<Action>> {
     if entries.len() <= UNGROUPED_ENTRIES_MAX {
         return Some(entries);
@@ -137,6 +149,7 @@ fn metadata_changes(ours: &ClusterMetadata, theirs: &ClusterMetadata) -> Vec<Act
     // The CLI changes no tables with this request, but another client could.
     let tables = merged.tables().entries().filter(|(name, entry)| ours.tables().entry(name) != Some(entry));
     actions.extend(tables.map(|(name, entry)| table(name, entry.settings)));
+    actions.extend(cluster_settings(&ours.settings().missing(theirs.settings()), &[]));
     if merged.formats().enabled() != ours.formats().enabled() {
         actions.push(format_phase(FormatPhase::Enable(merged.formats().enabled())));
     } else if merged.formats() != ours.formats() {

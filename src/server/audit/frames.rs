@@ -62,6 +62,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::EnableFormats => ("cluster.enable_formats", describe::enable_formats(body)),
         Kind::AcceptLoss => ("cluster.accept_loss", Some(vec![Action::new("cluster.accept_loss", "majority loss")])),
         Kind::ChangeQuotas => ("quota.change", describe::change_quotas(body)),
+        Kind::ChangeSettings => ("cluster.set", describe::change_settings(body)),
         Kind::Compact => ("node.compact", describe::compact(body)),
         Kind::RecordBackup => ("backup.record", describe::record_backup(body)),
         Kind::ChangeTable => ("table.change", describe::change_table(body)),

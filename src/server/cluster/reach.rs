@@ -72,7 +72,10 @@ async fn check_target(cx: &ControlContext, target: &ReachTarget, timeout: Durati
     let control = async { try_each(resolve(&target.address, timeout).await?, |at| probe(at, Port::Control)).await };
     let ip = control.await.map_err(|error| error.to_string())?.ip();
     let probe_shard = |port: u16| async move {
-        probe(SocketAddr::new(ip, port), Port::Shard).await.map_err(|error| format!("shard port {port}: {error}"))
+        probe(SocketAddr::new(ip, port), Port::Shard).await.map_err(|error| {
+            let last = target.shard_ports.last().unwrap_or(&port);
+            format!("shard port {port}: {error}; open UDP ports {} to {last}, or lower `shards`", target.address.port())
+        })
     };
     try_join_all(target.shard_ports.iter().copied().map(probe_shard)).await.map(drop)
 }

@@ -11,6 +11,7 @@ use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::purge::PurgeGossip;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Tables};
+use quorate_protocol::settings::SettingsChange;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
@@ -69,6 +70,8 @@ pub(crate) enum ControlCommand {
     MetadataReply(NodeId, Box<ClusterMetadata>),
     /// Merge and persist a change of the access policy.
     ChangeAccess(AccessPolicy, oneshot::Sender<Result<(), Failure>>),
+    /// Check, merge and persist a change of the cluster settings.
+    ChangeSettings(SettingsChange, oneshot::Sender<Result<(), Failure>>),
     /// Apply and persist one phase of raising the format level.
     EnableFormats(FormatPhase, oneshot::Sender<Result<(), Failure>>),
     /// Record the purge progress that another member announced.
@@ -219,6 +222,7 @@ impl ControlHandler {
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
             Some(Kind::QuotaUsage) => Ok(Some((Kind::QuotaUsageReply, encode_control(&shared.quotas.status())))),
             Some(Kind::ChangeQuotas) => self.handle_change_quotas(peer, frame, responder).map(|()| None),
+            Some(Kind::ChangeSettings) => self.handle_change_settings(peer, frame, responder).map(|()| None),
             Some(Kind::Inspect) => self.handle_inspect(peer, frame, responder).map(|()| None),
             Some(Kind::Metadata) if peer.node().is_some() && !frame.body.is_empty() => {
                 let metadata = ClusterMetadata::from_record(&frame.body).map_err(bad_input)?;
@@ -317,6 +321,12 @@ impl ControlHandler {
     fn handle_change_quotas(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
         let change = AccessPolicy::default().with_quotas(decode_control(&frame.body, "quotas").map_err(bad_input)?);
         self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeAccess(change, reply_tx));
+        Ok(())
+    }
+
+    fn handle_change_settings(&self, peer: &Peer, frame: &Frame, responder: &mut Responder) -> Result<(), Failure> {
+        let change = decode_control(&frame.body, "settings").map_err(bad_input)?;
+        self.submit_change(peer, responder, |reply_tx| ControlCommand::ChangeSettings(change, reply_tx));
         Ok(())
     }
 

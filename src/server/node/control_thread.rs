@@ -105,7 +105,7 @@ impl ControlPlane {
         fd_limits: FdLimits,
         commands: mpsc::Sender<ControlCommand>,
     ) -> Result<Self, NodeError> {
-        let NodeOptions { config, open_http, accept_loss, phase_reporter, nodes: _, build } = options;
+        let NodeOptions { mut config, open_http, accept_loss, phase_reporter, nodes: _, build } = options;
         phase_reporter.enter(NodePhase::ReadingCertificates);
         let files = config.tls.clone();
         let (reloader, credentials) = CertReloader::load(files.clone(), CertTime::now())?;
@@ -118,18 +118,7 @@ impl ControlPlane {
         quic_server_config(&credentials)?;
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
-        let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
-        tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
-        let mut store = Store::open(StoreOptions {
-            path: config.data_dir.clone(),
-            block_cache_bytes: to_usize(block_cache),
-            item_cache_bytes: to_usize(item_cache) / usize::from(config.shards).max(1),
-            write_buffer_bytes: to_usize(write_buffers),
-            durability: config.durability,
-            interval: config.interval,
-            read_threads: config.storage.read_threads,
-            table_files_max: Some(fd_limits.table_files),
-        })?;
+        let mut store = open_store(&mut config, fd_limits)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
         record_rebuilt(&store)?;
@@ -154,8 +143,8 @@ impl ControlPlane {
         let accepting = server_config(accepting, ConnectionPurpose::Control, SegmentationOffload::On);
         let endpoint = bind(shared.config.listen, Some(accepting), Some(&secret))?;
         let mut shards = Vec::new();
-        for number in 0..shared.config.shards {
-            shards.push(ShardThread::start(ShardThreadOptions {
+        for number in 0..shared.config.shard_count() {
+            let started = ShardThread::start(ShardThreadOptions {
                 number,
                 address: shared.shard_address(number),
                 credentials: current.clone(),
@@ -166,6 +155,10 @@ impl ControlPlane {
                 clock: shared.clock,
                 admission: shared.admission.clone(),
                 shared: shared.clone(),
+            });
+            shards.push(started.map_err(|cause| match shared.config.shard_count() {
+                1 => NodeError::Bind(cause),
+                shards => NodeError::ShardPort { shards, cause },
             })?);
         }
         let (authorizer, budgets, rejections) =
@@ -221,9 +214,10 @@ impl ControlPlane {
                 AuditOutcome::Ok,
             );
         }
-        if let Some(spec) = self.spec.clone() {
+        if let (Some(spec), Some(store)) = (&self.spec, &self.store) {
             self.shared.access.suspend();
-            self.start_purge(self.disk_origin, &spec.roster).await?;
+            let metadata = Bootstrap::load(store, spec)?.metadata;
+            self.start_purge(self.disk_origin, &metadata).await?;
         }
         // This erases the evidence that the directory was restored, so both trackers must have stored their records.
         self.store.as_mut().expect("the store is open before the shards start").finish_boot()?;
@@ -310,14 +304,11 @@ impl ControlPlane {
             );
             return Err(Failure::new(FailureCode::Conflict, text));
         }
-        let (r, w) = (self.shared.config.read_quorum, self.shared.config.write_quorum);
-        let view = View::from_layout(self.shared.node, &spec, metadata.layout().clone(), (r, w));
-        let view = view.with_metadata(&metadata);
-        if (r, w) != (view.read_quorum, view.write_quorum) {
-            let (r, w, n) = (view.read_quorum, view.write_quorum, spec.parameters.replicas);
-            tracing::warn!(r, w, n, "read_quorum or write_quorum exceeds the replication factor; using lower defaults");
-        }
-        let view = Arc::new(view);
+        let settings = self.shared.effective_settings(&metadata);
+        self.adopt_settings(&settings);
+        let quorums = (settings.read_quorum(), settings.write_quorum());
+        let view = View::from_layout(self.shared.node, &spec, metadata.layout().clone(), quorums);
+        let view = Arc::new(view.with_metadata(&metadata).with_settings(&settings));
         let owned: Vec<_> = view.layout.owned_by(self.shared.node).collect();
         let Some(store) = self.store.take() else { return Err(bad_input("this node is shutting down".to_owned())) };
         self.phase_reporter.enter(NodePhase::CreatingPartitions);
@@ -369,12 +360,11 @@ impl ControlPlane {
                 handle: store.shard_handle(callbacks),
                 config: ShardConfig {
                     shard: number,
-                    shards: self.shared.config.shards,
+                    shards: self.shared.config.shard_count(),
                     durability: self.shared.config.durability,
-                    value_bytes_max: self.shared.config.value_bytes_max,
                     verification,
                     hint_bytes_max: self.shared.config.storage.hint_bytes_max.as_bytes()
-                        / u64::from(self.shared.config.shards),
+                        / u64::from(self.shared.config.shard_count()),
                     log_bytes_max: LOG_BYTES_MAX,
                     absent_after: ABSENT_AFTER,
                     accept_loss: self.accept_loss,
@@ -435,6 +425,26 @@ impl ControlPlane {
         }
         Ok(persisted?)
     }
+}
+
+/// Opens the store, and sets `config.shards` to the count that this data directory uses.
+fn open_store(config: &mut ServerConfig, fd_limits: FdLimits) -> Result<Store, NodeError> {
+    let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
+    tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
+    let mut store = Store::open(StoreOptions {
+        path: config.data_dir.clone(),
+        block_cache_bytes: to_usize(block_cache),
+        item_cache_bytes: to_usize(item_cache),
+        write_buffer_bytes: to_usize(write_buffers),
+        durability: config.durability,
+        interval: config.interval,
+        read_threads: config.storage.read_threads,
+        table_files_max: Some(fd_limits.table_files),
+    })?;
+    let shard_count = super::settings::resolve_shards(&store, config)?;
+    config.shards = Some(shard_count);
+    store.divide_item_cache(shard_count);
+    Ok(store)
 }
 
 /// Logs the column families that were rebuilt after corruption. If a partition lost data, marks the node as possibly

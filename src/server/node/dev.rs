@@ -25,6 +25,7 @@ use quorate_protocol::access::{AccessKey, AccessKeyError, AccessPolicy, Principa
 use quorate_protocol::ring::{
     ClusterMetadata, DEFAULT_WEIGHT, LayoutError, Member, RingParameters, Roster, RosterError,
 };
+use quorate_protocol::settings::Setting;
 use quorate_protocol::types::ClusterId;
 use quorate_protocol::wire::{ClusterSpec, Failure};
 
@@ -66,8 +67,8 @@ pub struct DevOptions {
     pub shards: u16,
     /// The durability mode of each node: `sync`, `interval` or `os`.
     pub durability: String,
-    /// The `purge_after` setting of each node.
-    pub purge_after: Duration,
+    /// The `purge_after` setting of each node in milliseconds, which applies unless the cluster has stored one.
+    pub purge_after_ms: Option<u64>,
     /// The S3 access key to add, instead of a random one.
     pub s3_key: Option<AccessKey>,
     /// The version and commit of the binary.
@@ -471,14 +472,13 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
     // The caches are small and fixed, because the nodes share a workstation.
     let text = format!(
-        "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\npurge_after = \"{}\"\n\
+        "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
          [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n{s3}",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
         options.shards,
         options.durability,
-        humantime::format_duration(options.purge_after),
         quoted(&files.certificate),
         quoted(&files.key),
         quoted(&files.ca),
@@ -486,6 +486,7 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
         toml::Value::from(options.hosts.clone()),
     );
     let mut config = ServerConfig::parse(&dir.join(format!("{name}.toml")), &text)?;
+    config.moved.extend(options.purge_after_ms.map(|millis| (Setting::PurgeAfter, millis)));
     config.listen.set_ip(options.listen);
     config.http.listen.set_ip(options.listen);
     // With another `--listen` or `--base-port` than in the previous run, all stored addresses are wrong.

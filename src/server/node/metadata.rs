@@ -163,8 +163,12 @@ impl ControlPlane {
         if formats != ours.formats() {
             tracing::info!(prepared = %formats.prepared(), enabled = %formats.enabled(), "format level raised");
         }
+        let settings = self.shared.effective_settings(&next);
+        if next.settings() != ours.settings() {
+            self.adopt_settings(&settings);
+        }
         self.shared.set_metadata(next.clone());
-        self.shared.update_view(|view| view.with_metadata(&next));
+        self.shared.update_view(|view| view.with_metadata(&next).with_settings(&settings));
         if let Some(gossip) = self.shared.gossip() {
             gossip.update_metadata(&next);
         }

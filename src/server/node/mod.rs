@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use access_policy::PolicyFetch;
 use control_thread::ControlPlane;
+use quorate_config::server::SHARDS_MAX;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::purge::DiskOrigin;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
@@ -51,6 +52,7 @@ mod rejoin;
 pub mod reload;
 pub(crate) mod revocation;
 pub mod run;
+mod settings;
 pub mod startup_phase;
 
 /// A handle to a running node.
@@ -82,6 +84,12 @@ impl Node {
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared.node
+    }
+
+    /// Returns the number of the node's shards.
+    #[must_use]
+    pub fn shards(&self) -> u16 {
+        self.shared.config.shard_count()
     }
 
     /// Returns whether the node belongs to a cluster.
@@ -192,7 +200,8 @@ fn control_thread(
     stopped: watch::Receiver<bool>,
     started: &std::sync::mpsc::SyncSender<Arc<NodeShared>>,
 ) -> Result<(), NodeError> {
-    let fd_limits = FdLimits::allocate(options.nodes, options.config.shards)?;
+    // Without the setting, the shard count is known only once the store is open, which needs its limit first.
+    let fd_limits = FdLimits::allocate(options.nodes, options.config.shards.unwrap_or(SHARDS_MAX))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let data_dir = options.config.data_dir.clone();
@@ -296,6 +305,7 @@ impl ControlPlane {
                 self.poll_policy_sync();
             }
             ControlCommand::ChangeAccess(change, reply_tx) => drop(reply_tx.send(self.change_access(change).await)),
+            ControlCommand::ChangeSettings(change, reply_tx) => drop(reply_tx.send(self.change_settings(change).await)),
             ControlCommand::EnableFormats(phase, reply_tx) => drop(reply_tx.send(self.enable_formats(phase).await)),
             ControlCommand::PurgeGossip(from, gossip) => {
                 self.update_purge(|tracker, now| tracker.handle_gossip(now, from, gossip)).await?;
@@ -338,7 +348,7 @@ impl ControlPlane {
         let store =
             self.store.as_ref().ok_or_else(|| Failure::new(FailureCode::Stopping, "this node is shutting down"))?;
         bootstrap.persist(store, self.shared.node).map_err(disk_failed)?;
-        let started = self.start_purge(bootstrap.disk_origin(), &spec.roster).await;
+        let started = self.start_purge(bootstrap.disk_origin(), &bootstrap.metadata).await;
         started.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let result = self.become_member(bootstrap).await;
         result.inspect_err(|_| self.phase_reporter.enter(NodePhase::Waiting))?;

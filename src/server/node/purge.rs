@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::{DiskOrigin, PurgeConfig, PurgeOutput, PurgeTracker, StaleDisk};
-use quorate_protocol::ring::Roster;
+use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::{Instant, NodeId};
 use quorate_protocol::wire::{Kind, PurgeSummary, encode_control};
 
@@ -20,17 +20,23 @@ const PURGE_RECORD: &str = "purge-epoch";
 
 impl ControlPlane {
     /// Creates the `PurgeTracker`. Must precede the start of the shards, which need its state for their first request.
-    pub(super) async fn start_purge(&mut self, origin: DiskOrigin, roster: &Roster) -> Result<(), NodeError> {
+    pub(super) async fn start_purge(
+        &mut self,
+        origin: DiskOrigin,
+        metadata: &ClusterMetadata,
+    ) -> Result<(), NodeError> {
         let store = self.store.as_ref().expect("the store is open before the shards start");
         let stored = store.meta().record(PURGE_RECORD)?;
         let me = self.shared.node;
-        let config = PurgeConfig { me, purge_after: self.shared.config.purge_after, accept_loss: self.accept_loss };
+        let purge_after = self.shared.effective_settings(metadata).purge_after();
+        let config = PurgeConfig { me, purge_after, accept_loss: self.accept_loss };
         if self.accept_loss {
             tracing::warn!(
                 "--accept-loss: this data directory is admitted however old it is, which can undo deletes; remove the \
                  flag before the next start"
             );
         }
+        let roster = metadata.roster();
         let peers = roster.members().iter().map(|member| member.id).filter(|id| *id != me);
         let tracker = PurgeTracker::new(self.shared.clock.instant(), config, (origin, stored.as_deref()), peers);
         self.purge = Some(tracker.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?);
@@ -78,7 +84,7 @@ fn summarize(tracker: &PurgeTracker, shared: &NodeShared) -> PurgeSummary {
     let status = tracker.status(now.instant);
     PurgeSummary {
         admitted: tracker.is_admitted(),
-        purge_after: shared.config.purge_after,
+        purge_after: tracker.purge_after(),
         horizon_age: tracker.horizon_age(now.instant, now.wall_time),
         status,
     }

@@ -69,8 +69,6 @@ pub struct ShardConfig {
     pub shards: u16,
     /// The setting that decides whether a write is acknowledged after the commit or after the fsync.
     pub durability: Durability,
-    /// Maximum size of a value that a client may write, in bytes.
-    pub value_bytes_max: usize,
     /// The state of the node's disk. Unless it is verified, the node's replies must not count toward read quorums. See
     /// I4 (unknown is not absent).
     pub verification: Verification,

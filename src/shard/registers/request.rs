@@ -213,7 +213,7 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
     }
     let (expires_at, preserved_time): (Expiry, _) = match &update.change {
         Change::Put { value, expires_at, preserved_time } => {
-            validate_value_size(cx, value)?;
+            validate_value_size(cx, &update.address, value)?;
             (*expires_at, *preserved_time)
         }
         Change::Add { bounds, .. } if bounds.is_empty() => return invalid("the minimum is greater than the maximum"),

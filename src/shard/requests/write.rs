@@ -9,8 +9,8 @@
 //!
 //! Steps 2 to 4 run while the shard handles a single input, so no other write to the item can come between them.
 
-use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX};
-use quorate_protocol::types::{Expiry, Hlc, WallTime};
+use quorate_protocol::types::limits::{HLC_AHEAD_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX_DEFAULT};
+use quorate_protocol::types::{Address, Expiry, Hlc, TableOwner, WallTime};
 use quorate_protocol::version::{
     CausalContext, Dot, Receipt, RequestFingerprint, Siblings, VectorEntry, Version, VersionVector, checksum,
 };
@@ -28,7 +28,7 @@ use crate::local::{ShardContext, StoredItem};
 /// The checks cover the value's size, the checksum, the expiry time and the context token. An empty token stands for
 /// the empty context.
 pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Result<CausalContext, Failure> {
-    validate_value_size(cx, &request.value)?;
+    validate_value_size(cx, &request.address, &request.value)?;
     if request.checksum != checksum(&request.address, request.write_id, request.mode.is_delete(), &request.value) {
         return Err(checksum_mismatch());
     }
@@ -40,9 +40,15 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
         .map_err(|error| Failure::new(FailureCode::BadInput, error.to_string()))
 }
 
-pub(crate) fn validate_value_size(cx: &ShardContext<'_>, value: &[u8]) -> Result<(), Failure> {
-    let (value_bytes, limit) = (value.len(), cx.env().config.value_bytes_max);
-    if value_bytes > limit {
+pub(crate) fn validate_value_size(cx: &ShardContext<'_>, address: &Address, value: &[u8]) -> Result<(), Failure> {
+    let value_bytes = value.len();
+    let limit = cx.env().view.value_bytes_max;
+    // Object chunks and the nodes' own records are sized for the default, so a lower limit must not apply to them.
+    let is_exempt = || {
+        value_bytes <= VALUE_BYTES_MAX_DEFAULT
+            && TableOwner::of(address.table().as_str().as_bytes()) != TableOwner::Application
+    };
+    if value_bytes > limit && !is_exempt() {
         let message = format!(
             "value of {value_bytes} bytes is too large; the limit is {limit} (value_bytes_max); split the \
                  value or store it as an object"

@@ -116,6 +116,7 @@ impl TestCluster {
         let view = |at: u16| {
             let mut view = View::from_spec(NodeId::new(u128::from(at) + 1), &spec, 2, 2).unwrap();
             view.formats = ClusterFormats::at(FormatLevel::LATEST);
+            view.value_bytes_max = VALUE_BYTES_MAX;
             Arc::new(view)
         };
         let mut cluster = Self {
@@ -163,7 +164,6 @@ impl TestCluster {
             shard: 0,
             shards: 1,
             durability,
-            value_bytes_max: VALUE_BYTES_MAX,
             verification,
             hint_bytes_max: HINT_BYTES_MAX,
             log_bytes_max: LOG_BYTES_MAX,

@@ -15,6 +15,7 @@ use super::ClusterMetadata;
 use crate::access::{AccessPolicy, Quotas};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::ring::{Layout, LayoutError, MemberRegistry, RegistryError, Tables, TablesError};
+use crate::settings::ClusterSettings;
 use crate::wire::encode_control;
 
 /// An error from decoding cluster metadata that came from a peer or from disk. No state has changed.
@@ -53,6 +54,7 @@ mod tag {
     pub(super) const TABLES: u8 = 6;
     pub(super) const REVOKED_CERTIFICATES: u8 = 7;
     pub(super) const QUOTAS: u8 = 8;
+    pub(super) const SETTINGS: u8 = 9;
 }
 
 /// The components of a record in either format, before they are validated.
@@ -63,6 +65,7 @@ struct Components<'a> {
     previous_layout: Option<&'a [u8]>,
     access: AccessPolicy,
     tables: &'a [u8],
+    settings: ClusterSettings,
 }
 
 impl ClusterMetadata {
@@ -98,12 +101,15 @@ impl ClusterMetadata {
         if !self.access.quotas().is_empty() {
             sections.insert(tag::QUOTAS, encode_control(self.access.quotas()).into());
         }
+        if !self.settings.is_empty() {
+            sections.insert(tag::SETTINGS, encode_control(&self.settings).into());
+        }
         encode_control(&(SECTIONS_FORMAT, sections)).into()
     }
 
     /// Decodes and validates metadata in any supported format.
     pub fn from_record(record: &[u8]) -> Result<Self, MetadataError> {
-        let Components { formats, registry, layout, previous_layout, access, tables } = match record {
+        let Components { formats, registry, layout, previous_layout, access, tables, settings } = match record {
             [POSITIONAL_FORMAT, rest @ ..] => decode_positional(rest)?,
             [SECTIONS_FORMAT, rest @ ..] => decode_sections(rest)?,
             [other, ..] => return Err(MetadataError::Format(*other)),
@@ -115,14 +121,15 @@ impl ClusterMetadata {
         if previous_layout.as_ref().is_some_and(|previous| previous.id() != metadata.layout.parent()) {
             return Err(MetadataError::Malformed);
         }
-        Ok(Self { previous_layout, tables, access, formats, ..metadata })
+        Ok(Self { previous_layout, tables, access, formats, settings, ..metadata })
     }
 }
 
 fn decode_positional(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
     let ((registry, layout, previous_layout, access), tables) =
         postcard::take_from_bytes(bytes).map_err(|_| MetadataError::Malformed)?;
-    Ok(Components { formats: ClusterFormats::at(FormatLevel::V1), registry, layout, previous_layout, access, tables })
+    let formats = ClusterFormats::at(FormatLevel::V1);
+    Ok(Components { formats, registry, layout, previous_layout, access, tables, settings: ClusterSettings::default() })
 }
 
 fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
@@ -132,6 +139,7 @@ fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
     }
     let mut sections = BTreeMap::from_iter(sections);
     let quotas: Quotas = sections.remove(&tag::QUOTAS).map(decode_all).transpose()?.unwrap_or_default();
+    let settings = sections.remove(&tag::SETTINGS).map(decode_all).transpose()?.unwrap_or_default();
     let mut take = |tag| sections.remove(&tag).ok_or(MetadataError::Malformed);
     let mut components = Components {
         formats: decode_all(take(tag::FORMATS)?)?,
@@ -140,6 +148,7 @@ fn decode_sections(bytes: &[u8]) -> Result<Components<'_>, MetadataError> {
         previous_layout: take(tag::PREVIOUS_LAYOUT).ok(),
         access: decode_all::<AccessPolicy>(take(tag::ACCESS)?)?.with_quotas(quotas),
         tables: take(tag::TABLES)?,
+        settings,
     };
     if let Some(section) = sections.remove(&tag::REVOKED_CERTIFICATES) {
         components.access.certificates = decode_all(section)?;
@@ -178,6 +187,19 @@ mod tests {
         assert_eq!(ClusterMetadata::from_record(&limited.to_record()).as_ref(), Ok(&limited));
         assert_eq!(limited.to_record_at(FormatLevel::V1), plain.to_record_at(FormatLevel::V1));
         assert_ne!(limited.digests(), plain.digests());
+    }
+
+    #[test]
+    fn settings_have_a_section_that_level_1_omits() {
+        let plain = initial().with_formats(ClusterFormats::at(FormatLevel::V2));
+        let values = [(crate::settings::Setting::WriteQuorum, 3)].into();
+        let set =
+            plain.clone().with_settings(plain.settings().change(&values, crate::types::WallTime::default()).unwrap());
+        assert!(set.to_record().ends_with(&[9, 4, 1, 1, 1, 3]));
+        assert_eq!(ClusterMetadata::from_record(&set.to_record()).as_ref(), Ok(&set));
+        assert_eq!(set.to_record_at(FormatLevel::V1), plain.to_record_at(FormatLevel::V1));
+        assert_ne!(set.digests(), plain.digests());
+        assert_eq!(plain.join(set.clone()), set);
     }
 
     #[test]

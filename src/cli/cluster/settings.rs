@@ -1,0 +1,267 @@
+//! `quorate cluster settings` and `quorate cluster set`, and the settings that `create` and `enable-formats` store.
+
+use std::str::FromStr;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use futures_util::future::try_join_all;
+use quorate_client::AdminClient;
+use quorate_config::ByteSize;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, SettingValues, SettingsChange};
+use quorate_protocol::types::WallTime;
+use quorate_report::cell::{TableCell, TableColumn};
+use quorate_report::settings::{ComparedSetting, compare};
+use serde_json::{Value as Json, json};
+
+use super::CreatePlan;
+use super::admin::MemberArgs;
+use super::retry::PermanentError;
+use crate::cli::access::session;
+use crate::cli::connection::Connector;
+use crate::cli::exit_code::{CommandOutcome, UsageError};
+use crate::cli::output::{self, Colors};
+use crate::cli::text_table::TextTable;
+
+/// Show the cluster settings, and the node settings that should agree.
+///
+/// The source of a value is cluster if `quorate cluster set` has stored it, node if it comes from the configuration of
+/// nodes, and otherwise default. If the members differ, each value is listed with its members.
+#[derive(Debug, Args)]
+pub(super) struct SettingsArgs {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// Change cluster settings, without a restart.
+///
+/// A change that weakens a guarantee is refused without the flag that names its consequence. A stored value overrides
+/// the configuration of every node. This needs format level 2.
+#[derive(Debug, Args)]
+pub(super) struct SetArgs {
+    /// Setting and its value, or default: `read_quorum=3`, `write_quorum=3`, `value_bytes_max=4MiB` or
+    /// `purge_after=6h`.
+    #[arg(required = true, value_name = "NAME=VALUE")]
+    settings: Vec<Assignment>,
+    /// Allow a quorum below a majority. Strict reads can then miss acknowledged writes and return deleted values.
+    #[arg(long)]
+    allow_stale_reads: bool,
+    /// Allow a lower value size limit. Larger stored values stay readable, but cannot be updated or restored.
+    #[arg(long)]
+    allow_oversized_values: bool,
+    /// Allow a shorter time for tombstones. A retry after that time can write its value again, even after a delete.
+    #[arg(long)]
+    allow_repeated_writes: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// A `NAME=VALUE` argument that names a cluster setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Assignment {
+    setting: Setting,
+    /// `None` selects the default.
+    value: Option<u64>,
+}
+
+impl FromStr for Assignment {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let (name, value) = text.split_once('=').context("expected NAME=VALUE")?;
+        let setting: Setting = name.parse()?;
+        let value = (value != "default").then(|| parse_value(setting, value)).transpose()?;
+        Ok(Self { setting, value })
+    }
+}
+
+/// Parses a value of `setting`, and checks its range.
+pub(in crate::cli) fn parse_value(setting: Setting, text: &str) -> anyhow::Result<u64> {
+    let value = match setting {
+        Setting::ReadQuorum | Setting::WriteQuorum => text.parse().context("expected a number of replicas")?,
+        Setting::ValueBytesMax => text.parse::<ByteSize>()?.as_bytes(),
+        Setting::PurgeAfter => humantime::parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX),
+    };
+    Ok(setting.validate(value)?)
+}
+
+/// Returns the values that `assignments` give in a cluster with this replication factor.
+pub(super) fn resolve(assignments: &[Assignment], replicas: u8) -> Result<SettingValues, UsageError> {
+    let mut values = SettingValues::new();
+    for &Assignment { setting, value } in assignments {
+        if values.insert(setting, value.unwrap_or_else(|| setting.default_value(replicas))).is_some() {
+            return Err(UsageError(format!("{setting} is given twice")));
+        }
+    }
+    Ok(values)
+}
+
+fn describe(values: &SettingValues) -> String {
+    values.iter().map(|(setting, value)| format!("{setting}={}", setting.format(*value))).collect::<Vec<_>>().join(" ")
+}
+
+impl SettingsArgs {
+    pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+        let (stored, members) = session::run(self.member, connector, async |session| {
+            Ok((session.settings().values(), session.statuses().await?))
+        })?;
+        for (name, _) in members.iter().filter(|(_, status)| status.settings.is_none()) {
+            output::print_stderr(&format!(
+                "warning: {name} runs quorate 0.2, which reports only durability and purge_after"
+            ));
+        }
+        let reported = || members.iter().filter_map(|(_, status)| status.settings.as_ref());
+        let is_configured = |setting: Setting| reported().any(|it| it.configured.contains_key(&setting));
+        let source = |compared: &ComparedSetting| match compared.name.parse::<Setting>() {
+            Ok(setting) if stored.contains_key(&setting) => "cluster",
+            Ok(setting) if !is_configured(setting) => "default",
+            _ => "node",
+        };
+        let settings = compare(members.iter().map(|(name, status)| (name.as_str(), status)));
+        if self.json {
+            let entries = settings.iter().map(|setting| {
+                let value = setting.nodes.keys().next().filter(|_| !setting.differs());
+                (setting.name.clone(), json!({ "value": value, "source": source(setting), "nodes": setting.nodes }))
+            });
+            output::print_json(&Json::Object(entries.collect()))?;
+        } else {
+            let columns = ["SETTING", "SOURCE", "VALUE"].map(|header| TableColumn::text(header, 0));
+            let row = |it: &ComparedSetting| [it.name.clone(), source(it).to_owned(), it.to_string()];
+            let rows = settings.iter().map(|setting| row(setting).map(TableCell::new).to_vec()).collect();
+            let (lines, _) = TextTable::new(&columns, rows).render(None, Colors::for_stdout());
+            output::print((lines.join("\n") + "\n").as_bytes())?;
+        }
+        Ok(CommandOutcome::Success)
+    }
+}
+
+impl SetArgs {
+    pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+        let flags = [
+            (self.allow_stale_reads, Consequence::StaleReads),
+            (self.allow_oversized_values, Consequence::OversizedValues),
+            (self.allow_repeated_writes, Consequence::RepeatedWrites),
+        ];
+        let allowed: Vec<_> = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();
+        session::run(self.member, connector, async |session| {
+            let values = resolve(&self.settings, session.replicas())?;
+            let settings = session.settings().change(&values, session.now())?;
+            let applied = session.apply_settings(&SettingsChange { settings, allowed }).await;
+            applied.context("failed to change the settings")?;
+            let stored = session.settings().values();
+            ensure!(
+                values.iter().all(|(setting, value)| stored.get(setting) == Some(value)),
+                "the settings were changed concurrently; check `quorate cluster settings` and retry"
+            );
+            output::print(format!("set {}\n", describe(&values)).as_bytes())?;
+            Ok(session::confirmed_outcome(session))
+        })
+    }
+}
+
+/// The settings that a cluster stores when it reaches format level 2: those that the administrator has given, and
+/// those that the members have in their configurations.
+#[derive(Debug)]
+pub(super) struct InitialSettings {
+    values: SettingValues,
+}
+
+impl InitialSettings {
+    /// Returns the settings that the `members` of `cluster` have only in their configurations.
+    pub(super) async fn for_upgrade(members: &[AdminClient], cluster: &ClusterMetadata) -> anyhow::Result<Self> {
+        let replicas = cluster.layout().parameters().replicas;
+        Ok(Self { values: cluster.settings().inherited(replicas, &configurations(members).await?) })
+    }
+
+    /// Checks the settings of a new cluster at `level`, or those of a repeated command against the `existing` cluster.
+    pub(super) async fn for_create(
+        plan: &CreatePlan,
+        members: &[AdminClient],
+        level: FormatLevel,
+        existing: Option<&ClusterMetadata>,
+    ) -> anyhow::Result<Self> {
+        let configurations = configurations(members).await?;
+        let checked = Self::check_create(plan, &configurations, level, existing);
+        Ok(checked.context("invalid cluster settings; nothing was changed").map_err(PermanentError)?)
+    }
+
+    fn check_create(
+        plan: &CreatePlan,
+        configurations: &[SettingValues],
+        level: FormatLevel,
+        existing: Option<&ClusterMetadata>,
+    ) -> anyhow::Result<Self> {
+        let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
+        let mut given = plan.settings.clone();
+        for (setting, value) in stored.values() {
+            ensure!(
+                given.remove(&setting).is_none_or(|wanted| wanted == value),
+                "the cluster already has {setting}={}; use `quorate cluster set`",
+                setting.format(value)
+            );
+        }
+        let mut values = stored.inherited(plan.replicas, configurations);
+        values.extend(&given);
+        let result = stored.effective(plan.replicas, &values);
+        if existing.is_none() && !plan.allow_stale_reads && !given.keys().any(|setting| setting.is_quorum()) {
+            result.check_overlap().context("the nodes have quorums in their configurations, which you can remove")?;
+        }
+        // `result` has the given limits already, so only quorums can have a consequence. No data is stored yet.
+        result.check_change(&given, plan.allow_stale_reads.then_some(Consequence::StaleReads).as_slice())?;
+        let formats = existing.map_or(ClusterFormats::at(level), ClusterMetadata::formats);
+        if let Err(failure) = formats.require(FormatLevel::V2, "--set") {
+            ensure!(given.is_empty(), "{}", failure.message);
+            values.clear();
+        }
+        Ok(Self { values })
+    }
+
+    /// Stores the settings on all members. Returns a line for the user, or an empty string if there are none.
+    pub(super) async fn store(self, members: &[AdminClient]) -> anyhow::Result<String> {
+        if self.values.is_empty() {
+            return Ok(String::new());
+        }
+        // The earliest timestamp lets any `cluster set` win.
+        let settings = ClusterSettings::default().change(&self.values, WallTime::default())?;
+        // The given values have been checked, and the inherited ones are already in effect.
+        let allowed = self.values.keys().map(|setting| setting.consequence()).collect();
+        let change = SettingsChange { settings, allowed };
+        let stored = try_join_all(members.iter().map(|member| member.change_settings(&change))).await;
+        stored.context("failed to store the cluster settings; run the same command again")?;
+        Ok(format!("stored cluster settings: {}\n", describe(&self.values)))
+    }
+}
+
+/// Returns the cluster settings in the configuration of each member.
+async fn configurations(members: &[AdminClient]) -> anyhow::Result<Vec<SettingValues>> {
+    let statuses = try_join_all(members.iter().map(AdminClient::status)).await?;
+    Ok(statuses.into_iter().map(|status| status.settings.map(|it| it.configured).unwrap_or_default()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_values_parse_and_invalid_ones_name_the_limit() {
+        for text in
+            ["read_quorum=3", "value_bytes_max=1500B", "value_bytes_max=8MiB", "purge_after=90m", "purge_after=30d"]
+        {
+            assert_eq!(describe(&resolve(&[text.parse().unwrap()], 3).unwrap()), text);
+        }
+        assert_eq!(describe(&resolve(&["write_quorum=default".parse().unwrap()], 5).unwrap()), "write_quorum=3");
+        for (text, expected) in [
+            ("read_quorum=0", "between 1 and 7"),
+            ("value_bytes_max=9MiB", "between 1B and 8MiB"),
+            ("purge_after=31d", "between 1s and 30d"),
+            ("shards=2", "use one of read_quorum, "),
+        ] {
+            let error = text.parse::<Assignment>().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,454 @@
+//! The cluster settings: default quorums and limits that every member must apply alike.
+//!
+//! A node takes the value of a [`Setting`] from the first of these sources that has one:
+//!
+//! 1. The [`ClusterSettings`] in the cluster metadata, from format level 2 on. They converge like table settings: each
+//!    setting has one timestamped entry, and the later entry wins.
+//! 2. The node's configuration, where release 0.2 had these settings.
+//! 3. The default. The default quorums are majorities of N.
+//!
+//! Any two majorities overlap, so a quorum that stays a majority can change at any time, and members need not learn of
+//! the change together. A change that weakens a guarantee has a [`Consequence`], which the administrator must allow.
+
+use core::fmt;
+use core::ops::RangeInclusive;
+use core::str::FromStr;
+use core::time::Duration;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::types::limits::{REPLICAS_MAX, VALUE_BYTES_MAX, VALUE_BYTES_MAX_DEFAULT};
+use crate::types::{Hlc, WallTime};
+use crate::wire::encode_control;
+
+const PURGE_AFTER_DEFAULT_MS: u64 = 3_600_000;
+/// The range of `purge_after`. The purge horizon advances on a timer that ticks ten times a second, so purge epochs
+/// cannot be any shorter. The maximum is three times Cassandra's `gc_grace_seconds`; more is probably a wrong unit.
+const PURGE_AFTER_MS: RangeInclusive<u64> = 1_000..=30 * 86_400_000;
+
+/// The name of a cluster setting. A higher value is never less safe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Setting {
+    /// The default R, in replicas.
+    ReadQuorum,
+    /// The default W, in replicas.
+    WriteQuorum,
+    /// The maximum size of a value, in bytes.
+    ValueBytesMax,
+    /// The minimum time for which tombstones are kept and retries are recognized, in milliseconds.
+    PurgeAfter,
+}
+
+/// The values of some settings, each in the unit of its [`Setting`].
+pub type SettingValues = BTreeMap<Setting, u64>;
+
+/// An invalid or unsafe change of the cluster settings. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SettingError {
+    /// No setting has this name.
+    #[error("unknown cluster setting {0:?}; use one of {names}", names = Setting::ALL.map(Setting::name).join(", "))]
+    Unknown(String),
+    /// The value is outside the setting's range.
+    #[error("must be between {} and {}", .0.format(*.0.range().start()), .0.format(*.0.range().end()))]
+    Range(Setting),
+    /// A quorum exceeds the replication factor.
+    #[error("{0} cannot exceed the replication factor, which is {1}")]
+    AboveReplicas(Setting, u8),
+    /// The change has a consequence that the administrator has not allowed.
+    #[error("{reason}; pass --{consequence} to accept that")]
+    NotAllowed {
+        /// The consequence.
+        consequence: Consequence,
+        /// The cause, and the effect on applications.
+        reason: String,
+    },
+}
+
+impl Setting {
+    /// All settings.
+    pub const ALL: [Self; 4] = [Self::ReadQuorum, Self::WriteQuorum, Self::ValueBytesMax, Self::PurgeAfter];
+
+    /// Returns the name in commands and configuration files.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ReadQuorum => "read_quorum",
+            Self::WriteQuorum => "write_quorum",
+            Self::ValueBytesMax => "value_bytes_max",
+            Self::PurgeAfter => "purge_after",
+        }
+    }
+
+    /// Returns whether the setting is R or W.
+    #[must_use]
+    pub const fn is_quorum(self) -> bool {
+        matches!(self, Self::ReadQuorum | Self::WriteQuorum)
+    }
+
+    /// Returns the consequence of a value that is too low.
+    #[must_use]
+    pub const fn consequence(self) -> Consequence {
+        match self {
+            Self::ReadQuorum | Self::WriteQuorum => Consequence::StaleReads,
+            Self::ValueBytesMax => Consequence::OversizedValues,
+            Self::PurgeAfter => Consequence::RepeatedWrites,
+        }
+    }
+
+    /// Returns `value` if it is valid in some cluster.
+    pub fn validate(self, value: u64) -> Result<u64, SettingError> {
+        if self.range().contains(&value) { Ok(value) } else { Err(SettingError::Range(self)) }
+    }
+
+    /// Formats a value exactly, as `quorate cluster set` accepts it.
+    #[must_use]
+    pub fn format(self, value: u64) -> String {
+        let units: &[(u64, &str)] = match self {
+            Self::ReadQuorum | Self::WriteQuorum => &[],
+            Self::ValueBytesMax => &[(1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")],
+            Self::PurgeAfter => &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")],
+        };
+        let (size, unit) = units.iter().find(|(size, _)| value.is_multiple_of(*size)).unwrap_or(&(1, ""));
+        format!("{}{unit}", value / size)
+    }
+
+    /// Returns the default in a cluster with this replication factor.
+    #[must_use]
+    pub fn default_value(self, replicas: u8) -> u64 {
+        match self {
+            Self::ReadQuorum | Self::WriteQuorum => u64::from(replicas / 2 + 1),
+            Self::ValueBytesMax => VALUE_BYTES_MAX_DEFAULT as u64,
+            Self::PurgeAfter => PURGE_AFTER_DEFAULT_MS,
+        }
+    }
+
+    const fn range(self) -> RangeInclusive<u64> {
+        match self {
+            Self::ReadQuorum | Self::WriteQuorum => 1..=REPLICAS_MAX as u64,
+            Self::ValueBytesMax => 1..=VALUE_BYTES_MAX as u64,
+            Self::PurgeAfter => PURGE_AFTER_MS,
+        }
+    }
+}
+
+impl fmt::Display for Setting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+impl FromStr for Setting {
+    type Err = SettingError;
+
+    fn from_str(name: &str) -> Result<Self, SettingError> {
+        Self::ALL.into_iter().find(|it| it.name() == name).ok_or_else(|| SettingError::Unknown(name.to_owned()))
+    }
+}
+
+/// A way in which a change of the settings weakens a guarantee. It is displayed as the flag that allows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Consequence {
+    /// A strict read can miss an acknowledged write or delete.
+    StaleReads,
+    /// A stored value can exceed the limit, and thus cannot be written again.
+    OversizedValues,
+    /// A late retry can take effect a second time.
+    RepeatedWrites,
+}
+
+impl fmt::Display for Consequence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::StaleReads => "allow-stale-reads",
+            Self::OversizedValues => "allow-oversized-values",
+            Self::RepeatedWrites => "allow-repeated-writes",
+        })
+    }
+}
+
+/// The settings that are stored in the cluster metadata. Each value is within the range of its setting.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(try_from = "BTreeMap<Setting, SettingEntry>")]
+pub struct ClusterSettings(BTreeMap<Setting, SettingEntry>);
+
+/// The latest change of one setting. The greater of two entries wins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SettingEntry {
+    stamp: Hlc,
+    value: u64,
+}
+
+impl TryFrom<BTreeMap<Setting, SettingEntry>> for ClusterSettings {
+    type Error = SettingError;
+
+    fn try_from(entries: BTreeMap<Setting, SettingEntry>) -> Result<Self, SettingError> {
+        entries.iter().try_for_each(|(setting, entry)| setting.validate(entry.value).map(drop))?;
+        Ok(Self(entries))
+    }
+}
+
+impl ClusterSettings {
+    /// Returns a change that supersedes the current entries of the settings in `values`.
+    pub fn change(&self, values: &SettingValues, now: WallTime) -> Result<Self, SettingError> {
+        let entries = values.iter().map(|(setting, value)| {
+            let stamp = self.0.get(setting).map_or(Hlc::ZERO, |entry| entry.stamp).tick(now);
+            (*setting, SettingEntry { stamp, value: *value })
+        });
+        entries.collect::<BTreeMap<_, _>>().try_into()
+    }
+
+    /// Merges two copies.
+    #[must_use]
+    pub fn join(mut self, other: Self) -> Self {
+        for (setting, theirs) in other.0 {
+            self.0.entry(setting).and_modify(|ours| *ours = theirs.max(*ours)).or_insert(theirs);
+        }
+        self
+    }
+
+    /// Returns the part of `change` that a merge would adopt.
+    #[must_use]
+    pub fn missing(&self, change: &Self) -> Self {
+        let is_newer = |(setting, entry): &(&Setting, &SettingEntry)| self.0.get(*setting) < Some(*entry);
+        Self(change.0.iter().filter(is_newer).map(|(setting, entry)| (*setting, *entry)).collect())
+    }
+
+    /// Returns whether no setting is stored.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the stored values.
+    #[must_use]
+    pub fn values(&self) -> SettingValues {
+        self.0.iter().map(|(setting, entry)| (*setting, entry.value)).collect()
+    }
+
+    /// Returns the settings of a node whose configuration has the values in `configured`.
+    #[must_use]
+    pub fn effective(&self, replicas: u8, configured: &SettingValues) -> EffectiveSettings {
+        let values = Setting::ALL.map(|setting| {
+            let value = self.0.get(&setting).map(|entry| &entry.value).or_else(|| configured.get(&setting));
+            let value = value.copied().unwrap_or_else(|| setting.default_value(replicas));
+            if setting.is_quorum() { value.min(replicas.into()) } else { value }
+        });
+        EffectiveSettings { replicas, values }
+    }
+
+    /// Returns the values to store in place of those in the `configurations` of all members. Each value
+    /// is the highest that any member applies, so that no member gets less than it had.
+    #[must_use]
+    pub fn inherited(&self, replicas: u8, configurations: &[SettingValues]) -> SettingValues {
+        let configured = configurations.iter().flat_map(BTreeMap::keys).filter(|it| !self.0.contains_key(*it));
+        let highest = |setting| configurations.iter().map(|it| self.effective(replicas, it).get(setting)).max();
+        configured.filter_map(|setting| Some((*setting, highest(*setting)?))).collect()
+    }
+
+    /// Returns the contribution to the metadata digest. It is 0 without entries, as for a node of release 0.2.
+    pub(crate) fn digest(&self) -> u64 {
+        if self.is_empty() { 0 } else { xxh3_64(&encode_control(self)) }
+    }
+}
+
+/// The value of every cluster setting on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EffectiveSettings {
+    replicas: u8,
+    /// The values in the order of [`Setting::ALL`].
+    values: [u64; Setting::ALL.len()],
+}
+
+impl EffectiveSettings {
+    /// Returns the replication factor.
+    #[must_use]
+    pub const fn replicas(&self) -> u8 {
+        self.replicas
+    }
+
+    /// Returns the value of a setting.
+    #[must_use]
+    pub const fn get(&self, setting: Setting) -> u64 {
+        self.values[setting as usize]
+    }
+
+    /// Returns the default R.
+    #[must_use]
+    pub fn read_quorum(&self) -> u8 {
+        self.get(Setting::ReadQuorum).try_into().unwrap_or(u8::MAX)
+    }
+
+    /// Returns the default W.
+    #[must_use]
+    pub fn write_quorum(&self) -> u8 {
+        self.get(Setting::WriteQuorum).try_into().unwrap_or(u8::MAX)
+    }
+
+    /// Returns the maximum size of a value.
+    #[must_use]
+    pub fn value_bytes_max(&self) -> usize {
+        self.get(Setting::ValueBytesMax).try_into().unwrap_or(usize::MAX)
+    }
+
+    /// Returns the minimum time for which tombstones are kept.
+    #[must_use]
+    pub const fn purge_after(&self) -> Duration {
+        Duration::from_millis(self.get(Setting::PurgeAfter))
+    }
+
+    /// Checks that every read quorum overlaps every write quorum.
+    pub fn check_overlap(&self) -> Result<(), SettingError> {
+        let r = self.read_quorum();
+        let w = self.write_quorum();
+        if r.saturating_add(w) > self.replicas {
+            return Ok(());
+        }
+        let reason = format!(
+            "read_quorum {r} and write_quorum {w} do not overlap among {} replicas, so strict reads can miss \
+             acknowledged writes and return deleted values",
+            self.replicas
+        );
+        Err(SettingError::NotAllowed { consequence: Consequence::StaleReads, reason })
+    }
+
+    /// Checks that `values` may replace these settings, given the consequences that the administrator has `allowed`.
+    pub fn check_change(&self, values: &SettingValues, allowed: &[Consequence]) -> Result<(), SettingError> {
+        let mut next = *self;
+        for (setting, value) in values {
+            if setting.is_quorum() && *value > self.replicas.into() {
+                return Err(SettingError::AboveReplicas(*setting, self.replicas));
+            }
+            next.values[*setting as usize] = *value;
+        }
+        if values.keys().any(|setting| setting.is_quorum()) && !allowed.contains(&Consequence::StaleReads) {
+            next.check_overlap()?;
+        }
+        let mut consequences = values.iter().filter_map(|(setting, value)| self.consequence(*setting, *value));
+        match consequences.find(|(consequence, _)| !allowed.contains(consequence)) {
+            Some((consequence, reason)) => Err(SettingError::NotAllowed { consequence, reason }),
+            None => Ok(()),
+        }
+    }
+
+    fn consequence(&self, setting: Setting, value: u64) -> Option<(Consequence, String)> {
+        let (least, effect) = match setting {
+            Setting::ReadQuorum | Setting::WriteQuorum => (
+                setting.default_value(self.replicas),
+                "without a majority, strict reads can miss acknowledged writes and deletes after this change, and \
+                 after a partition has moved",
+            ),
+            Setting::ValueBytesMax => (
+                self.get(setting),
+                "larger stored values stay readable, but cannot be updated, imported or restored from a backup",
+            ),
+            Setting::PurgeAfter => {
+                (self.get(setting), "a retry that comes later than that can write its value again, even after a delete")
+            }
+        };
+        let reason = || format!("{setting} {} is below {}: {effect}", setting.format(value), setting.format(least));
+        (value < least).then(|| (setting.consequence(), reason()))
+    }
+}
+
+/// The body of a `ChangeSettings` request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingsChange {
+    /// The entries to merge.
+    pub settings: ClusterSettings,
+    /// The consequences that the administrator accepts.
+    pub allowed: Vec<Consequence>,
+}
+
+/// The settings in a node's status report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeSettings {
+    /// The cluster settings that the node applies, or `None` until it is a member.
+    pub effective: Option<EffectiveSettings>,
+    /// The cluster settings that the node's configuration still has.
+    pub configured: SettingValues,
+    /// The name and value of each node setting that should be the same on all nodes that have it.
+    pub compared: Vec<(String, String)>,
+    /// The advertised control port. The ports of the shards follow it.
+    pub control_port: u16,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Setting::{PurgeAfter, ReadQuorum, ValueBytesMax, WriteQuorum};
+    use super::*;
+    use crate::wire::decode_control;
+
+    fn stored(values: &[(Setting, u64)], millis: u64) -> ClusterSettings {
+        ClusterSettings::default().change(&values.iter().copied().collect(), WallTime::from_millis(millis)).unwrap()
+    }
+
+    fn defaults(replicas: u8) -> EffectiveSettings {
+        ClusterSettings::default().effective(replicas, &SettingValues::new())
+    }
+
+    #[test]
+    fn default_quorums_are_majorities_for_every_replication_factor() {
+        for (replicas, majority) in (1..).zip([1, 2, 2, 3, 3, 4, 4]) {
+            let settings = defaults(replicas);
+            assert_eq!((settings.read_quorum(), settings.write_quorum()), (majority, majority));
+            assert_eq!(settings.check_overlap(), Ok(()));
+        }
+    }
+
+    #[test]
+    fn stored_value_overrides_the_configuration_which_overrides_the_default() {
+        let configured = [(ReadQuorum, 1), (WriteQuorum, 7), (PurgeAfter, 5_000)].into();
+        let settings = stored(&[(ReadQuorum, 4)], 1).effective(5, &configured);
+        assert_eq!(Setting::ALL.map(|setting| settings.get(setting)), [4, 5, 1 << 20, 5_000]);
+    }
+
+    #[test]
+    fn change_supersedes_an_entry_from_a_faster_clock() {
+        let first = stored(&[(ReadQuorum, 3), (WriteQuorum, 3)], 900);
+        let second = first.change(&[(ReadQuorum, 2)].into(), WallTime::from_millis(1)).unwrap();
+        let merged = first.clone().join(second.clone());
+        assert_eq!(merged, second.clone().join(first.clone()));
+        assert_eq!(merged.values(), [(ReadQuorum, 2), (WriteQuorum, 3)].into());
+        assert_eq!(first.missing(&merged), second);
+        assert!(merged.missing(&first).is_empty());
+    }
+
+    #[test]
+    fn inherited_value_is_the_highest_that_any_member_applies() {
+        let first = [(ReadQuorum, 1), (WriteQuorum, 3), (PurgeAfter, 2_000), (ValueBytesMax, 9)].into();
+        let second = [(PurgeAfter, 3_000)].into();
+        let inherited = stored(&[(ValueBytesMax, 5)], 1).inherited(3, &[first, second]);
+        assert_eq!(inherited, [(ReadQuorum, 2), (WriteQuorum, 3), (PurgeAfter, 3_000)].into());
+    }
+
+    #[test]
+    fn weakening_change_needs_its_own_consequence_to_be_allowed() {
+        let all = [Consequence::StaleReads, Consequence::OversizedValues, Consequence::RepeatedWrites];
+        let cases: [(SettingValues, _); 4] = [
+            ([(WriteQuorum, 2)].into(), Consequence::StaleReads),
+            ([(ReadQuorum, 1), (WriteQuorum, 5)].into(), Consequence::StaleReads),
+            ([(ValueBytesMax, 1_024)].into(), Consequence::OversizedValues),
+            ([(PurgeAfter, 60_000)].into(), Consequence::RepeatedWrites),
+        ];
+        for (values, needed) in cases {
+            let others: Vec<_> = all.into_iter().filter(|it| *it != needed).collect();
+            let error = defaults(5).check_change(&values, &others).unwrap_err().to_string();
+            assert!(error.ends_with(&format!("pass --{needed} to accept that")), "{error}");
+            assert_eq!(defaults(5).check_change(&values, &[needed]), Ok(()));
+        }
+        let raised = [(ReadQuorum, 5), (WriteQuorum, 3), (ValueBytesMax, 2 << 20), (PurgeAfter, 1 << 30)].into();
+        assert_eq!(defaults(5).check_change(&raised, &[]), Ok(()));
+        assert_eq!(defaults(4).check_change(&raised, &all), Err(SettingError::AboveReplicas(ReadQuorum, 4)));
+    }
+
+    #[test]
+    fn value_out_of_range_is_not_decoded() {
+        for (setting, value) in [(ReadQuorum, 0), (WriteQuorum, 8), (ValueBytesMax, 9 << 20), (PurgeAfter, 999)] {
+            let record = encode_control(&BTreeMap::from([(setting, SettingEntry { stamp: Hlc::ZERO, value })]));
+            assert!(decode_control::<ClusterSettings>(&record, "settings").is_err(), "{setting}");
+        }
+    }
+}
