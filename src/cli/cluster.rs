@@ -24,12 +24,14 @@ use progress::ProgressArgs;
 use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Member, RingParameters, Roster, partitions_for};
+use quorate_protocol::ring::{ClusterMetadata, DEFAULT_WEIGHT, Layout, Member, RingParameters, Roster, partitions_for};
 use quorate_protocol::settings::SettingValues;
 use quorate_protocol::types::limits::PARTITIONS_MAX;
 use quorate_protocol::types::{ClusterId, HostPort, TableName};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{ClusterSpec, NodeState, TableRecord};
+use quorate_report::findings::Observation;
+use quorate_report::member_status::MemberStatus;
 use quorate_report::{data_loss, label};
 pub(super) use settings::parse_value;
 use settings::{Assignment, InitialSettings, SetArgs, SettingsArgs};
@@ -131,6 +133,9 @@ struct CreateArgs {
     /// Timeout for each node, such as 5s.
     #[arg(long, default_value = "5s", value_name = "TIME", value_parser = parse_timeout)]
     timeout: Duration,
+    /// Check the nodes and print the findings of the layout, such as the failures that it survives, but change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Retry for this long, such as 5m, while nodes are starting or cannot be reached. Arguments that do not match an
     /// existing cluster fail immediately.
     #[arg(long, default_value = "0s", value_name = "TIME", value_parser = humantime::parse_duration)]
@@ -174,6 +179,7 @@ struct CreatePlan {
     allow_stale_reads: bool,
     /// The administrator's credential flags, for suggested commands.
     admin_flags: String,
+    dry_run: bool,
 }
 
 /// A node listed in `cluster create`, with its address, zone and weight.
@@ -216,6 +222,7 @@ impl CreateArgs {
             partitions: self.partitions.unwrap_or(partitions_for(nodes, self.replicas).max(DEFAULT_PARTITIONS_MIN)),
             partitions_explicit: self.partitions.is_some(),
             admin_flags: self.admin.flags(),
+            dry_run: self.dry_run,
             replicas: self.replicas,
             settings: settings::resolve(&self.settings, self.replicas)?,
             allow_stale_reads: self.allow_stale_reads,
@@ -385,6 +392,11 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         )?;
     }
     let settings = InitialSettings::for_create(plan, &controls, level, metadata.as_ref()).await?;
+    let findings = plan_findings(&spec, metadata.as_ref(), &settings, &controls, credentials).await?;
+    if plan.dry_run {
+        output::print(format!("{findings}nothing was changed; repeat the command without --dry-run\n").as_bytes())?;
+        return Ok(CommandOutcome::Success);
+    }
     let mut outcome = CommandOutcome::Success;
     for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
         let result = match &state.spec {
@@ -404,6 +416,7 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
     if outcome == CommandOutcome::Success {
         report.push_str(&settings.store(&controls).await?);
     }
+    report.push_str(&findings);
     report.push_str(&match outcome {
         CommandOutcome::Success if metadata.is_some() => "next: check the nodes with `quorate status`\n".to_owned(),
         CommandOutcome::Success => next_steps(plan),
@@ -414,6 +427,30 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         control.close().await;
     }
     Ok(outcome)
+}
+
+/// Formats the findings of the layout of `spec` and of its nodes. `metadata` is that of the cluster, if it exists.
+async fn plan_findings(
+    spec: &ClusterSpec,
+    metadata: Option<&ClusterMetadata>,
+    settings: &InitialSettings,
+    controls: &[AdminClient],
+    credentials: &Credentials,
+) -> anyhow::Result<String> {
+    let layout = match metadata {
+        Some(metadata) => metadata.layout().clone(),
+        None => Layout::initial(&spec.roster, spec.parameters)?,
+    };
+    let planned = settings.placement(&layout, metadata);
+    let mut members = Vec::new();
+    for control in controls {
+        members.push(MemberStatus::of_reporter(control.status().await?, control.address().clone()));
+    }
+    let reports = BTreeMap::new();
+    Ok(plan::render_findings(
+        Observation { planned: Some(planned), ..Observation::new(&members, &reports) },
+        credentials,
+    ))
 }
 
 async fn bootstrap_node(
@@ -467,17 +504,8 @@ async fn connect_all(
 fn next_steps(plan: &CreatePlan) -> String {
     let nodes: Vec<String> = plan.members.iter().map(|planned| format!("\"{}\"", planned.address)).collect();
     let (member, admin_flags) = (&plan.members.first().expect("a cluster has a member").address, &plan.admin_flags);
-    let copies = plan.members.len();
-    let under_replicated_note = match copies < usize::from(plan.replicas) {
-        true => format!(
-            "each partition has only {copies} of {} replicas until you add nodes: quorate cluster change --add \
-             NAME=ADDR\n",
-            plan.replicas
-        ),
-        false => String::new(),
-    };
     format!(
-        "{under_replicated_note}clients have no access until you grant it; to let `app` use all tables and buckets:\n\
+        "clients have no access until you grant it; to let `app` use all tables and buckets:\n\
          \x20 quorate access grant app write 'table:*' 'bucket:*' --member {member}{admin_flags}\n\
          next, unless `quorate config init` has written your profiles: run `quorate cert client app`, save this as \
          client.toml next to the certs directory, and pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = \

@@ -275,6 +275,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         "status",
         &[
             ("quorate status", "Show the state, stored data, hints and repair age of every node"),
+            ("quorate status --check", "Also exit with 1 on a critical finding, as a script or a monitor needs"),
             ("quorate status --json", "Print all details as JSON"),
         ],
     ),

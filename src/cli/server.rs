@@ -55,8 +55,7 @@ pub(crate) fn run(args: &ServerArgs) -> anyhow::Result<()> {
         build: super::build_info::BUILD,
     };
     let ready = |node: &Node| {
-        let state =
-            if node.is_member() { "member" } else { "waiting for `quorate cluster create` or `cluster change --add`" };
+        let state = node.membership();
         let shards = plural(node.shards(), "shard");
         let ports = format!("UDP ports {} to {}", listen.port(), listen.port() + node.shards());
         print_line(&format!(

@@ -1,18 +1,20 @@
 //! `quorate status`: shows each node's report on itself and its peers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{AdminClient, ClientError, ClientOptions};
+use quorate_client::{AdminClient, ClientError, ClientOptions, PolicySession};
+use quorate_pki::{CertTime, Credentials, Role};
 use quorate_protocol::formats::ClusterFormats;
-use quorate_protocol::ring::Roster;
-use quorate_protocol::types::{HostPort, plural};
+use quorate_protocol::ring::{Layout, Roster};
+use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use quorate_report::condition::NodeCondition;
-use quorate_report::findings::{
-    backup_lines, cluster_formats, format_line, horizon_line, is_member, last_backups, problems,
-};
+use quorate_report::findings::{Finding, Observation, Placement, Severity, expiring_credentials, findings, groups};
+use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
+use quorate_report::status_lines::{backup_lines, cluster_formats, format_line, horizon_line, is_member, last_backups};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
@@ -26,7 +28,10 @@ use super::text_table::TextTable;
 /// The default timeout of the status request to each node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Show the health of every node.
+/// Show the health of the cluster and of every node.
+///
+/// The findings below the table say which failures the cluster survives and what is wrong with it. Each has a severity
+/// (info, warning or critical), its effect on users, and remedies, the safest first.
 ///
 /// Queries every member, and every node in the profile, for its own status and for the liveness of its peers: alive,
 /// suspect or unreachable. REPAIR AGE is the time since anti-entropy last confirmed all partitions of a node, or the
@@ -36,12 +41,15 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// the size of the current data before compression. The age of the last verified backup counts from its start.
 ///
 /// Some columns are hidden on a narrow terminal; --json includes everything. The exit code is 1 if no node responds, or
-/// if a majority of the owners of a partition has lost data.
+/// if a majority of the owners of a partition has lost data. With --check, it is also 1 on any critical finding.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Exit with 1 if there is a critical finding, such as a node that is down or data without a quorum.
+    #[arg(long)]
+    check: bool,
     /// Timeout for each node, such as 500ms. Default: 2s.
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -54,37 +62,84 @@ pub(crate) struct StatusArgs {
 pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let options = connector.options(None)?;
     let timeout = args.timeout.unwrap_or(NODE_TIMEOUT);
-    let (view, rows) = block_on(async { Ok(query_cluster(&options, timeout).await) })?;
+    let Survey { ring, rows, reports, credential_names } =
+        block_on(async { Ok(query_cluster(&options, timeout).await) })?;
+    let found = findings(&Observation {
+        cluster: ring.as_ref().map(|(view, layout)| (&view.roster, Placement::of_reply(view, layout))),
+        own_certificate_expires_in: Some(expires_in(&options.credentials)),
+        credential_names: &credential_names,
+        ..Observation::new(&rows, &reports)
+    });
+    let view = ring.as_ref().map(|(view, _)| view);
     if args.json {
-        output::print_json(&to_json(view.as_ref(), &rows))?;
+        let mut json = to_json(view, &rows);
+        json["findings"] = json!(found);
+        output::print_json(&json)?;
     } else {
-        output::print(to_text(view.as_ref(), &rows, output::terminal_width(), Colors::for_stdout()).as_bytes())?;
+        let width = output::terminal_width();
+        let colors = Colors::for_stdout();
+        output::print(
+            format!("{}\n{}", to_text(view, &rows, width, colors), findings_text(&found, width, colors)).as_bytes(),
+        )?;
     }
     let responding = rows.iter().any(|row| row.status.is_ok());
     let has_loss = rows.iter().any(|row| row.status.as_ref().is_ok_and(|it| it.majority_loss_partitions > 0));
-    Ok(if responding && !has_loss { CommandOutcome::Success } else { CommandOutcome::Failed })
+    let fails_check = args.check && found.iter().any(|finding| finding.severity == Severity::Critical);
+    Ok(if responding && !has_loss && !fails_check { CommandOutcome::Success } else { CommandOutcome::Failed })
+}
+
+/// Returns the time until a command's own certificate expires.
+pub(super) fn expires_in(credentials: &Credentials) -> Duration {
+    credentials.not_after().remaining(CertTime::now())
+}
+
+/// The replies of the queried nodes.
+#[derive(Default)]
+struct Survey {
+    /// The members and the layout, according to most of the nodes in the profile.
+    ring: Option<(ViewReply, Layout)>,
+    rows: Vec<MemberStatus>,
+    reports: BTreeMap<NodeId, MemberReport>,
+    /// The tokens and S3 keys that expire soon. Only an administrator learns them.
+    credential_names: Vec<String>,
+}
+
+/// The replies of one node.
+struct NodeReplies {
+    status: NodeStatus,
+    ring: Option<(ViewReply, Layout)>,
+    report: MemberReport,
 }
 
 /// Fetches the member list and the status of every node. The seed nodes in the client's configuration are queried
 /// first, and their replies reveal the remaining members.
-async fn query_cluster(options: &ClientOptions, timeout: Duration) -> (Option<ViewReply>, Vec<MemberStatus>) {
-    let mut rows = Vec::new();
-    let mut view = None;
-    for (row, node_view) in query_nodes(options, options.nodes.clone(), timeout).await {
-        rows.push(row);
-        view = view.or(node_view);
-    }
-    if let Some(view) = &view {
+async fn query_cluster(options: &ClientOptions, timeout: Duration) -> Survey {
+    let mut survey = Survey::default();
+    survey.query_nodes(options, options.nodes.clone(), timeout).await;
+    if let Some(roster) = survey.ring.as_ref().map(|(view, _)| view.roster.clone()) {
         // A seed may have answered at another address than the one in the roster.
         let unanswered =
-            view.roster.members().iter().filter(|member| rows.iter().all(|row| row.node != Some(member.id)));
+            roster.members().iter().filter(|member| survey.rows.iter().all(|row| row.node != Some(member.id)));
         let members = unanswered.map(|member| member.address.clone());
         let rest = members.filter(|address| !options.nodes.contains(address)).collect();
-        rows.extend(query_nodes(options, rest, timeout).await.into_iter().map(|(row, _)| row));
-        rows = one_row_per_member(&view.roster, rows);
+        survey.query_nodes(options, rest, timeout).await;
+        survey.rows = one_row_per_member(&roster, survey.rows);
     }
-    rows.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
-    (view, rows)
+    survey.rows.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
+    survey.credential_names = credential_names(&options.credentials, &survey.rows, timeout).await.unwrap_or_default();
+    survey
+}
+
+/// Returns the tokens and S3 keys that expire soon, if there are any and the caller may read the access policy.
+async fn credential_names(credentials: &Credentials, rows: &[MemberStatus], timeout: Duration) -> Option<Vec<String>> {
+    let Role::Admin(_) = credentials.identity().role else { return None };
+    let row = rows.iter().find(|row| row.status.as_ref().is_ok_and(|it| it.health.expiring_credentials.is_some()))?;
+    let control = AdminClient::connect(credentials, &row.address, timeout).await.ok()?;
+    let session = PolicySession::open(control).await.ok()?;
+    let expiring = expiring_credentials(session.policy(), session.now());
+    let names = expiring.map(|(id, credential, _)| format!("{id} of {}", credential.principal)).collect();
+    session.close().await;
+    Some(names)
 }
 
 /// Matches the rows of the queried addresses to the members, and keeps those of other nodes. A member can answer at
@@ -103,34 +158,67 @@ fn one_row_per_member(roster: &Roster, mut queried: Vec<MemberStatus>) -> Vec<Me
     rows
 }
 
-async fn query_nodes(
-    options: &ClientOptions,
-    addresses: Vec<HostPort>,
-    timeout: Duration,
-) -> Vec<(MemberStatus, Option<ViewReply>)> {
-    let mut tasks = JoinSet::new();
-    for address in addresses {
-        let credentials = options.credentials.clone();
-        tasks.spawn(async move {
-            let request = async {
-                let control = AdminClient::connect(&credentials, &address, timeout).await?;
-                let status = control.status().await?;
-                // A node that has not joined a cluster has no view.
-                let view = control.view().await.ok();
-                control.close().await;
-                Ok::<_, ClientError>((status, view))
+impl Survey {
+    async fn query_nodes(&mut self, options: &ClientOptions, addresses: Vec<HostPort>, timeout: Duration) {
+        let mut tasks = JoinSet::new();
+        for address in addresses {
+            let credentials = options.credentials.clone();
+            tasks.spawn(async move { (query_node(&credentials, &address, timeout).await, address) });
+        }
+        let mut rings = Vec::new();
+        for (replies, address) in tasks.join_all().await {
+            let reason = match replies {
+                Ok(NodeReplies { status, ring, report }) => {
+                    rings.extend(ring);
+                    self.reports.insert(status.node, report);
+                    self.rows.push(MemberStatus::of_reporter(status, address));
+                    continue;
+                }
+                Err(ClientError::Session { source, .. }) => source.to_string(),
+                Err(error) => error.to_string(),
             };
-            let (status, view) = match request.await {
-                Ok((status, view)) => (Ok(status), view),
-                Err(ClientError::Session { source, .. }) => (Err(source.to_string()), None),
-                Err(error) => (Err(error.to_string()), None),
-            };
-            let reported = status.as_ref().ok();
-            let (name, node) = (reported.map(|status| status.name.clone()), reported.map(|status| status.node));
-            (MemberStatus { name, node, address, zone: String::new(), status }, view)
-        });
+            self.rows.push(MemberStatus { name: None, node: None, address, zone: String::new(), status: Err(reason) });
+        }
+        // A node with the data directory of another cluster must not make the members look foreign.
+        let support =
+            |view: &ViewReply| self.reports.values().filter(|it| it.parameters == Some(view.parameters)).count();
+        let best = rings.into_iter().max_by_key(|(view, _)| (support(view), view.layout));
+        self.ring = self.ring.take().or(best);
     }
-    tasks.join_all().await
+}
+
+async fn query_node(
+    credentials: &Credentials,
+    address: &HostPort,
+    timeout: Duration,
+) -> Result<NodeReplies, ClientError> {
+    let control = AdminClient::connect(credentials, address, timeout).await?;
+    let status = control.status().await?;
+    let (moves, ring) = tokio::join!(control.moves(), control.ring());
+    // A node that has not joined a cluster has no ring.
+    let ring = ring.ok();
+    control.close().await;
+    let report =
+        MemberReport { status: None, moves: moves.ok(), parameters: ring.as_ref().map(|(view, _)| view.parameters) };
+    Ok(NodeReplies { status, ring, report })
+}
+
+/// Formats findings for `status` and for the plans of `cluster create` and `cluster change`.
+pub(super) fn findings_text(findings: &[Finding], width: Option<usize>, colors: Colors) -> String {
+    let mut lines = Vec::new();
+    for group in groups(findings) {
+        let Finding { kind, severity, effect, remedies, .. } = group.first;
+        for summary in &group.summaries {
+            let text = format!("{} ({}): {summary}", severity.as_str(), kind.as_str());
+            lines.extend(wrap(&text, width).iter().map(|line| colors.paint(severity.style(), line)));
+        }
+        let remedies = (1..).zip(remedies).map(|(number, remedy): (u32, _)| format!("remedy {number}: {remedy}"));
+        for text in std::iter::once(format!("effect: {effect}")).chain(remedies) {
+            lines
+                .extend(wrap(&text, width.map(|width| width.saturating_sub(2))).iter().map(|line| format!("  {line}")));
+        }
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
 }
 
 fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usize>, colors: Colors) -> String {
@@ -150,7 +238,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
     let summary = format_line(members).into_iter().chain(horizon_line(members)).chain(backup_lines(members));
-    for (style, text) in summary.chain(problems(view, members)) {
+    for (style, text) in summary {
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }
     lines.join("\n") + "\n"
@@ -212,6 +300,7 @@ fn to_json(view: Option<&ViewReply>, rows: &[MemberStatus]) -> Json {
             "reachable": row.status.is_ok(),
             "state": row.state(rows).text,
             "liveness": row.liveness(rows).map(MemberLiveness::as_str),
+            "down_for_ms": row.down_for(rows).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
         });
         let details = match &row.status {
             Ok(status) => status_json(status),
@@ -260,8 +349,8 @@ fn status_json(status: &NodeStatus) -> Json {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, Member, RingParameters};
-    use quorate_protocol::types::{ClusterId, NodeId};
+    use quorate_protocol::ring::{Member, RingParameters};
+    use quorate_protocol::types::ClusterId;
     use quorate_report::test_util::{member, peer, status};
 
     use super::*;
@@ -296,6 +385,18 @@ mod tests {
         ]
     }
 
+    fn text_of_findings(members: &[MemberStatus], width: Option<usize>) -> String {
+        findings_text(&findings(&Observation::new(members, &BTreeMap::new())), width, Colors::NONE)
+    }
+
+    #[test]
+    fn finding_has_severity_kind_effect_and_numbered_remedies() {
+        let text = text_of_findings(&members(), None);
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(lines[0], "critical (node_down): n3 (127.0.0.1:1) is not responding: timed out");
+        assert!(lines[1].starts_with("  effect: ") && lines[2].starts_with("  remedy 1: "), "{text}");
+    }
+
     #[test]
     fn table_shows_state_size_and_repair_age_of_every_node() {
         let text = to_text(Some(&view()), &members(), None, Colors::NONE);
@@ -326,15 +427,13 @@ mod tests {
         assert_eq!(columns(lines[4]), row, "{text}");
         assert!(lines[5].contains("12 (4.7 KiB)") && lines[5].contains("3 unrepaired"), "{text}");
         assert_eq!(columns(lines[6])[2], "unreachable");
-        assert!(text.contains("\nn1 cannot reach n3 (127.0.0.1:1): not connected yet\n"), "{text}");
-        assert!(text.ends_with("\nn3 (127.0.0.1:1) is not responding: timed out\n"), "{text}");
     }
 
     #[test]
     fn output_fits_the_terminal_and_keeps_essential_columns() {
         for width in [40, 60, 80, 100, 150] {
             let text = to_text(Some(&view()), &members(), Some(width), Colors::NONE);
-            for line in text.lines() {
+            for line in text.lines().chain(text_of_findings(&members(), Some(width)).lines()) {
                 // A single word, such as an ID, cannot be wrapped.
                 let has_spaces = line.trim().contains(' ');
                 assert!(!has_spaces || line.chars().count() <= width, "{width}: {line:?}\n{text}");
@@ -350,9 +449,9 @@ mod tests {
         let hours =
             |name: &str, hours: i64| NodeStatus { name: name.to_owned(), clock_skew_ms: hours * 3_600_000, ..status() };
         let members = [member(1, Ok(hours("n1", 0))), member(2, Ok(hours("n2", -48))), member(3, Ok(hours("n3", 3)))];
-        let text = to_text(None, &members, None, Colors::NONE);
-        assert!(text.contains("\nthe clock of n2 is 2d behind most members; until it is corrected"), "{text}");
-        assert!(text.contains("\nthe clock of n3 is 3h ahead of most members"), "{text}");
+        let text = text_of_findings(&members, None);
+        assert!(text.contains("the clock of n2 is 2d behind most members"), "{text}");
+        assert!(text.contains("the clock of n3 is 3h ahead of most members"), "{text}");
         assert!(!text.contains("the clock of n1"), "{text}");
     }
 
@@ -360,7 +459,7 @@ mod tests {
     fn plain_http_on_the_s3_listener_is_reported() {
         for s3_plain_http in [false, true] {
             let members = [member(1, Ok(NodeStatus { s3_plain_http, ..status() }))];
-            assert_eq!(to_text(None, &members, None, Colors::NONE).contains("without TLS"), s3_plain_http);
+            assert_eq!(text_of_findings(&members, None).contains("without TLS"), s3_plain_http);
             assert_eq!(to_json(None, &members)["nodes"][0]["s3_plain_http"], s3_plain_http);
         }
     }

@@ -224,7 +224,7 @@ impl FakeBackend {
 
     fn execute(&self, kind: Kind, body: Bytes, timeout: Duration) -> Result<Frame, Failure> {
         let Some(view) = &self.view else {
-            return Err(Failure::new(FailureCode::Uninitialized, "this node waits for `quorate cluster create`"));
+            return Err(Failure::uninitialized());
         };
         let mut state = self.state.lock().unwrap();
         let bad = |text: String| Failure::new(FailureCode::BadInput, text);

@@ -11,7 +11,7 @@ use quorate_frontend::body::{self, BufferedBody};
 use quorate_frontend::{Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, ShardClient};
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{FailureCode, Frame, InspectRequest, NodeStatus};
 
 use crate::access::ListenerKind;
@@ -24,6 +24,9 @@ use crate::reply::ReplyCharges;
 pub trait Monitor: Debug + Send + Sync {
     /// Returns the node's current status.
     fn status(&self) -> NodeStatus;
+
+    /// Returns the control address that the node advertises.
+    fn address(&self) -> HostPort;
 
     /// Returns the cluster metadata, including the secrets of the access policy, or `None` if there is no cluster yet.
     fn metadata(&self) -> Option<Arc<ClusterMetadata>>;
@@ -48,7 +51,7 @@ pub trait Monitor: Debug + Send + Sync {
     fn metrics(&self) -> Bytes;
 }
 
-/// A read-only request from the web console to one member.
+/// A read-only request from a node or its web console to one member.
 #[derive(Debug, Clone)]
 pub enum MemberQuery {
     /// The member's health.
@@ -59,6 +62,8 @@ pub enum MemberQuery {
     Moves,
     /// Its settings and round-trip times.
     Details,
+    /// The cluster's findings, as it last derived or fetched them. A member of release 0.2 does not support this query.
+    Findings,
     /// Its quotas and their usage.
     Quotas,
     /// The metadata of its copy of an item.

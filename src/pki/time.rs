@@ -59,6 +59,12 @@ impl CertTime {
     }
 
     /// Converts to the time type of rustls.
+    /// Returns the time from `now` until this time, or zero if this time has passed.
+    #[must_use]
+    pub const fn remaining(self, now: Self) -> Duration {
+        Duration::from_secs(self.as_unix().saturating_sub(now.as_unix()))
+    }
+
     pub(crate) fn to_unix_time(self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(self.0))
     }

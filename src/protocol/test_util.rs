@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::types::{BootGeneration, Expiry, Hlc, NodeId, WriteId};
 use crate::version::{Dot, Version};
-use crate::wire::{NodeFormats, NodeStatus};
+use crate::wire::{NodeFormats, NodeHealth, NodeStatus};
 
 impl Version {
     /// Returns an empty value that never expires. Its timestamp and checksum are zero.
@@ -60,6 +60,7 @@ impl NodeStatus {
             formats: NodeFormats::default(),
             majority_loss_partitions: 0,
             settings: None,
+            health: NodeHealth::default(),
             backups: None,
             purge: None,
             generation: BootGeneration::new(1),

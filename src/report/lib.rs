@@ -16,6 +16,7 @@ pub mod member_status;
 pub mod progress;
 pub mod quotas;
 pub mod settings;
+pub mod status_lines;
 pub mod tables;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;

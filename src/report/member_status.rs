@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_protocol::ring::Member;
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::NodeStatus;
 
@@ -63,6 +64,31 @@ impl MemberLiveness {
 }
 
 impl MemberStatus {
+    /// Creates the status of a node on the member list.
+    #[must_use]
+    pub fn of_member(member: &Member, status: Result<NodeStatus, String>) -> Self {
+        let Member { id, name, zone, address, .. } = member.clone();
+        Self { name: Some(name), node: Some(id), address, zone, status }
+    }
+
+    /// Creates the status of a node that is known only from its own report.
+    #[must_use]
+    pub fn of_reporter(status: NodeStatus, address: HostPort) -> Self {
+        Self {
+            name: Some(status.name.clone()),
+            node: Some(status.node),
+            address,
+            zone: String::new(),
+            status: Ok(status),
+        }
+    }
+
+    /// Returns the time for which the failure detectors of the other nodes have not seen this member alive.
+    #[must_use]
+    pub fn down_for(&self, all: &[Self]) -> Option<Duration> {
+        down_for(all.iter().filter_map(|other| other.status.as_ref().ok()), self.node?)
+    }
+
     /// Returns the name, or `?` if it is unknown.
     #[must_use]
     pub fn label(&self) -> String {
@@ -125,6 +151,13 @@ impl MemberStatus {
     }
 }
 
+/// Returns the longest time for which any of the nodes has not seen `node` alive. It is a lower bound if all of them
+/// have restarted since.
+pub(crate) fn down_for<'a>(reports: impl Iterator<Item = &'a NodeStatus>, node: NodeId) -> Option<Duration> {
+    let times = reports.flat_map(|status| &status.health.down_for);
+    times.filter(|(peer, _)| *peer == node).map(|(_, time)| *time).max()
+}
+
 /// The columns of the status table. A narrow terminal drops the columns with the highest numbers first.
 pub const COLUMNS: [TableColumn; 15] = [
     TableColumn::text("NODE", 0),
@@ -148,10 +181,14 @@ pub const COLUMNS: [TableColumn; 15] = [
 #[must_use]
 pub fn member_row(member: &MemberStatus, all: &[MemberStatus]) -> Vec<TableCell> {
     let zone = if member.zone.is_empty() { TableCell::none() } else { TableCell::new(member.zone.clone()) };
+    let mut state = member.state(all);
+    if let Some(time) = member.down_for(all).filter(|_| member.status.is_err()) {
+        state.text = format!("{} for {}", state.text, units::age(time));
+    }
     vec![
         TableCell::new(member.label()),
         zone,
-        member.state(all),
+        state,
         member.status_cell(|status| TableCell::new(format!("{}/{}", status.partitions, status.partitions_total))),
         member.status_cell(|status| TableCell::new(units::bytes(status.stored_bytes))),
         member.status_cell(|status| TableCell::new(units::bytes(status.live_bytes))),

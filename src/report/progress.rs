@@ -6,6 +6,7 @@
 //! - A member is *leaving* until it has drained and recorded its own removal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, RemovedBy};
 use quorate_protocol::types::{NodeId, PartitionId};
@@ -14,10 +15,9 @@ use serde_json::{Value as Json, json};
 
 use crate::data_loss;
 use crate::member_report::{MemberReport, is_alive_to_peers};
+use crate::member_status::down_for;
 
 mod text;
-
-pub use text::ProgressTrend;
 
 /// A partition replica that has not finished moving to its new owner.
 #[derive(Debug, PartialEq, Eq)]
@@ -79,6 +79,8 @@ pub struct ChangeProgress {
     required: BTreeSet<NodeId>,
     /// The unresponsive members that other members still reach.
     alive_to_peers: Vec<NodeId>,
+    /// The time for which each unresponsive member has been down, if the others know it.
+    down_for: BTreeMap<NodeId, Duration>,
     non_members: Vec<(NodeId, NonMemberReason)>,
 }
 
@@ -101,6 +103,9 @@ impl ChangeProgress {
         }
         progress.alive_to_peers =
             progress.unresponsive.iter().copied().filter(|node| is_alive_to_peers(reports, *node)).collect();
+        let statuses = || reports.values().filter_map(|report| report.status.as_ref());
+        progress.down_for =
+            progress.unresponsive.iter().filter_map(|node| Some((*node, down_for(statuses(), *node)?))).collect();
         // A node that only tracks a partition's owners stores none of its data.
         let same_cluster = reports.iter().filter(|(_, reports)| reports.is_same_cluster(layout));
         let copies: BTreeMap<(PartitionId, NodeId), &PartitionCopy> = same_cluster

@@ -20,6 +20,7 @@
 //! | `api` | The backend of the front ends, and their thread |
 //! | [`audit`] | The audit log of administrative actions |
 //! | `backups` | The last verified backup of each repository |
+//! | `findings` | The cluster's findings, for the metrics and the log |
 //! | [`metrics`] | Prometheus metrics |
 //! | `systemd` | `sd_notify` messages, health checks and the watchdog |
 //! | `state` | State that the threads of a node share |
@@ -34,6 +35,7 @@ mod clock;
 mod cluster;
 mod entropy;
 mod error;
+mod findings;
 mod limits;
 pub mod metrics;
 pub mod node;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use quorate_config::ServerConfig;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::Instant;
@@ -22,6 +23,7 @@ use quorate_shard::DiskLevel;
 use quorate_transport::Link;
 
 use crate::cluster::membership::state_name;
+use crate::node::startup_phase::NodePhase;
 use crate::state::NodeShared;
 
 /// Maximum time for which a starting node waits for a running member to connect, so that one faulty member cannot keep
@@ -65,14 +67,15 @@ impl Readiness {
         self.draining.clone()
     }
 
-    fn waiting_reason(&self) -> String {
-        let rejoin = match &*self.rejoin_error.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(error) => format!("cannot rejoin through the seeds: {error}"),
-            None => "a member that lost its disk rejoins through the `seeds` in its configuration".to_owned(),
-        };
-        format!(
-            "waiting to join a cluster; a new node needs `quorate cluster create` or `cluster change --add`; {rejoin}"
-        )
+    fn waiting_reason(&self, config: &ServerConfig) -> String {
+        let phase = NodePhase::without_cluster(config);
+        match &*self.rejoin_error.lock().unwrap_or_else(PoisonError::into_inner) {
+            _ if phase == NodePhase::Waiting => {
+                format!("it is {phase}; if it is a member that lost its disk, set `seeds` instead, so that it rejoins")
+            }
+            Some(error) => format!("it is {phase}; cannot rejoin through the seeds: {error}"),
+            None => format!("it is {phase}"),
+        }
     }
 }
 
@@ -82,7 +85,7 @@ pub(crate) fn check(shared: &NodeShared, peers: &[PeerStatus]) -> Result<(), Str
     if state.draining.load(Ordering::Relaxed) {
         return Err("it is shutting down".to_owned());
     }
-    let view = shared.view().ok_or_else(|| state.waiting_reason())?;
+    let view = shared.view().ok_or_else(|| state.waiting_reason(&shared.config))?;
     let since = state.connecting_since.get().ok_or("its shards are starting")?;
     check_data(shared, &view, peers)?;
     if shared.cached_reports().any(|(_, report)| report.has_unchecked_votes) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_config::ServerConfig;
 use quorate_config::server::S3Config;
 use quorate_frontend::HttpCounters;
+use quorate_pki::{CertTime, ReloadableCredentials};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
@@ -17,9 +18,10 @@ use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Failure, FailureCode, Hello, NodeDetails, NodeFormats, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION,
-    PartitionCopy, PeerStatus, PurgeSummary,
+    ExpiringCredentials, Failure, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves, NodeStatsReply, NodeStatus,
+    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
 };
+use quorate_report::findings::expiring_credentials;
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::client_quota::ClientUsage;
@@ -36,6 +38,7 @@ use crate::cluster::member_queries::MemberQueries;
 use crate::cluster::membership::{Gossip, state_name};
 use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
+use crate::findings::FindingsCache;
 use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::metrics::activity::ActivityLog;
 use crate::metrics::process::ProcessSampler;
@@ -112,6 +115,10 @@ pub(crate) struct NodeShared {
     pub(crate) disk_space: DiskSpaceMonitor,
     /// The trigger and the status of certificate reloads.
     pub(crate) cert_reload: Arc<CertReloadHandle>,
+    /// The credentials in use, for the expiry times in the status. They are `None` only in tests.
+    pub(crate) credentials: Option<ReloadableCredentials>,
+    /// The cluster's findings, for the metrics and for other members.
+    pub(crate) findings: FindingsCache,
     /// Storage engine statistics for status and metrics.
     pub(crate) storage_stats: Arc<SharedStats>,
     /// The interface to the storage engine's compactor thread.
@@ -180,6 +187,8 @@ impl NodeShared {
             },
             disk_space: space,
             cert_reload: Arc::default(),
+            credentials: None,
+            findings: FindingsCache::default(),
             storage_stats: Arc::default(),
             compaction: Arc::default(),
             audit: AuditLog::default(),
@@ -372,10 +381,7 @@ impl NodeShared {
 
     /// Returns the view, or the failure for a request to a node without a cluster.
     pub(crate) fn require_view(&self) -> Result<Arc<View>, Failure> {
-        self.view().ok_or_else(|| {
-            let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            Failure::new(FailureCode::Uninitialized, text)
-        })
+        self.view().ok_or_else(Failure::uninitialized)
     }
 
     /// Returns the total number of requests and replies rejected because of overload.
@@ -425,6 +431,7 @@ impl NodeShared {
             }),
             unverified: self.verification() != Verification::Verified,
             majority_loss_partitions: u32::try_from(majority_losses).unwrap_or(u32::MAX),
+            health: self.health(),
             disk_level: level.as_str().to_owned(),
             disk_free: space.free,
             disk_reserve: space.reserve,
@@ -448,6 +455,27 @@ impl NodeShared {
             resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             backups: self.backups.status(self.peer_clocks.corrected_wall_time(self.clock.now())),
             purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
+    }
+
+    fn health(&self) -> NodeHealth {
+        let credentials = self.credentials.as_ref().map(ReloadableCredentials::current);
+        let until = |time: CertTime| time.remaining(CertTime::now());
+        let now = self.peer_clocks.corrected_wall_time(self.clock.now());
+        let expiring_credentials = self.metadata().and_then(|metadata| {
+            let left: Vec<_> = expiring_credentials(metadata.access(), now).map(|(_, _, left)| left).collect();
+            let count = u32::try_from(left.len()).unwrap_or(u32::MAX);
+            Some(ExpiringCredentials { count, first_expires_in: left.into_iter().min()? })
+        });
+        let moving = self.cached_reports().filter_map(|(_, report)| report.moves.iter().map(|it| it.owners).max());
+        NodeHealth {
+            certificate_expires_in: credentials.as_ref().map(|it| until(it.not_after())),
+            ca_expires_in: credentials.as_ref().map(|it| until(it.authority_not_after())),
+            certificate_reload_failing: self.cert_reload.is_failing(),
+            expiring_credentials,
+            down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
+            has_seeds: !self.config.seeds.is_empty(),
+            moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
     }
 

@@ -89,6 +89,8 @@ pub struct MoveStatus {
     /// The nodes that the move is waiting for, as known to this node. A node that is down is listed only if the move
     /// cannot continue without it.
     pub waits_for: Vec<NodeId>,
+    /// The number of owners in the current replica set, which the move replaces.
+    pub owners: usize,
 }
 
 /// The state machine that moves a shard's partitions to their new owners after a layout change.
@@ -136,7 +138,8 @@ impl Rebalancer {
                 true => state.ownership.waits_for(others),
                 false => awaited.into_iter().filter_map(|peer| view.node_of(peer)).collect(),
             };
-            MoveStatus { partition: *partition, role: state.ownership.role(), waits_for }
+            let owners = state.ownership.config().current().owners().len();
+            MoveStatus { partition: *partition, role: state.ownership.role(), waits_for, owners }
         };
         self.moves.iter().map(status).collect()
     }

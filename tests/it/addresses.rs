@@ -229,7 +229,7 @@ fn name_resolves_only_later() {
     net.set_seeds("kv4:7400");
     net.start_all(IPS, NAMES);
     net.wait_for_status(IPS[0], |status| {
-        status.contains("n1 cannot reach n2 (kv2:7400): cannot resolve kv2") && status.contains("n1 cannot resolve kv4")
+        status.contains(": cannot resolve kv2") && status.contains("n1 cannot resolve kv4")
     });
     wait_for("the lookup error in the HTTP status", || {
         let errors = net.cluster.status(0)["node"]["resolve_errors"].to_string();
@@ -363,7 +363,7 @@ fn disk_of_an_earlier_cluster_with_the_same_certificates_is_rejected() {
     net.stop(2);
     shell("rm -r n3; mv earlier n3", &net.cluster.path("")).expect_code(0);
     net.start(2, IPS[2], IPS[2]);
-    net.wait_for_status(IPS[0], |status| status.contains("created separately"));
+    net.wait_for_status(IPS[0], |status| status.contains("belongs to another cluster"));
     wait_for_readyz(&net.cluster.http(2), "too few reachable members");
     net.cluster.wait_ready(&[0, 1]);
 }

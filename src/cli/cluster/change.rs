@@ -18,6 +18,8 @@ use quorate_pki::{Credentials, Role};
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::HostPort;
 use quorate_protocol::wire::NodeState;
+use quorate_report::findings::{Observation, Placement};
+use quorate_report::member_status::MemberStatus;
 use quorate_report::progress::settled_partitions;
 
 use super::super::connection::{Connector, block_on};
@@ -28,7 +30,7 @@ use super::desired::DesiredChange;
 use super::diff::describe_latest_change;
 use super::members::{broadcast_metadata, propagation_summary, query_all};
 use super::name_value::NameValue;
-use super::plan::{newly_dead, render_plan};
+use super::plan::{newly_dead, render_findings, render_plan};
 use super::{data_loss, desired, reachability};
 
 /// Add, remove or reweight nodes while the cluster is running.
@@ -291,7 +293,19 @@ async fn preview(
             &reports,
         )?;
     }
-    render_plan(current, next, &reports)
+    let view = control.view().await?;
+    let added = after.members().iter().filter(|member| before.member(member.id).is_none());
+    let members = before.members().iter().chain(added).map(|member| {
+        let status = reports.get(&member.id).and_then(|report| report.status.clone());
+        MemberStatus::of_member(member, status.ok_or_else(|| "no reply".to_owned()))
+    });
+    let members: Vec<_> = members.collect();
+    let observation = Observation {
+        cluster: Some((&before, Placement::of_reply(&view, current.layout()))),
+        planned: Some(Placement::of_reply(&view, next.layout())),
+        ..Observation::new(&members, &reports)
+    };
+    render_plan(current, next, &reports, &render_findings(observation, credentials))
 }
 
 /// Checks that a membership change still produces the partition assignment whose ID the administrator passed to

@@ -5,12 +5,15 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorate_protocol::ring::{ClusterMetadata, Layout, is_too_coarse};
+use quorate_pki::Credentials;
+use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::NodeStatus;
-use quorate_report::member_report::{ALIVE_TO_PEERS, MemberReport, is_alive_to_peers};
+use quorate_report::findings::{Observation, findings};
+use quorate_report::member_report::MemberReport;
 
 use super::super::output::Colors;
+use super::super::status::{expires_in, findings_text};
 use super::super::text_table::{TableCell, TableColumn, TextTable};
 use super::super::{output, units};
 use super::data_loss;
@@ -59,6 +62,7 @@ pub(super) fn render_plan(
     current: &ClusterMetadata,
     next: &ClusterMetadata,
     reports: &BTreeMap<NodeId, MemberReport>,
+    findings: &str,
 ) -> anyhow::Result<String> {
     let mut members = next.roster().members().to_vec();
     members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -105,6 +109,8 @@ pub(super) fn render_plan(
         units::bytes(ESTIMATED_TRANSFER_RATE)
     )?;
     writeln!(text, "{}", verified_copies(before, next, reports))?;
+    // The warnings come last, next to the request for confirmation.
+    text.push_str(findings);
     text.push_str(&warnings(current, next, reports));
     Ok(text)
 }
@@ -138,11 +144,14 @@ pub(super) fn newly_dead(current: &ClusterMetadata, next: &ClusterMetadata) -> V
     dead.map(|(node, _)| label_of(current.registry(), node)).collect()
 }
 
-/// Returns the warnings that an administrator should read before committing a membership change.
+/// Formats the findings of the planned layout, together with those of the nodes as they are now.
+pub(super) fn render_findings(observation: Observation<'_>, credentials: &Credentials) -> String {
+    let found = findings(&Observation { own_certificate_expires_in: Some(expires_in(credentials)), ..observation });
+    findings_text(&found, output::terminal_width(), Colors::for_stdout())
+}
+
+/// Returns the warnings about the change itself, such as that it cannot be undone.
 fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
-    let layout = next.layout();
-    let (partitions, replicas, wanted) =
-        (layout.parameters().partitions, layout.replica_set_size(), usize::from(layout.parameters().replicas));
     let mut text = String::new();
     let mut add = |line: String| text.extend([line, "\n".to_owned()]);
     for (node, _) in
@@ -152,23 +161,6 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
             "warning: {} is not responding, so its replicas and disk space were not checked",
             label_of(next.registry(), *node)
         ));
-    }
-    for (node, _) in reports.iter().filter(|(node, it)| it.status.is_none() && is_alive_to_peers(reports, **node)) {
-        add(format!("warning: {} {ALIVE_TO_PEERS}", label_of(next.registry(), *node)));
-    }
-    if replicas < wanted {
-        add(format!("warning: each partition has only {replicas} of {wanted} replicas until you add nodes"));
-    }
-    if is_too_coarse(partitions, layout.parameters().replicas, layout.nodes().len()) {
-        add(format!(
-            "warning: {} cannot be balanced by weight over {}; only a new cluster can \
-             have more partitions",
-            plural(partitions, "partition"),
-            plural(layout.nodes().len(), "node")
-        ));
-    }
-    if layout.is_paused() {
-        add("warning: rebalancing is paused; nothing moves until you run `quorate cluster resume`".to_owned());
     }
     for name in newly_dead(current, next) {
         add(format!("warning: {name} will be declared dead and permanently removed; this cannot be undone"));

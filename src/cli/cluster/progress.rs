@@ -1,14 +1,13 @@
 //! `quorate cluster progress`: shows the progress of a rebalance and what blocks it.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_pki::{CertTime, Credentials};
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::{HostPort, NodeId};
-use quorate_report::progress::{ChangeProgress, ProgressTrend};
+use quorate_protocol::types::HostPort;
+use quorate_report::progress::ChangeProgress;
 
 use super::super::connection::{Connector, block_on};
 use super::super::exit_code::CommandOutcome;
@@ -46,7 +45,7 @@ pub(super) fn run(args: ProgressArgs, connector: &Connector) -> anyhow::Result<C
         } else if args.watch {
             return watch((nodes, credentials, timeout), progress).await;
         } else {
-            output::print(progress.to_text(&metadata, &ProgressTrend::default()).as_bytes())?;
+            output::print(progress.to_text(&metadata, None).as_bytes())?;
         }
         Ok(if progress.is_done() { CommandOutcome::Success } else { CommandOutcome::Failed })
     })
@@ -75,7 +74,6 @@ async fn watch(
     first: ChangeProgress,
 ) -> anyhow::Result<CommandOutcome> {
     let (started, initial_bytes) = (Instant::now(), first.bytes_transferred);
-    let mut unresponsive: BTreeMap<NodeId, Instant> = BTreeMap::new();
     loop {
         let fetched = match fetch_progress(&nodes, &credentials, timeout).await {
             Ok(fetched) => fetched,
@@ -89,15 +87,7 @@ async fn watch(
             }
         };
         let (metadata, progress) = fetched;
-        unresponsive = progress
-            .unresponsive
-            .iter()
-            .map(|node| (*node, *unresponsive.get(node).unwrap_or(&Instant::now())))
-            .collect();
-        let trend = ProgressTrend {
-            throughput: Some((progress.bytes_transferred.saturating_sub(initial_bytes), started.elapsed())),
-            unresponsive: unresponsive.iter().map(|(node, since)| (*node, since.elapsed())).collect(),
-        };
+        let throughput = (progress.bytes_transferred.saturating_sub(initial_bytes), started.elapsed());
         let mut text = String::new();
         if output::terminal_width().is_some() {
             // Clear the screen.
@@ -107,7 +97,7 @@ async fn watch(
             let done = BAR_WIDTH * progress.moved() / progress.copies.max(1);
             writeln!(text, "[{}{}]", "#".repeat(done), ".".repeat(BAR_WIDTH - done))?;
         }
-        text.push_str(&progress.to_text(&metadata, &trend));
+        text.push_str(&progress.to_text(&metadata, Some(throughput)));
         output::print(text.as_bytes())?;
         if progress.is_done() {
             return Ok(CommandOutcome::Success);

@@ -8,10 +8,11 @@ use futures_util::future::try_join_all;
 use quorate_client::AdminClient;
 use quorate_config::ByteSize;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
-use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, SettingValues, SettingsChange};
 use quorate_protocol::types::WallTime;
 use quorate_report::cell::{TableCell, TableColumn};
+use quorate_report::findings::Placement;
 use quorate_report::settings::{ComparedSetting, compare};
 use serde_json::{Value as Json, json};
 
@@ -150,8 +151,7 @@ impl SetArgs {
         session::run(self.member, connector, async |session| {
             let values = resolve(&self.settings, session.replicas())?;
             let settings = session.settings().change(&values, session.now())?;
-            let applied = session.apply_settings(&SettingsChange { settings, allowed }).await;
-            applied.context("failed to change the settings")?;
+            session.apply_settings(&SettingsChange { settings, allowed }).await?;
             let stored = session.settings().values();
             ensure!(
                 values.iter().all(|(setting, value)| stored.get(setting) == Some(value)),
@@ -220,6 +220,14 @@ impl InitialSettings {
         Ok(Self { values })
     }
 
+    /// Returns `layout` with the quorums that apply once the settings are stored.
+    pub(super) fn placement<'a>(&self, layout: &'a Layout, existing: Option<&ClusterMetadata>) -> Placement<'a> {
+        let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
+        let effective = stored.effective(layout.parameters().replicas, &self.values);
+        let quorum = |setting| u8::try_from(effective.get(setting)).unwrap_or(u8::MAX);
+        Placement { layout, read_quorum: quorum(Setting::ReadQuorum), write_quorum: quorum(Setting::WriteQuorum) }
+    }
+
     /// Stores the settings on all members. Returns a line for the user, or an empty string if there are none.
     pub(super) async fn store(self, members: &[AdminClient]) -> anyhow::Result<String> {
         if self.values.is_empty() {
@@ -231,7 +239,7 @@ impl InitialSettings {
         let allowed = self.values.keys().map(|setting| setting.consequence()).collect();
         let change = SettingsChange { settings, allowed };
         let stored = try_join_all(members.iter().map(|member| member.change_settings(&change))).await;
-        stored.context("failed to store the cluster settings; run the same command again")?;
+        stored.context("not every member has confirmed the cluster settings; run the same command again")?;
         Ok(format!("stored cluster settings: {}\n", describe(&self.values)))
     }
 }

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::plural;
-use quorate_protocol::view::View;
 use quorate_protocol::wire::NodeStatus;
 use quorate_report::cell::{TableCell, TextStyle};
-use quorate_report::findings::{BACKUP_LATE_AGE, format_line, horizon_line, last_backups, problems};
+use quorate_report::findings::{BACKUP_LATE_AGE, Severity};
 use quorate_report::member_status::{COLUMNS, MemberStatus, member_row};
-use quorate_report::progress::{ChangeProgress, ProgressTrend, settled_partitions};
+use quorate_report::progress::ChangeProgress;
+use quorate_report::status_lines::{format_line, horizon_line, last_backups};
 use quorate_report::units;
 
 use super::page::{Cell, Element, Page, Panel, Tile};
@@ -17,19 +16,9 @@ use super::ring::{Ring, node_cell};
 use super::snapshot::Snapshot;
 use super::{activity, capacity};
 
-/// Maximum number of findings on the page. A network partition causes one for each pair of nodes.
-const FINDINGS_MAX: usize = 12;
-
 pub(super) fn page(snapshot: &Snapshot) -> Page {
     let Some((view, metadata)) = &snapshot.cluster else {
-        let elements = vec![
-            Element::finding(TextStyle::Warn, "This node does not belong to a cluster yet."),
-            Element::note("Create a cluster from all of its nodes:"),
-            Element::Command("quorate cluster create NAME=ADDRESS ...".to_owned()),
-            Element::note("Or add this node to an existing one. A member that lost its disk rejoins by itself."),
-            Element::Command("quorate cluster change --add NAME=ADDRESS".to_owned()),
-        ];
-        return Page::new("Cluster", "Waiting for a cluster", "", &[Panel::new("", elements)]);
+        return Page::new("Cluster", "Waiting for a cluster", "", &[findings(snapshot)]);
     };
     let progress = ChangeProgress::new(metadata, &snapshot.reports);
     // Without a layout change, a partition is unsettled only because none of its owners responds.
@@ -38,7 +27,8 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
     if is_rebalancing {
         moves.push(Element::Progress(progress.moved(), progress.copies.max(1)));
         moves.push(Element::finding(TextStyle::Bold, &progress.summary(metadata, None)));
-        moves.extend(progress.move_lines(metadata).iter().map(|line| Element::note(line)));
+        let lines = [progress.move_lines(metadata), progress.member_lines(metadata)].concat();
+        moves.extend(lines.iter().map(|line| Element::note(line)));
     }
     let rows = snapshot.members.iter().filter_map(|member| {
         let mut row = Cell::row(member_row(member, &snapshot.members));
@@ -48,9 +38,9 @@ pub(super) fn page(snapshot: &Snapshot) -> Page {
     });
     let mut nodes = vec![Element::table(&COLUMNS, rows)];
     let lines = format_line(&snapshot.members).into_iter().chain(horizon_line(&snapshot.members));
-    nodes.extend(lines.map(|(style, text)| Element::finding(style, &text)));
+    nodes.extend(lines.map(|(_, text)| Element::note(&text)));
     let panels = [
-        Panel::new("", findings(snapshot, view, metadata, &progress)).with_class("bare"),
+        findings(snapshot),
         Panel::new("", vec![Element::Tiles(tiles(snapshot))]).with_class("bare"),
         activity::panel(&snapshot.members, &snapshot.activity),
         Panel::new("Ring", vec![Element::Ring(Ring::new(metadata.layout(), &view.roster, &progress))])
@@ -76,35 +66,12 @@ fn verdict(snapshot: &Snapshot) -> TableCell {
     }
 }
 
-fn findings(snapshot: &Snapshot, view: &View, metadata: &ClusterMetadata, progress: &ChangeProgress) -> Vec<Element> {
-    let mut lines = Vec::new();
-    let settled = settled_partitions(metadata.layout(), &snapshot.reports);
-    let without_quorum = metadata.layout().partitions().filter(|partition| {
-        let layout = metadata.previous_layout().filter(|_| !settled.contains(partition)).unwrap_or(metadata.layout());
-        let responding = layout.owners(*partition).filter(|node| snapshot.details.contains_key(node));
-        responding.count() * 2 <= layout.replica_set_size()
-    });
-    if let count @ 1.. = without_quorum.count() {
-        let text = format!(
-            "no majority of the owners responds for {count} of {}; strict and linearizable requests can fail",
-            plural(view.layout.parameters().partitions, "partition")
-        );
-        lines.push((TextStyle::Bad, text));
+fn findings(snapshot: &Snapshot) -> Panel {
+    let mut elements = Element::findings(snapshot.findings());
+    if snapshot.findings().iter().all(|finding| finding.severity == Severity::Info) {
+        elements.insert(0, Element::finding(TextStyle::Good, "Every node responds, and none reports a problem."));
     }
-    lines.extend(progress.member_lines(metadata, &ProgressTrend::default()).into_iter().map(|it| (TextStyle::Bad, it)));
-    // An unresponsive member has its line above, which the reports of its peers would only repeat.
-    let responding = snapshot.members.iter().cloned().filter_map(|mut member| {
-        member.status.as_mut().ok()?.peers.retain(|peer| !progress.unresponsive.contains(&peer.node));
-        Some(member)
-    });
-    lines.extend(problems(None, &responding.collect::<Vec<_>>()));
-    if lines.is_empty() {
-        lines.push((TextStyle::Good, "Every node responds, and none reports a problem.".to_owned()));
-    } else if lines.len() > FINDINGS_MAX {
-        let rest = lines.split_off(FINDINGS_MAX).len();
-        lines.push((TextStyle::Warn, format!("and {rest} more; see `quorate status`")));
-    }
-    lines.iter().map(|(style, text)| Element::finding(*style, text)).collect()
+    Panel::new("", elements).with_class("bare findings")
 }
 
 fn tiles(snapshot: &Snapshot) -> Vec<Tile> {
@@ -148,6 +115,10 @@ fn backup_tile(members: &[MemberStatus]) -> Tile {
     const NAME: &str = "Last verified backup";
     let Some(backups) = last_backups(members) else { return Tile::new(NAME, Cell::new("unknown"), "not read yet") };
     let Some(newest) = backups.first() else { return Tile::new(NAME, Cell::new("none"), "see quorate backup --help") };
+    if let corrupt @ 1.. = backups.iter().filter(|backup| backup.corrupt).count() {
+        let detail = format!("in {corrupt} of {}", plural(backups.len(), "repository"));
+        return Tile::new(NAME, TableCell::styled("corrupt", TextStyle::Bad), &detail);
+    }
     let late = backups.iter().filter(|backup| Duration::from_millis(backup.age_ms) > BACKUP_LATE_AGE).count();
     let (style, detail) = match late {
         0 => (TextStyle::Good, format!("in {}", newest.repository)),
@@ -162,8 +133,9 @@ fn backup_tile(members: &[MemberStatus]) -> Tile {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ring::{Layout, Member, RingParameters, Roster};
+    use quorate_protocol::ring::{ClusterMetadata, Layout, Member, RingParameters, Roster};
     use quorate_protocol::types::{ClusterId, NodeId};
+    use quorate_protocol::view::View;
     use quorate_protocol::wire::{ClusterSpec, NodeMoves, PartitionCopy};
     use quorate_report::member_report::MemberReport;
     use quorate_report::test_util::{member, status};

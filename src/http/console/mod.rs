@@ -44,7 +44,7 @@ use quorate_pki::Role;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::TableName;
 use quorate_protocol::view::View;
-use quorate_protocol::wire::FailureCode;
+use quorate_protocol::wire::{Failure, FailureCode};
 use quorate_report::PALETTE_CSS;
 
 use self::page::{Document, Element, Page, Panel};
@@ -228,8 +228,5 @@ fn bad_input(error: impl std::fmt::Display) -> ApiError {
 }
 
 fn uninitialized() -> ApiError {
-    ApiError::failed(
-        FailureCode::Uninitialized,
-        "this node does not belong to a cluster yet; run `quorate cluster create`",
-    )
+    Failure::uninitialized().into()
 }

@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::wire::{NodeDetails, NodeMoves, NodeStatus};
 use quorate_report::cell::{TableCell, TableColumn, TextStyle};
-use quorate_report::findings::problems;
 use quorate_report::member_status::{COLUMNS, hints_cell, member_row, repair_age_cell};
 use quorate_report::units;
 
@@ -24,9 +23,8 @@ pub(super) fn page(snapshot: &Snapshot, name: &str) -> Result<Page, ApiError> {
     let unknown = || ApiError::new(ErrorCode::NoSuchPath, "no member has this name; the cluster page lists them");
     let member = snapshot.members.iter().find(|member| member.label() == name).ok_or_else(unknown)?;
     let node = member.node.ok_or_else(unknown)?;
-    let findings = problems(None, std::slice::from_ref(member));
-    let findings = findings.iter().map(|(style, text)| Element::finding(*style, text));
-    let mut panels = vec![Panel::new("", findings.collect()).with_class("bare")];
+    let findings: Vec<_> = snapshot.findings().iter().filter(|it| it.node == member.name).cloned().collect();
+    let mut panels = vec![Panel::new("", Element::findings(&findings)).with_class("bare findings")];
     let cells = COLUMNS.iter().zip(member_row(member, &snapshot.members)).filter(|(_, cell)| cell.text != "-");
     let facts = cells.map(|(column, cell)| (column.header.to_lowercase(), cell.into()));
     let facts = Panel::new("Status", vec![Element::Facts(facts.collect())]).with_class("half");

@@ -3,6 +3,7 @@
 use askama::Template;
 use quorate_report::cell::{TableCell, TableColumn, TextStyle};
 use quorate_report::escape::escape_bytes;
+use quorate_report::findings::{Finding, groups};
 
 use super::PAGE_ROWS;
 use super::chart::Chart;
@@ -93,8 +94,9 @@ impl Panel {
 
 /// A part of a panel.
 pub(super) enum Element {
-    /// A paragraph with a CSS class. Every second span is a command.
-    Notice(&'static str, Vec<String>),
+    /// A paragraph with a CSS class.
+    Notice(&'static str, Sentence),
+    Findings(FindingBox),
     Command(String),
     Table(Table),
     /// A list of names and values.
@@ -115,7 +117,20 @@ pub(super) enum Element {
 impl Element {
     /// Creates a notice that shows text in backticks as a command. The text must not come from a client.
     pub(super) fn finding(style: TextStyle, text: &str) -> Self {
-        Self::Notice(class_of(style), escape_bytes(text.as_bytes()).split('`').map(str::to_owned).collect())
+        Self::Notice(class_of(style), Sentence::new(text))
+    }
+
+    /// Creates one box for each group of findings.
+    pub(super) fn findings(findings: &[Finding]) -> Vec<Self> {
+        let boxes = groups(findings).into_iter().map(|group| FindingBox {
+            class: class_of(group.first.severity.style()),
+            kind: group.first.kind.as_str(),
+            severity: group.first.severity.as_str(),
+            summaries: group.summaries.iter().map(|text| Sentence::new(text)).collect(),
+            effect: Sentence::new(&group.first.effect),
+            remedies: group.first.remedies.iter().map(|text| Sentence::new(text)).collect(),
+        });
+        boxes.map(Self::Findings).collect()
     }
 
     pub(super) fn note(text: &str) -> Self {
@@ -124,7 +139,7 @@ impl Element {
 
     /// Creates a notice without commands, because an error can quote a key.
     pub(super) fn error(error: impl std::fmt::Display) -> Self {
-        Self::Notice(class_of(TextStyle::Bad), vec![escape_bytes(error.to_string().as_bytes())])
+        Self::Notice(class_of(TextStyle::Bad), Sentence { spans: vec![escape_bytes(error.to_string().as_bytes())] })
     }
 
     pub(super) fn table(columns: &[TableColumn], rows: impl IntoIterator<Item = Vec<Cell>>) -> Self {
@@ -150,6 +165,32 @@ impl Element {
         );
         Ok(elements)
     }
+}
+
+/// Text in which every second span is a command.
+#[derive(Template)]
+#[template(path = "sentence.html")]
+pub(super) struct Sentence {
+    spans: Vec<String>,
+}
+
+impl Sentence {
+    /// Creates a sentence from text with commands in backticks.
+    fn new(text: &str) -> Self {
+        Self { spans: escape_bytes(text.as_bytes()).split('`').map(str::to_owned).collect() }
+    }
+}
+
+/// The findings that share an effect and remedies.
+#[derive(Template)]
+#[template(path = "findings.html")]
+pub(super) struct FindingBox {
+    class: &'static str,
+    kind: &'static str,
+    severity: &'static str,
+    summaries: Vec<Sentence>,
+    effect: Sentence,
+    remedies: Vec<Sentence>,
 }
 
 /// A table whose rows have one cell per column.

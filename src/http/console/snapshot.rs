@@ -13,6 +13,7 @@ use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{NodeActivity, NodeDetails, NodeMoves, NodeStatus, decode_control};
+use quorate_report::findings::{Finding, Observation, Placement, findings};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::MemberStatus;
 use serde::de::DeserializeOwned;
@@ -29,7 +30,7 @@ const LIFETIME: Duration = Duration::from_secs(2);
 /// The latest snapshot and the time at which it was complete.
 pub(super) type SnapshotCache = Arc<tokio::sync::Mutex<Option<(Instant, Arc<Snapshot>)>>>;
 
-/// The state of the cluster at one moment. It is empty if this node does not belong to a cluster.
+/// The state of the cluster at one moment. It has only this node if that does not belong to a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
     pub(super) cluster: Option<(Arc<View>, Arc<ClusterMetadata>)>,
@@ -38,10 +39,19 @@ pub(super) struct Snapshot {
     pub(super) reports: BTreeMap<NodeId, MemberReport>,
     pub(super) details: BTreeMap<NodeId, NodeDetails>,
     pub(super) activity: BTreeMap<NodeId, NodeActivity>,
+    findings: OnceLock<Vec<Finding>>,
     cluster_page: OnceLock<Page>,
 }
 
 impl Snapshot {
+    pub(super) fn findings(&self) -> &[Finding] {
+        self.findings.get_or_init(|| {
+            let cluster = self.cluster.as_ref().map(|(view, _)| (&view.roster, Placement::of_view(view)));
+            let observer = self.cluster.as_ref().map(|(view, _)| view.me);
+            findings(&Observation { cluster, observer, ..Observation::new(&self.members, &self.reports) })
+        })
+    }
+
     /// Returns the cluster page. Its cost grows with the number of partitions, so it is rendered only once.
     pub(super) fn cluster_page(&self) -> Page {
         self.cluster_page.get_or_init(|| cluster::page(self)).clone()
@@ -50,7 +60,10 @@ impl Snapshot {
 
 /// Returns a recent snapshot.
 pub(super) async fn get(state: &AppState) -> Result<Arc<Snapshot>, ApiError> {
-    let Some((view, metadata)) = state.backend.view().zip(state.monitor.metadata()) else { return Ok(Arc::default()) };
+    let Some((view, metadata)) = state.backend.view().zip(state.monitor.metadata()) else {
+        let members = vec![MemberStatus::of_reporter(state.monitor.status(), state.monitor.address())];
+        return Ok(Arc::new(Snapshot { members, ..Snapshot::default() }));
+    };
     let mut cache = state.console.snapshot.clone().lock_owned().await;
     if let Some((_, snapshot)) = cache.as_ref().filter(|(at, _)| at.elapsed() < LIFETIME) {
         return Ok(snapshot.clone());

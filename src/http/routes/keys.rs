@@ -25,7 +25,7 @@ use quorate_frontend::ClientIdentity;
 use quorate_model::item_store::{ItemsPage, read_page};
 use quorate_protocol::replica::{KeysCursor, Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::{Address, TableName};
-use quorate_protocol::wire::{Cursor, FailureCode, RangeRequest};
+use quorate_protocol::wire::{Cursor, Failure, FailureCode, RangeRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -107,10 +107,7 @@ pub(crate) async fn list_keys(
     limit: u16,
     timeout: Duration,
 ) -> Result<(Vec<Bytes>, Option<KeysCursor>), ApiError> {
-    let Some(view) = state.backend.view() else {
-        let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-        return Err(ApiError::failed(FailureCode::Uninitialized, text));
-    };
+    let view = state.backend.view().ok_or_else(Failure::uninitialized)?;
     let mut listing = Listing::new(&view.layout, Some(table));
     if let Some(last) = after.as_ref().map(KeysCursor::last) {
         if last.table() != table {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::fake_node::node;
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::{BootGeneration, NodeId};
+use quorate_protocol::types::{BootGeneration, HostPort, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Frame, NodeStatus, PeerStatus};
 
@@ -44,6 +44,10 @@ impl Monitor for FakeMonitor {
             peers: vec![peer(2, None), peer(3, Some("connection refused"))],
             ..NodeStatus::sample()
         }
+    }
+
+    fn address(&self) -> HostPort {
+        ([127, 0, 0, 1], 7401).into()
     }
 
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {

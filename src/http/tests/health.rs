@@ -61,7 +61,7 @@ fn node_without_cluster_reports_waiting_and_rejects_data() {
     let status = server.send(&get("/v1/cluster/status")).assert_status(200).json();
     assert_eq!((&status["cluster"], &status["layout"]), (&json!(null), &json!(null)));
     assert_eq!((&status["nodes"], &status["node"]["role"]), (&json!([]), &json!("waiting")));
-    server.send(&get("/v1/kv/t/k")).assert_error(503, "uninitialized", &["quorate cluster create"]);
+    server.send(&get("/v1/kv/t/k")).assert_error(503, "uninitialized", &["/readyz"]);
     server.send(&put("/v1/kv/t/k", "x")).assert_error(503, "uninitialized", &[]);
 }
 

@@ -648,5 +648,11 @@ fn node_status() -> NodeStatus {
             compared: vec![("request_timeout".to_owned(), "2s".to_owned())],
             control_port: 7400,
         }),
+        health: wire::NodeHealth {
+            certificate_expires_in: Some(Duration::from_secs(27)),
+            expiring_credentials: Some(wire::ExpiringCredentials { count: 28, first_expires_in: purge_after }),
+            down_for: vec![(node, Duration::from_secs(29))],
+            ..wire::NodeHealth::default()
+        },
     }
 }

@@ -438,6 +438,37 @@ pub struct NodeStatus {
     /// The node's settings, or `None` if it runs release 0.2. They follow `majority_loss_partitions`.
     #[serde(skip)]
     pub settings: Option<NodeSettings>,
+    /// The other additions of protocol version 8. They follow `settings`.
+    #[serde(skip)]
+    pub health: NodeHealth,
+}
+
+/// The facts in a node's status that only its findings need. The default describes a node of release 0.2.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodeHealth {
+    /// The time until the node's certificate expires, by the node's clock.
+    pub certificate_expires_in: Option<Duration>,
+    /// The time until the certificate of the node's CA expires.
+    pub ca_expires_in: Option<Duration>,
+    /// Whether the node's certificate files currently fail to load.
+    pub certificate_reload_failing: bool,
+    /// The tokens and S3 keys that expire soon, if there are any.
+    pub expiring_credentials: Option<ExpiringCredentials>,
+    /// The members that are suspect or unreachable, each with the time since this process last saw it alive.
+    pub down_for: Vec<(NodeId, Duration)>,
+    /// Whether the node has seeds, through which it rejoins if its data directory is empty.
+    pub has_seeds: bool,
+    /// The size of the largest current replica set among the node's moving partitions, if any is moving.
+    pub moving_replica_set_size: Option<u8>,
+}
+
+/// A summary of the tokens and S3 keys that expire soon. It names none, because every principal can read a status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiringCredentials {
+    /// The number of credentials.
+    pub count: u32,
+    /// The time until the first one expires.
+    pub first_expires_in: Duration,
 }
 
 impl NodeStatus {
@@ -446,7 +477,9 @@ impl NodeStatus {
     pub fn encode(&self, version: u8) -> Bytes {
         match FormatLevel::of_protocol(version) {
             FormatLevel::V1 => encode_control(self),
-            FormatLevel::V2 => encode_control(&(self, self.formats, self.majority_loss_partitions, &self.settings)),
+            FormatLevel::V2 => {
+                encode_control(&(self, self.formats, self.majority_loss_partitions, &self.settings, &self.health))
+            }
         }
     }
 
@@ -455,8 +488,8 @@ impl NodeStatus {
         match decode_with_layout(body, "status")? {
             (status, []) => Ok(status),
             (status, rest) => {
-                let (formats, majority_loss_partitions, settings) = decode_control(rest, "status")?;
-                Ok(Self { formats, majority_loss_partitions, settings, ..status })
+                let (formats, majority_loss_partitions, settings, health) = decode_control(rest, "status")?;
+                Ok(Self { formats, majority_loss_partitions, settings, health, ..status })
             }
         }
     }

@@ -164,6 +164,14 @@ impl Failure {
         Self { code, message: message.into(), stored: Vec::new(), retry_after_ms: 0 }
     }
 
+    /// Creates the failure of a node that has no cluster. It names no command, because the right one depends on whether
+    /// the node is new or has lost its disk.
+    #[must_use]
+    pub fn uninitialized() -> Self {
+        let text = "this node has not joined a cluster yet; its /readyz says what it is waiting for";
+        Self::new(FailureCode::Uninitialized, text)
+    }
+
     /// Creates an overload failure with a suggested retry delay. The request was not applied.
     #[must_use]
     pub fn overloaded(message: impl Into<String>, retry_after: Duration) -> Self {

@@ -227,6 +227,10 @@ kinds! {
     QuotaUsageReply = 108,
     /// Applies a [`crate::settings::SettingsChange`]. The reply has the cluster metadata. Since protocol version 8.
     ChangeSettings = 109,
+    /// Requests the cluster's findings, as the member last derived or fetched them. Since protocol version 8.
+    Findings = 112,
+    /// The first finding and the number of findings of each kind and severity.
+    FindingsReply = 113,
     /// Requests a member's recent request counts for the web console. Since protocol version 8.
     Activity = 114,
     /// A [`super::NodeActivity`].
@@ -299,6 +303,7 @@ impl Kind {
             | Self::Page
             | Self::BulkRepair
             | Self::EpochCheck
+            | Self::Findings
             | Self::Rejoin
             | Self::Details
             | Self::Activity
@@ -307,6 +312,7 @@ impl Kind {
             Self::Error
             | Self::Pong
             | Self::EpochCheckReply
+            | Self::FindingsReply
             | Self::RejoinReply
             | Self::DetailsReply
             | Self::ActivityReply

@@ -57,11 +57,7 @@ fn progress_runs_from_no_replicas_moved_to_all() {
     let started = ChangeProgress::new(&metadata, &reports_for(metadata.previous_layout().unwrap(), 1..5));
     assert_eq!((started.copies, started.moved(), started.bytes, started.bytes_transferred), (3, 0, 300, 0));
     assert!(!started.is_done() && started.draining == 3);
-    assert!(
-        started
-            .to_text(&metadata, &ProgressTrend::default())
-            .contains("by ann: 0 of 3 replicas moved, 0 in progress, 3 waiting")
-    );
+    assert!(started.to_text(&metadata, None).contains("by ann: 0 of 3 replicas moved, 0 in progress, 3 waiting"));
     let done = ChangeProgress::new(&metadata, &reports_for(metadata.layout(), 1..5));
     assert!(done.is_done() && done.moved() == 3 && done.bytes_transferred == 300);
     assert_eq!(done.to_json(&metadata)["done"], true);
@@ -83,10 +79,9 @@ fn text_names_blocking_and_unresponsive_members() {
     reports.insert(NodeId::new(3), MemberReport::default());
     let progress = ChangeProgress::new(&metadata, &reports);
     assert_eq!(progress.bytes_transferred, 40);
-    let trend = ProgressTrend { throughput: Some((100, Duration::from_secs(1))), ..ProgressTrend::default() };
-    let text = progress.to_text(&metadata, &trend);
+    let text = progress.to_text(&metadata, Some((100, Duration::from_secs(1))));
     assert!(text.contains(&format!("{to} -> n4   copying; waiting for n2")), "{text}");
-    assert!(text.contains("n3 is not responding") && text.contains("--remove n3 --dead"), "{text}");
+    assert!(text.contains("n3 is not responding") && !text.contains("--dead"), "{text}");
     assert!(text.contains("100 B/s, about 2s left"), "{text}");
 }
 
@@ -124,7 +119,7 @@ fn reports_during_transfer(
 }
 
 fn text(metadata: &ClusterMetadata, reports: &BTreeMap<NodeId, MemberReport>) -> String {
-    ChangeProgress::new(metadata, reports).to_text(metadata, &ProgressTrend::default())
+    ChangeProgress::new(metadata, reports).to_text(metadata, None)
 }
 
 /// Regression test: the exit code reported completion while three replicas were missing.
@@ -151,7 +146,7 @@ fn unresponsive_owner_does_not_block_settled_partitions() {
     reports.insert(NodeId::new(4), MemberReport::default());
     assert!(ChangeProgress::new(&metadata, &reports).is_done());
     let text = text(&metadata, &reports);
-    assert!(text.contains("all replicas are in place\nn4 is not responding; if it is permanently lost"), "{text}");
+    assert!(text.contains("all replicas are in place\nn4 is not responding; start it again\n"), "{text}");
 }
 
 fn status(node: NodeId, hints: u64) -> NodeStatus {
@@ -234,18 +229,21 @@ fn foreign_or_empty_node_is_pending_with_join_instructions() {
 }
 
 #[test]
-fn watch_shows_the_remaining_wait_for_an_unresponsive_member() {
+fn text_shows_the_remaining_wait_and_advises_a_removal_only_late() {
     let metadata = grown();
     let mut reports = reports_during_transfer(metadata.previous_layout().unwrap(), &metadata, 1..5);
     reports.insert(NodeId::new(3), MemberReport::default());
-    let progress = ChangeProgress::new(&metadata, &reports);
     for (seconds, words) in [
         (0, "n3 is not responding; the current moves continue without it after a minute;"),
         (40, "n3 is not responding (for 40s); the current moves continue without it in about 20s;"),
         (90, "n3 is not responding (for 1m); the current moves continue without it;"),
+        (7_200, "start it again; only if it will never return, run `quorate cluster change --remove n3 --dead`"),
     ] {
-        let unresponsive = BTreeMap::from([(NodeId::new(3), Duration::from_secs(seconds))]);
-        let output = progress.to_text(&metadata, &ProgressTrend { throughput: None, unresponsive });
+        let mut witness = status(NodeId::new(1), 0);
+        witness.health.down_for = vec![(NodeId::new(3), Duration::from_secs(seconds))];
+        reports.get_mut(&NodeId::new(1)).unwrap().status = Some(witness);
+        let output = text(&metadata, &reports);
+        assert_eq!(output.contains("--dead"), seconds == 7_200, "{output}");
         assert!(output.contains(words), "{output}");
     }
 }

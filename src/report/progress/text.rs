@@ -1,6 +1,5 @@
 //! Formats the progress of a rebalance: a summary line, then one line per pending move or required action.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::ring::ClusterMetadata;
@@ -8,6 +7,7 @@ use quorate_protocol::types::limits::ABSENT_AFTER;
 use quorate_protocol::types::{NodeId, plural};
 
 use super::{ChangeProgress, NonMemberReason, PendingTransfer};
+use crate::findings::removal_advice;
 use crate::label::{label_of, labels_of};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::{data_loss, units};
@@ -15,23 +15,14 @@ use crate::{data_loss, units};
 /// The maximum number of unfinished partition transfers that `cluster progress` lists individually.
 const LISTED_PARTITIONS_MAX: usize = 8;
 
-/// Rebalance measurements that need repeated polling: throughput and the duration of outages.
-#[derive(Debug, Default)]
-pub struct ProgressTrend {
-    /// The bytes transferred and the time elapsed since polling started.
-    pub throughput: Option<(u64, Duration)>,
-    /// The time for which each unresponsive member has not responded.
-    pub unresponsive: BTreeMap<NodeId, Duration>,
-}
-
 impl ChangeProgress {
-    /// Builds the output of `cluster progress`.
+    /// Builds the output of `cluster progress`. `throughput` has the bytes and the time since polling began.
     #[must_use]
-    pub fn to_text(&self, metadata: &ClusterMetadata, trend: &ProgressTrend) -> String {
+    pub fn to_text(&self, metadata: &ClusterMetadata, throughput: Option<(u64, Duration)>) -> String {
         let layout = metadata.layout();
         let by = if layout.author().is_empty() { String::new() } else { format!(" by {}", layout.author()) };
-        let summary = format!("layout {}{by}: {}", layout.id(), self.summary(metadata, trend.throughput));
-        [vec![summary], self.move_lines(metadata), self.member_lines(metadata, trend)].concat().join("\n") + "\n"
+        let summary = format!("layout {}{by}: {}", layout.id(), self.summary(metadata, throughput));
+        [vec![summary], self.move_lines(metadata), self.member_lines(metadata)].concat().join("\n") + "\n"
     }
 
     /// Describes the unfinished transfers and the members that leave.
@@ -43,9 +34,8 @@ impl ChangeProgress {
 
     /// Returns advice about each member that does not respond or has not joined.
     #[must_use]
-    pub fn member_lines(&self, metadata: &ClusterMetadata, trend: &ProgressTrend) -> Vec<String> {
-        let unresponsive =
-            self.unresponsive.iter().map(|node| self.unresponsive_line(metadata, *node, trend.unresponsive.get(node)));
+    pub fn member_lines(&self, metadata: &ClusterMetadata) -> Vec<String> {
+        let unresponsive = self.unresponsive.iter().map(|node| self.unresponsive_line(metadata, *node));
         unresponsive
             .chain(self.non_members.iter().map(|(node, reason)| non_member_line(metadata, *node, *reason)))
             .collect()
@@ -158,27 +148,26 @@ impl ChangeProgress {
         leaving.chain(left).collect()
     }
 
-    fn unresponsive_line(&self, metadata: &ClusterMetadata, node: NodeId, since: Option<&Duration>) -> String {
+    fn unresponsive_line(&self, metadata: &ClusterMetadata, node: NodeId) -> String {
         let name = label_of(metadata.registry(), node);
         if self.alive_to_peers.contains(&node) {
             return format!("{name} is not responding: it {ALIVE_TO_PEERS}");
         }
-        let since = since.filter(|since| since.as_secs() > 0);
-        let when = match since.map(|since| ABSENT_AFTER.saturating_sub(*since)) {
+        let down_for = self.down_for.get(&node).copied();
+        let since = down_for.filter(|since| since.as_secs() > 0);
+        let when = match since.map(|since| ABSENT_AFTER.saturating_sub(since)) {
             None => " after a minute".to_owned(),
             Some(left) if left.as_secs() > 0 => format!(" in about {}", units::age(left)),
             Some(_) => String::new(),
         };
-        let since = since.map(|since| format!(" (for {})", units::age(*since))).unwrap_or_default();
+        let since = since.map(|since| format!(" (for {})", units::age(since))).unwrap_or_default();
         let waits = match self.is_done() {
             true => String::new(),
             false if self.required.contains(&node) => "; the change cannot finish until it returns".to_owned(),
             false => format!("; the current moves continue without it{when}"),
         };
-        format!(
-            "{name} is not responding{since}{waits}; if it is permanently lost, run `quorate cluster change \
-             --remove {name} --dead`"
-        )
+        let removal = removal_advice(&name, down_for).map(|advice| format!("; {advice}")).unwrap_or_default();
+        format!("{name} is not responding{since}{waits}; start it again{removal}")
     }
 }
 
@@ -190,7 +179,8 @@ fn non_member_line(metadata: &ClusterMetadata, node: NodeId, reason: NonMemberRe
     let reason = match reason {
         NonMemberReason::NotJoined => "has an empty data directory; unless it rejoins through its seeds, add it",
         NonMemberReason::OtherCluster => {
-            "belongs to another cluster; stop it, empty its data directory, restart it, and add it"
+            "belongs to another cluster; only if that cluster can spare its data, restart it with an empty data \
+             directory, and add it"
         }
     };
     format!("{name} {reason} with `quorate cluster change --add {name}={address} --commit {layout}`")

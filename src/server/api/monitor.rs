@@ -16,7 +16,7 @@ use quorate_pki::ReloadableCredentials;
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Frame, NodeStatus};
 use quorate_s3::S3Shared;
@@ -114,6 +114,7 @@ impl NodeMonitor {
         let reports = self.shared.inboxes.iter().filter_map(|inbox| inbox.status_cache().latest());
         let (view, gossip) = (self.shared.view(), self.shared.gossip());
         let credentials = self.credentials.current();
+        let findings = self.shared.findings.get().unwrap_or_default();
         let names = view.iter().flat_map(|view| view.nodes().iter().map(|node| view.roster.name_of(*node)));
         NodeStats {
             status: self.status(),
@@ -136,6 +137,7 @@ impl NodeMonitor {
                 ("node", credentials.not_after().as_unix()),
                 ("ca", credentials.authority_not_after().as_unix()),
             ],
+            findings: findings.iter().map(|it| (it.first.kind, it.first.severity, it.count)).collect(),
             access_denials: self.shared.access.denials(),
             quotas: self.quotas(),
             audit: self.shared.audit.stats(),
@@ -157,6 +159,10 @@ impl NodeMonitor {
 impl Monitor for NodeMonitor {
     fn status(&self) -> NodeStatus {
         self.status.get_or_refresh(Instant::now(), self.cache_validator(), || self.shared.status())
+    }
+
+    fn address(&self) -> HostPort {
+        self.shared.config.advertise.clone()
     }
 
     fn metadata(&self) -> Option<Arc<ClusterMetadata>> {

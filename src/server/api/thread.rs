@@ -71,6 +71,7 @@ impl HttpThread {
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
             runtime.block_on(async {
                 threads.workers().least_loaded().runtime().spawn(crate::quota::run_measurements(shared.clone()));
+                threads.workers().least_loaded().runtime().spawn(crate::findings::run(shared.clone()));
                 tokio::spawn(async move { shared.process.run().await });
                 threads.workers().least_loaded().runtime().spawn(async move { s3.spawn_tasks() });
                 match serve(listeners).await {

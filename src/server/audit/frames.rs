@@ -109,6 +109,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::RangeReply
         | Kind::Usage
         | Kind::UsageReply
+        | Kind::Findings
+        | Kind::FindingsReply
         | Kind::QuotaUsage
         | Kind::QuotaUsageReply
         | Kind::Update

@@ -171,8 +171,8 @@ impl AuthPolicy for RosterAuthorizer {
         match (&identity.role, &state.roster) {
             (Role::Admin(_), _) | (Role::Client(_), Some(_)) => Ok(()),
             (_, None) => Err(String::from(
-                "this node has not joined a cluster and accepts only administrators; run `quorate cluster create` or \
-                 `quorate cluster change --add`",
+                "this node has not joined a cluster and accepts only administrators; its /readyz says what it is \
+                 waiting for",
             )),
             (Role::Node(node), Some(_)) if *node == self.me => {
                 Err("another process is using this node's certificate; give each node its own certificate".to_owned())

@@ -21,6 +21,9 @@ pub(crate) async fn run(gossip: Gossip, shared: Arc<NodeShared>) {
     loop {
         let (outputs, due) = gossip.tick();
         for output in outputs {
+            if let GossipOutput::Changed { node, state } = &output {
+                gossip.record_state_change(*node, *state);
+            }
             handle_output(&shared, output);
         }
         // A timeout and a notification both lead to the next tick.

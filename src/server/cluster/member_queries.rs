@@ -1,4 +1,4 @@
-//! Read-only requests to any member, for the web console and quotas. They use the existing control links.
+//! Read-only requests to any member, for the web console, findings and quotas. They use the control links.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,6 +72,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Activity => frame(Kind::ActivityReply, 0, encode_control(&activity::report(shared))),
             MemberQuery::Moves => frame(Kind::MovesReply, 0, encode_control(&shared.moves())),
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
+            MemberQuery::Findings => frame(Kind::FindingsReply, 0, shared.findings.reply().map_err(|it| it.message)?),
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
             MemberQuery::Inspect(request) => inspect(shared, node, request.to_body()).await.map_err(|it| it.message)?,
         }
@@ -81,6 +82,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Activity => (Kind::Activity, Bytes::new()),
             MemberQuery::Moves => (Kind::Moves, Bytes::new()),
             MemberQuery::Details => (Kind::Details, Bytes::new()),
+            MemberQuery::Findings => (Kind::Findings, Bytes::new()),
             MemberQuery::Quotas => (Kind::QuotaUsage, Bytes::new()),
             MemberQuery::Inspect(request) => (Kind::Inspect, request.to_body()),
         };

@@ -1,5 +1,6 @@
 //! The membership state machine behind a lock. The `gossip` module executes its outputs.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use quorate_protocol::membership::{
     GossipCounters, GossipOutput, MemberIds, MemberState, Membership, MembershipConfig,
 };
 use quorate_protocol::ring::ClusterMetadata;
-use quorate_protocol::types::{BootGeneration, NodeId};
+use quorate_protocol::types::{BootGeneration, Instant, NodeId};
 use tokio::sync::Notify;
 
 use crate::clock::Clock;
@@ -24,7 +25,8 @@ impl Gossip {
         let mut membership = Membership::new(config, me, generation, member_ids(metadata), seed, now);
         let (roster, layout) = metadata.digests();
         membership.set_digests(roster, layout);
-        Self(Arc::new(GossipInner { clock, membership: Mutex::new(membership), notify: Notify::new() }))
+        let membership = Mutex::new(membership);
+        Self(Arc::new(GossipInner { clock, membership, down_since: Mutex::default(), notify: Notify::new() }))
     }
 
     /// Updates the failure detector's member list and metadata digests after a cluster change.
@@ -69,6 +71,25 @@ impl Gossip {
     /// Returns whether a member is alive, suspect or unreachable, or `None` for an unknown node.
     pub(crate) fn member_state(&self, node: NodeId) -> Option<MemberState> {
         self.lock().state(node)
+    }
+
+    /// Records when a member stopped being alive.
+    pub(crate) fn record_state_change(&self, node: NodeId, state: MemberState) {
+        let mut down_since = self.0.down_since.lock().unwrap_or_else(PoisonError::into_inner);
+        if state == MemberState::Alive {
+            down_since.remove(&node);
+        } else {
+            down_since.entry(node).or_insert(self.0.clock.instant());
+        }
+    }
+
+    /// Returns the members that are suspect or unreachable, each with the time since it was alive.
+    pub(crate) fn down_for(&self) -> Vec<(NodeId, Duration)> {
+        let now = self.0.clock.instant();
+        let mut down_since = self.0.down_since.lock().unwrap_or_else(PoisonError::into_inner);
+        // The removal of a member is not a change of its state.
+        down_since.retain(|node, _| self.member_state(*node).is_some());
+        down_since.iter().map(|(node, since)| (*node, now.since(*since))).collect()
     }
 
     /// Describes how the digests of a peer's member list and partition layout differ from this node's. Returns `None`
@@ -128,6 +149,7 @@ impl Gossip {
 struct GossipInner {
     clock: Clock,
     membership: Mutex<Membership>,
+    down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Wakes the gossip task after an input, which may have produced output or an earlier deadline.
     notify: Notify,
 }

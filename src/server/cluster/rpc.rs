@@ -220,6 +220,7 @@ impl ControlHandler {
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),
             Some(Kind::Details) => Ok(Some((Kind::DetailsReply, encode_control(&shared.details())))),
+            Some(Kind::Findings) => shared.findings.reply().map(|reply| Some((Kind::FindingsReply, reply))),
             Some(Kind::QuotaUsage) => Ok(Some((Kind::QuotaUsageReply, encode_control(&shared.quotas.status())))),
             Some(Kind::ChangeQuotas) => self.handle_change_quotas(peer, frame, responder).map(|()| None),
             Some(Kind::ChangeSettings) => self.handle_change_settings(peer, frame, responder).map(|()| None),
@@ -239,7 +240,7 @@ impl ControlHandler {
                 Ok(None)
             }
             Some(Kind::Tables) => {
-                let view = shared.view().ok_or_else(uninitialized)?;
+                let view = shared.view().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::TablesReply, shared.access.visible_tables(role, view.tables()))))
             }
             Some(Kind::ChangeTable) => {
@@ -252,7 +253,7 @@ impl ControlHandler {
                 Ok(None)
             }
             Some(Kind::View) => {
-                let view = shared.view().ok_or_else(uninitialized)?;
+                let view = shared.view().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::ViewReply, encode_with_layout(&view.to_reply(), &view.layout))))
             }
             Some(Kind::State) => {
@@ -289,7 +290,7 @@ impl ControlHandler {
             }
             Some(Kind::AcceptLoss) => self.handle_accept_loss(responder).map(|()| None),
             Some(Kind::Members) => {
-                let gossip = shared.gossip().ok_or_else(uninitialized)?;
+                let gossip = shared.gossip().ok_or_else(Failure::uninitialized)?;
                 Ok(Some((Kind::MembersReply, gossip.table_record())))
             }
             Some(Kind::Compact) => self.handle_compact(frame).map(|reply| Some((Kind::CompactReply, reply))),
@@ -310,7 +311,7 @@ impl ControlHandler {
 
     fn handle_compact(&self, frame: &Frame) -> Result<Bytes, Failure> {
         let shared = &self.0.shared;
-        shared.view().ok_or_else(uninitialized)?;
+        shared.view().ok_or_else(Failure::uninitialized)?;
         let request: CompactRequest = decode_control(&frame.body, "compact").map_err(bad_input)?;
         if request == CompactRequest::Start {
             shared.compaction.start();
@@ -332,7 +333,7 @@ impl ControlHandler {
 
     fn handle_accept_loss(&self, responder: &mut Responder) -> Result<(), Failure> {
         let shared = self.0.shared.clone();
-        shared.view().ok_or_else(uninitialized)?;
+        shared.view().ok_or_else(Failure::uninitialized)?;
         shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::AcceptLoss));
         let responder = responder.defer();
         let commands = self.0.commands.clone();
@@ -405,7 +406,7 @@ impl ControlHandler {
             return Err(Failure::new(FailureCode::Unreadable, message));
         }
         let command = |reply_tx| ControlCommand::Rejoin(node, reply_tx);
-        self.submit(responder, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(uninitialized)?)));
+        self.submit(responder, command, |reply| Ok((Kind::RejoinReply, reply.ok_or_else(Failure::uninitialized)?)));
         Ok(())
     }
 
@@ -465,7 +466,7 @@ impl ControlHandler {
 
 /// Returns the cluster metadata in a format that `peer` can decode.
 fn metadata_reply(shared: &NodeShared, peer: &Peer) -> Result<(Kind, Bytes), Failure> {
-    let metadata = shared.metadata().ok_or_else(uninitialized)?;
+    let metadata = shared.metadata().ok_or_else(Failure::uninitialized)?;
     let prepared = metadata.formats().prepared();
     let level = prepared.min(peer.hello().supported_level());
     // Omitting the newer entries would hide them from an administrator who reviews or revokes access.
@@ -473,11 +474,6 @@ fn metadata_reply(shared: &NodeShared, peer: &Peer) -> Result<(Kind, Bytes), Fai
         return Err(outdated_client("read the access policy", prepared));
     }
     Ok((Kind::MetadataReply, metadata.to_record_at(level).into()))
-}
-
-pub(crate) fn uninitialized() -> Failure {
-    let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-    Failure::new(FailureCode::Uninitialized, text)
 }
 
 fn bad_input(error: impl std::fmt::Display) -> Failure {

@@ -707,6 +707,17 @@ const METRICS: &[Metric] = &[
     gauge("quorate_certificate_reload_failing", "1 if the certificate files on disk cannot be loaded.", |n| {
         f64::from(u8::from(n.certificate_reload_failing))
     }),
+    family(
+        "quorate_findings",
+        Gauge,
+        &["kind", "severity"],
+        "Number of the cluster's findings, as in `quorate status`. Every member reports all of them.",
+        |n, out| {
+            for (kind, severity, count) in &n.findings {
+                out.push(&[kind.as_str(), severity.as_str()], f64::from(*count));
+            }
+        },
+    ),
     optional_gauge("quorate_backup_repositories", "Number of repositories with a verified backup.", |n| {
         n.status.backups.as_ref().map(|backups| backups.len() as f64)
     }),

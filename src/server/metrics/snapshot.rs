@@ -12,6 +12,7 @@ use quorate_protocol::membership;
 use quorate_protocol::types::{BatchSizes, Histogram, PartitionId, Seconds};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::NodeStatus;
+use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
 use quorate_shard::{Counters, RequestStats};
 use quorate_storage::{ItemCacheStats, StorageStats};
@@ -55,6 +56,8 @@ pub struct NodeStats {
     pub process: ProcessStats,
     /// The expiry times of the `node` and `ca` certificates, in Unix seconds.
     pub certificates: Vec<(&'static str, u64)>,
+    /// The number of the cluster's findings of each kind and severity that has any.
+    pub findings: Vec<(FindingKind, Severity, u32)>,
     /// The number of requests that access control denied.
     pub access_denials: u64,
     /// The quotas and their usage.

@@ -8,6 +8,7 @@ use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
 use quorate_protocol::types::{BootGeneration, Histogram, NodeId, PartitionId, TableName};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use quorate_report::findings::{FindingKind, Severity};
 use quorate_s3::ObjectStats;
 use quorate_shard::{Counters, RequestStats, TableRequestStats};
 use quorate_storage::StorageStats;
@@ -29,7 +30,8 @@ const LABELS: &[(&str, &str)] = &[
     ("role", "four"),
     ("layout", "one at a time"),
     ("source", "memory, rocksdb, disk"),
-    ("kind", "delay, stop"),
+    ("kind", "delay, stop; the kinds of findings"),
+    ("severity", "info, warning, critical"),
     ("route", "the HTTP routes and the S3 operations"),
     ("bucket", "32 per node"),
     ("quota", "1,024"),
@@ -112,6 +114,7 @@ fn node_stats() -> NodeStats {
         objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
         process: ProcessStats::default(),
         certificates: vec![("node", 1_800_000_000), ("ca", 2_000_000_000)],
+        findings: vec![(FindingKind::NodeDown, Severity::Critical, 1)],
         access_denials: 1,
         quotas: Vec::new(),
         audit: crate::audit::AuditStats::default(),

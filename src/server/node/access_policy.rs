@@ -15,7 +15,6 @@ use quorate_protocol::wire::{Failure, FailureCode};
 
 use super::control_thread::ControlPlane;
 use crate::cluster::gossip::send_metadata;
-use crate::cluster::rpc::uninitialized;
 
 /// The time after which an unanswered request for a member's policy is repeated.
 const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +35,7 @@ pub(super) enum PolicyFetch {
 impl ControlPlane {
     /// Persists and applies an administrator's change, and sends it to all members.
     pub(super) async fn change_access(&mut self, change: AccessPolicy) -> Result<(), Failure> {
-        let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
+        let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         change.require_formats(metadata.formats())?;
         if !change.quotas().is_empty() {
             let validated = metadata.access().quotas().validate(change.quotas());

@@ -135,6 +135,7 @@ impl ControlPlane {
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, build);
         shared.storage_stats = store.stats();
         shared.compaction = store.compaction();
+        shared.credentials = Some(current.clone());
         let shared = Arc::new(shared);
         shared.poll_disk_space();
         let stats = Arc::new(TransportStats::default());
@@ -224,7 +225,7 @@ impl ControlPlane {
         let default_principal = self.open_http.then(|| Role::Client(super::dev::PRINCIPAL.to_owned()));
         self.http = Some(HttpThread::start(&self.cx, default_principal, self.connections_max)?);
         match self.spec.clone() {
-            None => self.phase_reporter.enter(NodePhase::Waiting),
+            None => self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)),
             Some(spec) => {
                 self.join(&spec.roster, false).await?;
                 let store = self.store.as_ref().expect("the store is open before the shards start");

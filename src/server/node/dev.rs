@@ -33,7 +33,6 @@ use super::startup_phase::PhaseReporter;
 use super::{Node, NodeError, NodeOptions};
 use crate::BuildInfo;
 use crate::clock::Clock;
-use crate::cluster::rpc::uninitialized;
 
 /// Maximum number of nodes in a development cluster.
 pub const NODES_MAX: u16 = 16;
@@ -332,7 +331,7 @@ impl DevRunner<'_> {
     /// the S3 access key of `dev`, creating one if there is none.
     fn ensure_access(&self) -> Result<(String, String), DevError> {
         let all = self.nodes.values().filter_map(Node::metadata);
-        let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(uninitialized()))?;
+        let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(Failure::uninitialized()))?;
         let (policy, mut change) = (metadata.access(), AccessPolicy::full_access(&Principal::wildcard()));
         let now = Clock::start().now().wall_time;
         let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);

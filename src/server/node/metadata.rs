@@ -24,7 +24,7 @@ use super::bootstrap;
 use super::control_thread::ControlPlane;
 use crate::cluster::epoch;
 use crate::cluster::gossip::send_metadata;
-use crate::cluster::rpc::{sync_member_links, uninitialized};
+use crate::cluster::rpc::sync_member_links;
 use crate::error::NodeError;
 
 /// The interval at which a leaving node checks whether it still holds data and, if not, announces its departure.
@@ -35,8 +35,7 @@ impl ControlPlane {
     /// Repeating an applied change succeeds.
     pub(super) async fn change_layout(&mut self, expected: LayoutId, next: ClusterMetadata) -> Result<(), Failure> {
         let Some(ours) = self.shared.metadata() else {
-            let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            return Err(Failure::new(FailureCode::Uninitialized, text));
+            return Err(Failure::uninitialized());
         };
         check_new_members(&ours, &next)?;
         let (current, wanted) = (ours.layout(), next.layout());
@@ -62,7 +61,7 @@ impl ControlPlane {
 
     /// Applies one phase of raising the format level. The administrator sends it to every member.
     pub(super) async fn enable_formats(&mut self, phase: FormatPhase) -> Result<(), Failure> {
-        let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
+        let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         let next = ClusterMetadata::clone(&metadata).with_formats(metadata.formats().apply(phase)?);
         self.merge_metadata(next).await.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))
     }
@@ -75,8 +74,7 @@ impl ControlPlane {
         };
         let bad_input = |error: &dyn std::fmt::Display| Failure::new(FailureCode::BadInput, error.to_string());
         let (Some(metadata), Some(view)) = (self.shared.metadata(), self.shared.view()) else {
-            let text = "this node does not belong to a cluster yet; run `quorate cluster create`";
-            return Err(Failure::new(FailureCode::Uninitialized, text));
+            return Err(Failure::uninitialized());
         };
         let name = TableName::new(change.name.clone().into()).map_err(|error| bad_input(&error))?;
         if name.is_model_table() && change.settings.is_some() {

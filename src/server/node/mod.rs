@@ -98,6 +98,12 @@ impl Node {
         self.shared.view().is_some()
     }
 
+    /// Returns `member`, or what the node is waiting for.
+    #[must_use]
+    pub fn membership(&self) -> String {
+        if self.is_member() { "member".to_owned() } else { NodePhase::without_cluster(&self.shared.config).to_string() }
+    }
+
     /// Returns whether the node has learned the cluster's current purge epoch. Until then, it rejects requests.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
@@ -351,7 +357,7 @@ impl ControlPlane {
         let started = self.start_purge(bootstrap.disk_origin(), &bootstrap.metadata).await;
         started.map_err(|error| Failure::new(FailureCode::Unreadable, error.to_string()))?;
         let result = self.become_member(bootstrap).await;
-        result.inspect_err(|_| self.phase_reporter.enter(NodePhase::Waiting))?;
+        result.inspect_err(|_| self.phase_reporter.enter(NodePhase::without_cluster(&self.shared.config)))?;
         self.spec = Some(spec);
         Ok(self.state())
     }
@@ -360,9 +366,7 @@ impl ControlPlane {
     /// present a token after the node restarts.
     fn rekey(&mut self, rekey: &RekeyRequest) -> Result<NodeState, Failure> {
         let Some(spec) = &mut self.spec else {
-            let text =
-                "cannot rotate token keys: this node does not belong to a cluster yet; run `quorate cluster create`";
-            return Err(Failure::new(FailureCode::Uninitialized, text));
+            return Err(Failure::uninitialized());
         };
         if spec.token_keys != rekey.keys {
             if spec.token_keys != rekey.expected {

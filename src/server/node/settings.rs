@@ -9,7 +9,6 @@ use quorate_storage::Store;
 
 use super::control_thread::ControlPlane;
 use crate::cluster::gossip::send_metadata;
-use crate::cluster::rpc::uninitialized;
 use crate::error::NodeError;
 
 /// The key under which a node stores the shard count of its latest start. It is part of the disk format.
@@ -18,7 +17,7 @@ const SHARDS_RECORD: &str = "shards";
 impl ControlPlane {
     /// Applies an administrator's change of the cluster settings. Repeating an applied change succeeds.
     pub(super) async fn change_settings(&mut self, change: SettingsChange) -> Result<(), Failure> {
-        let metadata = self.shared.metadata().ok_or_else(uninitialized)?;
+        let metadata = self.shared.metadata().ok_or_else(Failure::uninitialized)?;
         metadata.formats().require(FormatLevel::V2, "a cluster setting")?;
         let missing = metadata.settings().missing(&change.settings);
         let checked = self.shared.effective_settings(&metadata).check_change(&missing.values(), &change.allowed);

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use quorate_config::ServerConfig;
 use quorate_protocol::types::plural;
 
 /// A phase in a node's lifecycle, from startup to shutdown.
@@ -20,6 +21,8 @@ pub enum NodePhase {
     StartingShards,
     /// The node serves no data until an administrator adds it to a cluster.
     Waiting,
+    /// The node serves no data until it has rejoined through its seeds or, if it is new, an administrator adds it.
+    Rejoining,
     /// The node is a cluster member and serves requests.
     Member {
         /// The number of partitions that the node owns.
@@ -30,6 +33,12 @@ pub enum NodePhase {
 }
 
 impl NodePhase {
+    /// Returns the phase of a node with an empty data directory. A node with seeds cannot tell whether it is new, so it
+    /// must not suggest the creation of a second cluster.
+    pub(crate) fn without_cluster(config: &ServerConfig) -> Self {
+        if config.seeds.is_empty() { Self::Waiting } else { Self::Rejoining }
+    }
+
     /// Returns whether this lifecycle phase is part of startup or shutdown. The duration of such phases depends on the
     /// disk and the data size, so the systemd timeout is extended while the node makes progress.
     #[must_use]
@@ -41,7 +50,7 @@ impl NodePhase {
             | Self::CreatingPartitions
             | Self::StartingShards
             | Self::Stopping => true,
-            Self::Waiting | Self::Member { .. } => false,
+            Self::Waiting | Self::Rejoining | Self::Member { .. } => false,
         }
     }
 }
@@ -55,6 +64,9 @@ impl fmt::Display for NodePhase {
             Self::CreatingPartitions => f.write_str("creating the partitions"),
             Self::StartingShards => f.write_str("starting the shards"),
             Self::Waiting => f.write_str("waiting for `quorate cluster create` or `cluster change --add`"),
+            Self::Rejoining => {
+                f.write_str("rejoining through its seeds or, if it is new, waiting for an administrator")
+            }
             Self::Member { partitions } => write!(f, "member, serving {}", plural(partitions, "partition")),
             Self::Stopping => f.write_str("stopping: finishing requests and flushing"),
         }

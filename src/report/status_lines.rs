@@ -1,16 +1,17 @@
-//! The problems of a cluster, and the state of its tombstone purging and backups. Commands are in backticks.
+//! The lines below the status table: the format level, the purge horizon and the last backups.
+//!
+//! A line in the style `Warn` is also a finding. Commands are in backticks.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
-use quorate_protocol::types::limits::HLC_AHEAD_MAX;
-use quorate_protocol::types::{HostPort, plural};
-use quorate_protocol::wire::{NodeStatus, ViewReply};
+use quorate_protocol::wire::ViewReply;
 
 use crate::cell::TextStyle;
 use crate::condition::{LastBackup, PurgeCondition};
+use crate::findings::BACKUP_LATE_AGE;
 use crate::member_status::MemberStatus;
 use crate::units;
 
@@ -20,8 +21,6 @@ use crate::units;
 /// The warning appears when the age of the purge horizon exceeds this threshold. A single restart raises that age to
 /// about 2.3 times `purge_after`.
 const HORIZON_LATE_FACTOR: u64 = 3;
-/// The age from which a backup is highlighted. It equals the threshold of the alert `QuorateBackupTooOld`.
-pub const BACKUP_LATE_AGE: Duration = Duration::from_hours(26);
 
 /// Returns whether a queried address should count as a cluster member. The client profile may still list a member that
 /// was removed.
@@ -35,11 +34,15 @@ pub fn is_member(member: &MemberStatus, view: Option<&ViewReply>) -> bool {
 /// on the report of the member that is furthest ahead.
 #[must_use]
 pub fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
-    let conditions = members.iter().filter_map(|member| PurgeCondition::of(member.status.as_ref().ok()?));
-    let purge = conditions.max_by_key(|purge| (purge.admitted, purge.epoch))?;
+    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    let conditions = reports.filter_map(|status| Some((PurgeCondition::of(status)?, status.uptime_s)));
+    let (purge, uptime_s) = conditions.max_by_key(|(purge, uptime_s)| (purge.admitted, purge.epoch, *uptime_s))?;
     let age = |millis| units::age(Duration::from_millis(millis));
     let horizon = purge.horizon_age_ms.map_or_else(|| "none yet".to_owned(), |millis| format!("{} old", age(millis)));
-    let is_late = purge.horizon_age_ms.is_some_and(|millis| millis / HORIZON_LATE_FACTOR > purge.purge_after_ms);
+    // A member can also keep a cluster from ever getting its first horizon.
+    let blocked_ms = (!purge.blocked_by.is_empty()).then(|| uptime_s.saturating_mul(1_000));
+    let age_ms = purge.horizon_age_ms.or(blocked_ms);
+    let is_late = age_ms.is_some_and(|millis| millis / HORIZON_LATE_FACTOR > purge.purge_after_ms);
     let blockers: Vec<_> = purge.blocked_by.iter().map(|blocker| blocker.message.as_str()).collect();
     let cause = match &purge.slowest_clock {
         _ if !blockers.is_empty() => format!("; held back because {}", blockers.join(", ")),
@@ -109,99 +112,11 @@ pub fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
     }
 }
 
-/// Returns the warnings below the status table, such as broken connections and full disks.
-#[must_use]
-pub fn problems(view: Option<&ViewReply>, members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
-    let mut messages = Vec::new();
-    for member in members {
-        match &member.status {
-            Err(reason) if !is_member(member, view) => {
-                let text =
-                    format!("the profile lists {}, which is no longer a member's address: {reason}", member.address);
-                messages.push((TextStyle::Dim, text));
-            }
-            Ok(status) => add_node_problems(status, &member.address, &mut messages),
-            Err(reason) => {
-                let (name, address) = (member.label(), &member.address);
-                messages.push((TextStyle::Bad, format!("{name} ({address}) is not responding: {reason}")));
-            }
-        }
-    }
-    messages
-}
-
-fn add_node_problems(status: &NodeStatus, address: &HostPort, messages: &mut Vec<(TextStyle, String)>) {
-    let name = &status.name;
-    for peer in status.peers.iter().filter(|peer| !peer.connected) {
-        let reason = peer.error.as_deref().unwrap_or("not connected yet");
-        messages.push((TextStyle::Bad, format!("{name} cannot reach {} ({}): {reason}", peer.name, peer.address)));
-    }
-    messages.extend(status.resolve_errors.iter().map(|error| (TextStyle::Warn, format!("{name} {error}"))));
-    // The failure detector can consider a peer suspect or unreachable while its connection is still open.
-    for peer in status.peers.iter().filter(|peer| peer.connected && !matches!(&*peer.liveness, "" | "alive")) {
-        let text = format!("{name} reports {} ({}) as {}", peer.name, peer.address, peer.liveness);
-        messages.push((TextStyle::Bad, text));
-    }
-    if !matches!(&*status.disk_level, "" | "normal") {
-        let (free, reserve) = (units::bytes(status.disk_free), units::bytes(status.disk_reserve));
-        let text =
-            format!("the disk of {name} is nearly full ({free} free, {reserve} reserved); the node rejects new values");
-        messages.push((TextStyle::Bad, text));
-    }
-    if status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
-        let text = format!(
-            "{name} has an empty or restored data directory: it rejects requests until it reaches a member that kept \
-             its disk, or all members"
-        );
-        messages.push((TextStyle::Bad, text));
-    }
-    if status.s3_plain_http {
-        messages.push((TextStyle::Warn, format!("{name} serves the S3 API to other hosts without TLS")));
-    }
-    if status.unverified {
-        let text = format!(
-            "{name} may be missing acknowledged writes: it does not count toward read quorums until anti-entropy \
-             with all other owners has completed"
-        );
-        messages.push((TextStyle::Warn, text));
-    }
-    if status.majority_loss_partitions > 0 {
-        let text = format!(
-            "{name} and other owners have lost data, a majority in {}: all tables may lack acknowledged writes there, \
-             and linearizable items are unavailable until you run `quorate cluster accept-loss`",
-            plural(status.majority_loss_partitions as usize, "partition")
-        );
-        messages.push((TextStyle::Bad, text));
-    }
-    let error = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
-    if error > HLC_AHEAD_MAX {
-        let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
-        let text = format!(
-            "the clock of {name} is {} {direction} most members; until it is corrected, other owners coordinate \
-             writes to last-writer-wins tables and requests with a TTL",
-            units::age(error)
-        );
-        messages.push((TextStyle::Bad, text));
-    }
-    for peer in status.peers.iter().filter(|peer| peer.connected) {
-        let Some(difference) = &peer.error else { continue };
-        messages
-            .push((TextStyle::Bad, format!("{name} disagrees with {} ({}): {difference}", peer.name, peer.address)));
-    }
-    if status.cluster.is_none() {
-        let text = format!(
-            "{name} ({address}) is waiting for `quorate cluster create` or `quorate cluster change --add`, or \
-             to rejoin through its seeds"
-        );
-        messages.push((TextStyle::Good, text));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
     use quorate_protocol::types::{NodeId, WallTime};
-    use quorate_protocol::wire::{BackupStatus, PurgeSummary};
+    use quorate_protocol::wire::{BackupStatus, NodeStatus, PurgeSummary};
 
     use super::*;
     use crate::test_util::{member, peer, status};

@@ -1,0 +1,158 @@
+//! The kinds of findings, each with its stable name, usual severity, effect on users and remedies.
+
+use serde::{Deserialize, Serialize};
+
+use super::Severity;
+
+/// The parts of a finding that follow from its kind.
+pub(super) struct Advice {
+    pub(super) severity: Severity,
+    pub(super) effect: &'static str,
+    /// The remedies, the safest first.
+    pub(super) remedies: &'static [&'static str],
+}
+
+macro_rules! kinds {
+    ($($kind:ident = $name:literal, $severity:ident, $effect:literal, [$($remedy:literal),* $(,)?];)*) => {
+        /// The kind of a finding. Findings of equal severity are shown in this order.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[serde(into = "&'static str", try_from = "String")]
+        pub enum FindingKind {
+            $(#[doc = concat!("The kind `", $name, "`.")] $kind,)*
+        }
+
+        impl FindingKind {
+            /// All kinds.
+            pub const ALL: &[Self] = &[$(Self::$kind,)*];
+
+            /// Returns the name in JSON output, metric labels and the runbook.
+            #[must_use]
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $name,)*
+                }
+            }
+
+            pub(super) const fn advice(self) -> Advice {
+                match self {
+                    $(Self::$kind => Advice {
+                        severity: Severity::$severity,
+                        effect: $effect,
+                        remedies: &[$($remedy,)*],
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    NoQuorum = "no_quorum", Critical,
+        "in those partitions, strict requests, .cas tables and S3 can fail, and sloppy reads can fail or be stale",
+        ["bring back the owners that are down, and let unverified ones catch up; the partitions then recover"];
+    MajorityLoss = "majority_loss", Critical,
+        "all tables may lack acknowledged writes in those partitions, and their linearizable items are unavailable",
+        [
+            "if one of the original disks still exists, stop its node and put that disk back",
+            "otherwise start all members and run `quorate cluster accept-loss`, which gives up those writes for good",
+        ];
+    NodeDown = "node_down", Critical,
+        "its partitions have one replica less, and stay available while their other owners form a quorum",
+        [
+            "unless it is restarting, read `journalctl -u quorate -n 100` on it and start it; it catches up by itself",
+            "if it is running, check its certificate, and that its UDP ports can be reached",
+        ];
+    NodeNotAdmitted = "node_not_admitted", Critical,
+        "the node rejects requests until it reaches a member that kept its disk, or all members",
+        ["start the members that are down"];
+    DiskFull = "disk_full", Critical,
+        "the node rejects new values; reads and deletes still work",
+        ["grow the volume, or delete files outside the data directory", "add a node, or delete data"];
+    ClockSkew = "clock_skew", Critical,
+        "other owners must coordinate its writes to last-writer-wins tables and its requests with a TTL",
+        ["check `timedatectl` and `chronyc tracking` on the node, and fix its time; it needs no restart"];
+    CaExpiring = "ca_expiring", Warning,
+        "when it expires, no node or client can connect, and the whole cluster stops",
+        ["replace the CA and all certificates, as described in certs/README.md"];
+    NodeCertificateExpiring = "node_certificate_expiring", Warning,
+        "when it expires, neither clients nor members can connect to the node",
+        ["run `quorate cert renew NAME`, and install the key and the certificate; the node needs no restart"];
+    OwnCertificateExpiring = "own_certificate_expiring", Warning,
+        "when it expires, the commands and applications that use it cannot connect",
+        ["run `quorate cert renew NAME` on the host with the CA key, and install the key and the certificate"];
+    CertificateReloadFailing = "certificate_reload_failing", Warning,
+        "the node keeps its previous certificate, but would not start again",
+        ["do not restart the node; read `journalctl -u quorate -g certificate -n 5`, and install matching files"];
+    CredentialsExpiring = "credentials_expiring", Warning,
+        "the requests of applications that still use them will be refused",
+        ["find them with `quorate access list`, add new ones, switch the applications over, and revoke the old ones"];
+    BackupCorrupt = "backup_corrupt", Critical,
+        "that backup cannot be restored",
+        ["run `quorate backup create`, and check the storage of the repository"];
+    BackupStale = "backup_stale", Critical,
+        "a restore from that repository would lose all later writes",
+        ["find out why the scheduled backup fails or does not run, and run `quorate backup create`"];
+    NodeUnverified = "node_unverified", Warning,
+        "the node does not count toward read quorums until anti-entropy with all other owners has completed",
+        ["start the members that are down, and wait; do not stop another node meanwhile"];
+    LinkDown = "link_down", Warning,
+        "requests that the node coordinates have fewer replicas to choose from, and can be slow or fail",
+        ["unless a node has just started, check the addresses of both and that their UDP ports can be reached"];
+    MetadataMismatch = "metadata_mismatch", Warning,
+        "the nodes may route requests or enforce access differently",
+        ["wait, since a change spreads within seconds", "read `journalctl -u quorate -p warning` on both nodes"];
+    ResolveFailure = "resolve_failure", Warning,
+        "the node may not find the other members, or be found by them, after an address changes",
+        ["correct the DNS record, or the `advertise` or `seeds` setting"];
+    NodeFailureNotSurvived = "node_failure_not_survived", Warning,
+        "while any owner is down or restarts, requests for its partitions can fail",
+        ["use at least three nodes and three replicas, with quorums below the number of replicas"];
+    ZoneFailureNotSurvived = "zone_failure_not_survived", Warning,
+        "while that zone is down, requests for those partitions can fail",
+        ["spread the nodes over at least three zones, with `quorate cluster change --add NAME=ADDR --zone NAME=ZONE`"];
+    TooFewNodes = "too_few_nodes", Warning,
+        "data has fewer copies than the cluster was created for",
+        ["add nodes with `quorate cluster change --add NAME=ADDR`"];
+    TooFewPartitions = "too_few_partitions", Warning,
+        "some nodes store more data and serve more requests than their weights ask for",
+        ["grow with larger nodes instead of more; only a new cluster can have more partitions"];
+    RebalancePaused = "rebalance_paused", Warning,
+        "no partition moves, so new nodes take no load and missing replicas are not rebuilt",
+        ["run `quorate cluster resume`"];
+    PurgeStalled = "purge_stalled", Warning,
+        "nothing is lost, but tombstones use disk space and slow down range reads",
+        ["bring back or repair the member that is named; after a restart, repair or layout change, wait"];
+    UpgradeIncomplete = "upgrade_incomplete", Warning,
+        "the features of the new release are refused, and nodes can no longer be rolled back",
+        ["upgrade and start all members, and repeat `quorate cluster enable-formats`"];
+    S3WithoutTls = "s3_without_tls", Warning,
+        "objects can be read and changed on the network",
+        ["enable `s3.tls`, or listen only on loopback behind a proxy that terminates TLS"];
+    NodeWaiting = "node_waiting", Warning,
+        "the node serves no data",
+        ["if it is a new node, add it with `quorate cluster change --add NAME=ADDR`"];
+    FailureTolerance = "failure_tolerance", Info,
+        "requests keep working through a failure that it survives, if the other nodes are healthy",
+        [];
+    NoBackup = "no_backup", Info,
+        "replication does not protect against a mistaken delete or the loss of a site",
+        ["schedule `quorate backup create`"];
+    StaleProfile = "stale_profile", Info,
+        "clients with this profile may connect more slowly",
+        ["remove the address from the profile"];
+}
+
+impl From<FindingKind> for &'static str {
+    fn from(kind: FindingKind) -> Self {
+        kind.as_str()
+    }
+}
+
+impl TryFrom<String> for FindingKind {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        let kind = Self::ALL.iter().copied().find(|kind| kind.as_str() == name);
+        kind.ok_or_else(|| format!("unknown kind of finding {name:?}"))
+    }
+}

@@ -1,0 +1,104 @@
+//! Findings about what needs regular attention: certificates, credentials, backups, purging and upgrades.
+
+use std::time::Duration;
+
+use quorate_protocol::access::{AccessPolicy, Credential};
+use quorate_protocol::types::{WallTime, plural};
+
+use super::{Finding, FindingKind, Observation, Severity};
+use crate::cell::TextStyle;
+use crate::condition::LastBackup;
+use crate::status_lines::{format_line, horizon_line, last_backups};
+use crate::units;
+
+/// The age from which a backup is stale. It equals the threshold of the alert `QuorateBackupTooOld`.
+pub const BACKUP_LATE_AGE: Duration = Duration::from_hours(26);
+/// The remaining validity from which a certificate is reported, as in the alert `QuorateCertificateExpiresIn30Days`.
+const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
+/// The remaining validity from which a certificate is critical, as in the alert `QuorateCertificateExpiresIn7Days`.
+const CERTIFICATE_CRITICAL: Duration = Duration::from_hours(7 * 24);
+/// The remaining validity from which a token or an S3 key is reported. It is never critical, because many are meant to
+/// expire.
+const CREDENTIAL_WARNING: Duration = Duration::from_hours(14 * 24);
+/// Maximum number of credentials that a finding names.
+const CREDENTIAL_NAMES_MAX: usize = 8;
+
+/// Returns the ID and the remaining validity of each token and S3 key that is still valid, but expires soon.
+pub fn expiring_credentials(
+    policy: &AccessPolicy,
+    now: WallTime,
+) -> impl Iterator<Item = (&str, &Credential, Duration)> {
+    policy.credentials().filter_map(move |(id, credential)| {
+        let left = Duration::from_millis(credential.expires()?.as_millis().saturating_sub(now.as_millis()));
+        (!left.is_zero() && left < CREDENTIAL_WARNING).then_some((id, credential, left))
+    })
+}
+
+pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
+    check_certificates(observation, found);
+    found.extend(credentials(observation));
+    let backups = last_backups(observation.members);
+    if backups.as_ref().is_some_and(Vec::is_empty) {
+        found.push(Finding::new(FindingKind::NoBackup, "no verified backup has been recorded"));
+    }
+    found.extend(backups.iter().flatten().filter_map(backup));
+    let lines = [
+        (FindingKind::PurgeStalled, horizon_line(observation.members)),
+        (FindingKind::UpgradeIncomplete, format_line(observation.members)),
+    ];
+    for (kind, line) in lines {
+        if let Some((TextStyle::Warn, summary)) = line {
+            found.push(Finding::new(kind, summary));
+        }
+    }
+}
+
+fn check_certificates(observation: &Observation<'_>, found: &mut Vec<Finding>) {
+    for (member, status) in observation.responding() {
+        let subject = format!("the certificate of {}", status.name);
+        let finding = expiry(FindingKind::NodeCertificateExpiring, &subject, status.health.certificate_expires_in);
+        found.extend(finding.map(|finding| finding.about(member)));
+    }
+    let authority = observation.responding().filter_map(|(_, status)| status.health.ca_expires_in).min();
+    found.extend(expiry(FindingKind::CaExpiring, "the CA certificate", authority));
+    let own = observation.own_certificate_expires_in;
+    found.extend(expiry(FindingKind::OwnCertificateExpiring, "the certificate that this command uses", own));
+}
+
+fn expiry(kind: FindingKind, subject: &str, left: Option<Duration>) -> Option<Finding> {
+    let left = left.filter(|left| *left < CERTIFICATE_WARNING)?;
+    let summary = match left.is_zero() {
+        true => format!("{subject} has expired"),
+        false => format!("{subject} expires in {}", units::age(left)),
+    };
+    let severity = if left < CERTIFICATE_CRITICAL { Severity::Critical } else { Severity::Warning };
+    Some(Finding { severity, ..Finding::new(kind, summary) })
+}
+
+fn credentials(observation: &Observation<'_>) -> Option<Finding> {
+    let reports = observation.responding().filter_map(|(_, status)| status.health.expiring_credentials);
+    let expiring = reports.max_by_key(|expiring| expiring.count)?;
+    let first = units::age(expiring.first_expires_in);
+    let summary = match expiring.count {
+        1 => format!("1 token or S3 key expires in {first}"),
+        count => format!("{count} tokens or S3 keys expire soon, the first in {first}"),
+    };
+    let names = match observation.credential_names {
+        [] => String::new(),
+        names if names.len() <= CREDENTIAL_NAMES_MAX => format!(": {}", names.join(", ")),
+        names => {
+            let (shown, others) = names.split_at(CREDENTIAL_NAMES_MAX);
+            format!(": {} and {}", shown.join(", "), plural(others.len(), "other"))
+        }
+    };
+    Some(Finding::new(FindingKind::CredentialsExpiring, format!("{summary}{names}")))
+}
+
+fn backup(LastBackup { repository, id, age_ms, corrupt }: &LastBackup) -> Option<Finding> {
+    if *corrupt {
+        return Some(Finding::new(FindingKind::BackupCorrupt, format!("backup {id} in {repository} is corrupt")));
+    }
+    let age = Duration::from_millis(*age_ms);
+    let summary = format!("the last verified backup in {repository} is {} old", units::age(age));
+    (age > BACKUP_LATE_AGE).then(|| Finding::new(FindingKind::BackupStale, summary))
+}

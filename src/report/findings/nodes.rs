@@ -1,0 +1,183 @@
+//! Findings about single nodes and the links between them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_protocol::types::limits::HLC_AHEAD_MAX;
+use quorate_protocol::types::{NodeId, plural};
+use quorate_protocol::wire::{NodeStatus, PeerStatus};
+
+use super::{Finding, FindingKind, Observation};
+use crate::member_report::ALIVE_TO_PEERS;
+use crate::member_status::MemberStatus;
+use crate::units;
+
+/// The time for which a member must have been down before its removal is mentioned. It exceeds a reboot, a rollout and
+/// the replacement of a disk.
+const REMOVAL_ADVICE_AFTER: Duration = Duration::from_hours(1);
+/// Maximum number of findings about the peers of one node. A network partition would cause one for each pair of nodes.
+const PEER_FINDINGS_MAX: usize = 4;
+
+const SET_SEEDS: &str = "if it has lost its disk, set `seeds` in its configuration and restart it, so that it rejoins";
+const AWAIT_REJOIN: &str = "if it has lost its disk, wait until it rejoins through its seeds; its /readyz says why not";
+
+/// Returns the last resort for a member that has been down for a long time. Until then, there is none.
+pub(crate) fn removal_advice(name: &str, down_for: Option<Duration>) -> Option<String> {
+    down_for.filter(|time| *time >= REMOVAL_ADVICE_AFTER).map(|_| {
+        format!(
+            "only if it will never return, run `quorate cluster change --remove {name} --dead`; this cannot be undone"
+        )
+    })
+}
+
+pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
+    let alive = observation.alive_to_peers();
+    // A member whose link to the observer is broken cannot respond, but is not down if it is alive to the others.
+    let own = observation.responding().find(|(_, status)| Some(status.node) == observation.observer);
+    let cut_off = own.iter().flat_map(|(_, status)| &status.peers).filter(|peer| !peer.connected);
+    let cut_off: BTreeSet<NodeId> = cut_off.map(|peer| peer.node).filter(|node| alive.contains(node)).collect();
+    let down = observation.members.iter().filter(|member| observation.serving(member).is_none());
+    let down: BTreeSet<NodeId> = down.filter_map(|member| member.node).filter(|node| !cut_off.contains(node)).collect();
+    let mut pairs = BTreeSet::new();
+    let is_planned = |node: NodeId| observation.planned.is_some_and(|planned| planned.layout.nodes().contains(&node));
+    for member in observation.members {
+        let is_outsider = observation.is_outsider(member);
+        let is_member = observation.cluster.is_some() && !is_outsider;
+        let about_member = match (&member.status, observation.serving(member)) {
+            _ if !is_member && member.node.is_some_and(is_planned) => Vec::new(),
+            (Ok(status), _) if status.cluster.is_none() && !is_member => vec![waiting(observation, member, status)],
+            _ if is_outsider => {
+                let summary = format!("the profile lists {}, which is no longer a member's address", member.address);
+                vec![Finding::new(FindingKind::StaleProfile, summary)]
+            }
+            (_, Some(status)) => [own_problems(status), peer_problems(status, &down, &mut pairs)].concat(),
+            (Ok(status), None) => vec![not_serving(member, status)],
+            (Err(_), None) if member.node.is_some_and(|node| cut_off.contains(&node)) => Vec::new(),
+            (Err(reason), None) => vec![not_responding(observation, member, reason, &alive)],
+        };
+        found.extend(about_member.into_iter().map(|finding| finding.about(member)));
+    }
+}
+
+/// Describes a node that has no cluster, and is not known to be a member of one.
+fn waiting(observation: &Observation<'_>, member: &MemberStatus, status: &NodeStatus) -> Finding {
+    let summary = format!("{} ({}) has not joined a cluster", status.name, member.address);
+    let mut finding = Finding::new(FindingKind::NodeWaiting, summary);
+    if observation.cluster.is_none() {
+        finding.remedies.insert(0, rejoin_advice(status).to_owned());
+        // A second cluster would take the place of one that is only out of reach.
+        let is_new = |member: &MemberStatus| member.status.as_ref().is_ok_and(|status| !status.health.has_seeds);
+        finding.remedies.push(match observation.members.iter().all(is_new) {
+            true => "only if there is no cluster yet, run `quorate cluster create NAME=ADDR ...`".to_owned(),
+            false => "for the first start of a new cluster, follow deploy/install.md".to_owned(),
+        });
+    }
+    finding
+}
+
+const fn rejoin_advice(status: &NodeStatus) -> &'static str {
+    if status.health.has_seeds { AWAIT_REJOIN } else { SET_SEEDS }
+}
+
+/// Describes a member that responds, but with an empty data directory or that of another cluster.
+fn not_serving(member: &MemberStatus, status: &NodeStatus) -> Finding {
+    let (problem, remedy) = match status.cluster {
+        None => ("has an empty data directory", rejoin_advice(status)),
+        Some(_) => ("belongs to another cluster", "check that it was started with the right data directory"),
+    };
+    let summary = format!("{} ({}) {problem}", member.label(), member.address);
+    Finding::new(FindingKind::NodeDown, summary)
+        .with_remedies(&[remedy, "otherwise `quorate cluster progress` prints the command that adds it again"])
+}
+
+fn not_responding(
+    observation: &Observation<'_>,
+    member: &MemberStatus,
+    reason: &str,
+    alive: &BTreeSet<NodeId>,
+) -> Finding {
+    let name = member.label();
+    let subject = format!("{name} ({}) is not responding", member.address);
+    if member.node.is_some_and(|node| alive.contains(&node)) {
+        return Finding::new(FindingKind::NodeDown, format!("{subject}: {reason}; {name} {ALIVE_TO_PEERS}"));
+    }
+    let down_for = member.down_for(observation.members);
+    let since = down_for.map(|time| format!(" (down for {})", units::age(time))).unwrap_or_default();
+    // A peer may know more than the observer, such as that the member's certificate is refused.
+    let witness = observation.responding().find_map(|(_, status)| {
+        let peer = status.peers.iter().find(|peer| Some(peer.node) == member.node && !peer.connected)?;
+        Some((status, peer))
+    });
+    // Errors that differ only in their time limits say the same.
+    let words = |error: &str| error.replace(|c: char| c.is_ascii_digit(), "");
+    let witness = witness.filter(|(_, peer)| peer.error.as_deref().is_some_and(|error| words(error) != words(reason)));
+    let witness = witness.map(|(status, peer)| format!("; {}", cannot_reach(status, peer))).unwrap_or_default();
+    let mut finding = Finding::new(FindingKind::NodeDown, format!("{subject}{since}: {reason}{witness}"));
+    finding.remedies.extend(removal_advice(&name, down_for));
+    finding
+}
+
+fn cannot_reach(status: &NodeStatus, peer: &PeerStatus) -> String {
+    let reason = peer.error.as_deref().unwrap_or("not connected yet");
+    format!("{} cannot reach {} ({}): {reason}", status.name, peer.name, peer.address)
+}
+
+/// Returns the problems that a member has with its peers, except those that are `down` and so have their own finding.
+/// `pairs` has the pairs of nodes that are already reported, because both ends usually see the same problem.
+fn peer_problems(status: &NodeStatus, down: &BTreeSet<NodeId>, pairs: &mut BTreeSet<[NodeId; 2]>) -> Vec<Finding> {
+    let name = &status.name;
+    let problems = status.peers.iter().filter(|peer| !down.contains(&peer.node)).filter_map(|peer| {
+        let PeerStatus { name: other, address, liveness, .. } = peer;
+        let finding = if !peer.connected {
+            Finding::new(FindingKind::LinkDown, cannot_reach(status, peer))
+        } else if matches!(liveness.as_str(), "" | "alive") {
+            let difference = peer.error.as_ref()?;
+            Finding::new(
+                FindingKind::MetadataMismatch,
+                format!("{name} disagrees with {other} ({address}): {difference}"),
+            )
+        } else {
+            // The failure detector can consider a peer suspect or unreachable while its connection is still open.
+            Finding::new(FindingKind::LinkDown, format!("{name} reports {other} ({address}) as {liveness}"))
+        };
+        pairs.insert([status.node.min(peer.node), status.node.max(peer.node)]).then_some(finding)
+    });
+    problems.take(PEER_FINDINGS_MAX).collect()
+}
+
+/// Returns the problems that a member reports about itself.
+fn own_problems(status: &NodeStatus) -> Vec<Finding> {
+    let name = &status.name;
+    let mut found = Vec::new();
+    let mut add = |kind, summary: String| found.push(Finding::new(kind, summary));
+    for error in &status.resolve_errors {
+        add(FindingKind::ResolveFailure, format!("{name} {error}"));
+    }
+    if !matches!(&*status.disk_level, "" | "normal") {
+        let free = units::bytes(status.disk_free);
+        let reserve = units::bytes(status.disk_reserve);
+        add(FindingKind::DiskFull, format!("the disk of {name} is nearly full ({free} free, {reserve} reserved)"));
+    }
+    if status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
+        add(FindingKind::NodeNotAdmitted, format!("{name} has an empty or restored data directory"));
+    }
+    if status.s3_plain_http {
+        add(FindingKind::S3WithoutTls, format!("{name} serves the S3 API to other hosts without TLS"));
+    }
+    if status.unverified {
+        add(FindingKind::NodeUnverified, format!("{name} may be missing acknowledged writes"));
+    }
+    if status.majority_loss_partitions > 0 {
+        let partitions = plural(status.majority_loss_partitions, "partition");
+        add(FindingKind::MajorityLoss, format!("{name} and other owners have lost data, a majority in {partitions}"));
+    }
+    let skew = Duration::from_millis(status.clock_skew_ms.unsigned_abs());
+    if skew > HLC_AHEAD_MAX {
+        let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
+        add(FindingKind::ClockSkew, format!("the clock of {name} is {} {direction} most members", units::age(skew)));
+    }
+    if status.health.certificate_reload_failing {
+        add(FindingKind::CertificateReloadFailing, format!("{name} cannot reload its certificate files"));
+    }
+    found
+}

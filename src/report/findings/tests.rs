@@ -1,0 +1,221 @@
+//! Tests of the findings that depend on long times, large clusters or moves. `tests/it/findings.rs` has the others.
+
+use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::ring::{Member, RingParameters};
+use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::{NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
+
+use super::*;
+use crate::test_util::{member, peer, status};
+
+/// A cluster of 64 partitions in which every member responds, until a test changes its report.
+struct Sample {
+    roster: Roster,
+    layout: Layout,
+    quorum: u8,
+    members: Vec<MemberStatus>,
+    reports: BTreeMap<NodeId, MemberReport>,
+}
+
+impl Sample {
+    /// Creates one node for each character of `zones`, where `-` is no zone.
+    fn new(zones: &str, replicas: u8) -> Self {
+        let listed = |(n, zone): (u16, char)| Member {
+            id: NodeId::new(n.into()),
+            name: format!("n{n}"),
+            zone: zone.to_string().replace('-', ""),
+            weight: 1,
+            address: ([127, 0, 0, 1], n).into(),
+        };
+        let roster = Roster::new((1..).zip(zones.chars()).map(listed).collect()).unwrap();
+        let parameters = RingParameters { partitions: 64, replicas, hash_seed: 1 };
+        let layout = Layout::initial(&roster, parameters).unwrap();
+        let mut members = Vec::new();
+        let mut reports = BTreeMap::new();
+        for Member { id, name, .. } in roster.members() {
+            let copies = layout.owned_by(*id).map(|partition| PartitionCopy {
+                partition,
+                bytes: 0,
+                role: "owner".to_owned(),
+                unverified: false,
+                is_moving: false,
+                waits_for: Vec::new(),
+            });
+            let moves = Some(NodeMoves { layout: layout.id(), copies: copies.collect() });
+            reports.insert(*id, MemberReport { status: None, moves, parameters: Some(parameters) });
+            members.push(member(id.as_u128(), Ok(NodeStatus { node: *id, name: name.clone(), ..status() })));
+        }
+        Self { roster, layout, quorum: replicas / 2 + 1, members, reports }
+    }
+
+    fn status(&mut self, node: usize) -> &mut NodeStatus {
+        self.members[node - 1].status.as_mut().unwrap()
+    }
+
+    fn copies(&mut self, node: u128) -> &mut Vec<PartitionCopy> {
+        &mut self.reports.get_mut(&NodeId::new(node)).unwrap().moves.as_mut().unwrap().copies
+    }
+
+    fn stop(&mut self, node: usize) {
+        self.members[node - 1].status = Err("timed out".to_owned());
+        self.reports.remove(&self.members[node - 1].node.unwrap());
+    }
+
+    fn findings(&self, kind: FindingKind) -> Vec<Finding> {
+        let placement = Placement { layout: &self.layout, read_quorum: self.quorum, write_quorum: self.quorum };
+        let cluster = Some((&self.roster, placement));
+        let all = findings(&Observation { cluster, ..Observation::new(&self.members, &self.reports) });
+        all.into_iter().filter(|finding| finding.kind == kind).collect()
+    }
+
+    fn summaries(&self, kind: FindingKind) -> Vec<String> {
+        self.findings(kind).into_iter().map(|finding| finding.summary).collect()
+    }
+}
+
+#[test]
+fn tolerance_counts_the_nodes_and_zones_that_may_fail() {
+    for (zones, replicas, survived, fatal_zones) in [
+        ("---", 3, "1 node; no zones are set", 0),
+        ("aaa", 3, "1 node, but not of zone a, which has all nodes", 0),
+        ("aabb", 3, "1 node, but not of every zone", 2),
+        ("aab", 3, "1 node, but not of every zone", 1),
+        ("aabbcc", 3, "1 node or any 1 zone", 0),
+        ("ab-", 3, "1 node or any 1 zone; no zone is set for 1 node", 0),
+        ("aabbc", 5, "2 nodes or any 1 zone", 0),
+        ("abcde", 5, "2 nodes or any 2 zones", 0),
+    ] {
+        let sample = Sample::new(zones, replicas);
+        let expected = format!("the layout survives the loss of any {survived}");
+        assert_eq!(sample.summaries(FindingKind::FailureTolerance), [expected]);
+        assert_eq!(sample.findings(FindingKind::ZoneFailureNotSurvived).len(), fatal_zones, "{zones}");
+    }
+    for sample in [Sample::new("ab", 3), Sample::new("abc", 2), Sample { quorum: 3, ..Sample::new("abc", 3) }] {
+        assert_eq!(sample.findings(FindingKind::NodeFailureNotSurvived).len(), 1);
+        assert_eq!(sample.findings(FindingKind::FailureTolerance), []);
+    }
+}
+
+#[test]
+fn lost_zone_costs_the_partitions_that_were_predicted() {
+    let mut sample = Sample::new("aabb", 3);
+    let predicted = sample.summaries(FindingKind::ZoneFailureNotSurvived).remove(0);
+    let count = predicted.strip_prefix("the loss of zone a would leave ").unwrap().split(' ').next().unwrap();
+    sample.stop(1);
+    assert_eq!(sample.findings(FindingKind::NoQuorum), []);
+    sample.stop(2);
+    let expected =
+        format!("data is unavailable in {count} of 64 partitions: no read quorum, no write quorum, no majority");
+    assert_eq!(sample.summaries(FindingKind::NoQuorum), [expected]);
+}
+
+#[test]
+fn unverified_copy_counts_only_toward_writes() {
+    let mut sample = Sample::new("---", 3);
+    sample.stop(3);
+    sample.copies(2)[0].unverified = true;
+    let expected = "data is unavailable in 1 of 64 partitions: no read quorum, no majority";
+    assert_eq!(sample.summaries(FindingKind::NoQuorum), [expected]);
+}
+
+#[test]
+fn members_that_only_the_observer_cannot_reach_keep_their_quorums() {
+    let mut sample = Sample::new("---", 3);
+    sample.status(1).peers = vec![peer(2, "alive"), peer(3, "alive")];
+    sample.stop(2);
+    sample.stop(3);
+    assert_eq!(sample.findings(FindingKind::NoQuorum), []);
+    assert_eq!(sample.findings(FindingKind::NodeDown).len(), 2);
+}
+
+/// One owner is all of a cluster that grows from one node, but too few if it is what remains of three.
+#[test]
+fn moving_partition_needs_a_quorum_of_its_current_replica_set() {
+    let mut sample = Sample::new("---", 3);
+    for (node, role) in [(1, "owner"), (2, "learner"), (3, "learner")] {
+        for copy in sample.copies(node) {
+            copy.role = role.to_owned();
+            copy.is_moving = true;
+        }
+    }
+    for (size, expected) in [(1, 0), (3, 1)] {
+        sample.status(1).health.moving_replica_set_size = Some(size);
+        assert_eq!(sample.findings(FindingKind::NoQuorum).len(), expected);
+    }
+}
+
+#[test]
+fn removal_is_the_last_remedy_and_only_after_an_hour() {
+    let mut sample = Sample::new("---", 3);
+    sample.stop(3);
+    for (seconds, age, position) in [(10, "10s", None), (3_599, "59m", None), (3_600, "1h", Some(2))] {
+        // n1 has restarted meanwhile.
+        sample.status(1).health.down_for = vec![(NodeId::new(3), Duration::from_secs(1))];
+        sample.status(2).health.down_for = vec![(NodeId::new(3), Duration::from_secs(seconds))];
+        let finding = sample.findings(FindingKind::NodeDown).remove(0);
+        assert!(finding.summary.contains(&format!("(down for {age})")), "{finding:?}");
+        assert_eq!(finding.remedies.iter().position(|remedy| remedy.contains("--dead")), position);
+    }
+}
+
+#[test]
+fn cluster_create_is_advised_only_if_no_node_can_be_rejoining() {
+    let empty = |has_seeds| {
+        let mut status = NodeStatus { cluster: None, ..status() };
+        status.health.has_seeds = has_seeds;
+        member(1, Ok(status))
+    };
+    let advises_create = |members: &[MemberStatus]| {
+        format!("{:?}", findings(&Observation::new(members, &BTreeMap::new()))).contains("cluster create")
+    };
+    assert!(advises_create(&[empty(false)]));
+    assert!(!advises_create(&[empty(true)]));
+    assert!(!advises_create(&[empty(false), member(2, Err("timed out".to_owned()))]));
+    let mut sample = Sample::new("---", 3);
+    sample.members[0] = empty(false);
+    assert!(sample.findings(FindingKind::NodeDown)[0].remedies[0].contains("`seeds`"));
+    assert_eq!(sample.findings(FindingKind::NodeWaiting), []);
+}
+
+#[test]
+fn certificate_becomes_a_warning_and_then_critical() {
+    let mut sample = Sample::new("---", 3);
+    for (days, severity) in [(30, None), (29, Some(Severity::Warning)), (6, Some(Severity::Critical))] {
+        sample.status(2).health.certificate_expires_in = Some(Duration::from_hours(24 * days));
+        assert_eq!(sample.findings(FindingKind::NodeCertificateExpiring).first().map(|it| it.severity), severity);
+    }
+}
+
+#[test]
+fn expired_distant_and_permanent_credentials_are_not_reported() {
+    let day = |days: u64| WallTime::from_millis(days * 86_400_000);
+    let token = |(hash, expires): (u8, Option<u64>)| {
+        let hash = quorate_protocol::access::TokenHash::new([hash; 32]);
+        AccessPolicy::new_token("app".parse().unwrap(), hash, day(0), expires.map(day))
+    };
+    let policy = (0..).zip([None, Some(10), Some(11), Some(24)]).map(token).reduce(AccessPolicy::join).unwrap();
+    let left: Vec<_> = expiring_credentials(&policy, day(10)).map(|(_, _, left)| left).collect();
+    assert_eq!(left, [Duration::from_hours(24)]);
+}
+
+#[test]
+fn disagreeing_peer_is_reported_and_broken_links_are_bounded() {
+    let mut sample = Sample::new(&"-".repeat(20), 3);
+    sample.status(1).peers = vec![PeerStatus { error: Some("other layout".to_owned()), ..peer(2, "alive") }];
+    for node in 2..=20 {
+        sample.status(node).peers = (1..=20).map(|other| peer(other, "unreachable")).collect();
+    }
+    assert_eq!(sample.summaries(FindingKind::MetadataMismatch), ["n1 disagrees with n2 (127.0.0.1:1): other layout"]);
+    let links = sample.findings(FindingKind::LinkDown);
+    assert!((19..=19 * 4).contains(&links.len()), "{}", links.len());
+    assert_eq!(groups(&links).iter().map(|group| group.summaries.len()).collect::<Vec<_>>(), [9]);
+}
+
+#[test]
+fn kind_travels_by_its_name() {
+    for kind in FindingKind::ALL {
+        assert_eq!(encode_control(kind), encode_control(&kind.as_str()));
+        assert_eq!(decode_control::<FindingKind>(&encode_control(kind), "kind").unwrap(), *kind);
+    }
+    assert!(decode_control::<FindingKind>(&encode_control(&"later"), "kind").is_err());
+}

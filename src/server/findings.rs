@@ -1,0 +1,220 @@
+//! The cluster's findings, for the metric `quorate_findings` and the log.
+//!
+//! The first reachable member polls all members and derives the findings. The others fetch its counts, which have a
+//! bounded size, so a round takes a number of requests that is linear in the number of members. A status lists all
+//! peers and partitions of its node, so the pause between rounds grows with the cluster too. A scrape only reads the
+//! result of the latest round.
+//!
+//! A node fetches only from members with lower IDs, so a result cannot circulate after its author has stopped.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_http::MemberQuery;
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::membership::MemberState;
+use quorate_protocol::types::NodeId;
+use quorate_protocol::view::View;
+use quorate_protocol::wire::{Failure, FailureCode, NodeMoves, NodeStatus, decode_control, encode_control};
+use quorate_report::findings::{Finding, FindingKind, Observation, Placement, Severity, findings};
+use quorate_report::member_report::MemberReport;
+use quorate_report::member_status::MemberStatus;
+use quorate_transport::Link;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::member_queries;
+use crate::state::NodeShared;
+
+/// The pause between rounds is the sum of these: 3 s for a small cluster, and 26 s for 100 nodes with 4,096 partitions.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(200);
+const PAUSE_PER_PARTITION: Duration = Duration::from_millis(1);
+/// The number of members that a node asks for their result in one round. If they all fail, the node has none: polling
+/// instead would make every member poll every other.
+const SOURCES_MAX: usize = 3;
+/// The time in which a node that has started or joined normally connects to all running members.
+const CONNECT_GRACE: Duration = Duration::from_secs(10);
+/// The time after which a finding that persists is logged again.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
+
+/// The findings of one kind and severity.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FindingCount {
+    pub(crate) first: Finding,
+    pub(crate) count: u32,
+}
+
+/// The result of the latest round, if it had one.
+#[derive(Debug, Default)]
+pub(crate) struct FindingsCache(Mutex<Option<Vec<FindingCount>>>);
+
+impl FindingsCache {
+    pub(crate) fn get(&self) -> Option<Vec<FindingCount>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the body of a `FindingsReply`.
+    pub(crate) fn reply(&self) -> Result<Bytes, Failure> {
+        let missing = || Failure::new(FailureCode::Unreadable, "this node has no recent findings; ask another member");
+        self.get().map(|counts| encode_control(&counts)).ok_or_else(missing)
+    }
+}
+
+/// Refreshes and logs the findings until the node stops.
+pub(crate) async fn run(shared: Arc<NodeShared>) {
+    let mut log = FindingLog::default();
+    loop {
+        tokio::time::sleep(shared.view().map_or(PAUSE_MIN, |view| pause(&view))).await;
+        let counts = match shared.view() {
+            Some(view) if is_connecting(&shared, &view) => None,
+            Some(view) => fetch_or_poll(&shared, &view).await,
+            None => {
+                let own = [MemberStatus::of_reporter(shared.status(), shared.config.advertise.clone())];
+                Some(count(findings(&Observation::new(&own, &BTreeMap::new()))))
+            }
+        };
+        for FindingCount { first, count } in counts.iter().flat_map(|counts| log.select(counts, Instant::now())) {
+            let Finding { kind, severity, summary, effect, remedies, .. } = first;
+            let remedy = remedies.first().map(String::as_str);
+            tracing::warn!(kind = kind.as_str(), severity = severity.as_str(), count, %effect, remedy, "{summary}");
+        }
+        *shared.findings.0.lock().unwrap_or_else(PoisonError::into_inner) = counts;
+    }
+}
+
+/// Returns whether the node has just started and still lacks links, so that it would take running members for down.
+fn is_connecting(shared: &NodeShared, view: &View) -> bool {
+    let up = shared.links().values().filter(|link| link.is_up()).count();
+    up + 1 < view.roster.members().len() && shared.readiness.connecting_for(shared.clock.instant()) < CONNECT_GRACE
+}
+
+fn pause(view: &View) -> Duration {
+    let members = u32::try_from(view.roster.members().len()).unwrap_or(u32::MAX);
+    PAUSE_MIN + PAUSE_PER_MEMBER * members + PAUSE_PER_PARTITION * view.layout.parameters().partitions
+}
+
+async fn fetch_or_poll(shared: &NodeShared, view: &View) -> Option<Vec<FindingCount>> {
+    let sources = sources(shared);
+    for node in &sources {
+        let reply = member_queries::send(shared, *node, MemberQuery::Findings).await;
+        match reply.and_then(|reply| decode_control(&reply.body, "findings").map_err(|error| error.to_string())) {
+            Ok(counts) => return Some(counts),
+            Err(error) => tracing::debug!(member = %node, %error, "failed to fetch the findings"),
+        }
+    }
+    if sources.len() == SOURCES_MAX {
+        return None;
+    }
+    Some(count(poll(shared, view).await))
+}
+
+/// Returns the first reachable members that precede this node and keep findings, which those of release 0.2 do not.
+fn sources(shared: &NodeShared) -> Vec<NodeId> {
+    let is_alive = |node| shared.gossip().and_then(|gossip| gossip.member_state(node)) == Some(MemberState::Alive);
+    let is_recent = |link: &Link| link.peer().is_some_and(|peer| peer.hello().supported_level() >= FormatLevel::V2);
+    let links = shared.links();
+    let usable = links.range(..shared.node).filter(|(node, link)| is_recent(link) && is_alive(**node));
+    usable.map(|(node, _)| *node).take(SOURCES_MAX).collect()
+}
+
+async fn poll(shared: &NodeShared, view: &View) -> Vec<Finding> {
+    let replies = join_all(view.roster.members().iter().map(|member| poll_member(shared, member.id))).await;
+    let mut members = Vec::new();
+    let mut reports = BTreeMap::new();
+    for (member, reply) in view.roster.members().iter().zip(replies) {
+        let status = reply.map(|(status, moves)| {
+            reports.insert(member.id, MemberReport { moves: Some(moves), ..MemberReport::default() });
+            status
+        });
+        members.push(MemberStatus::of_member(member, status));
+    }
+    let cluster = Some((&view.roster, Placement::of_view(view)));
+    findings(&Observation { cluster, observer: Some(view.me), ..Observation::new(&members, &reports) })
+}
+
+async fn poll_member(shared: &NodeShared, node: NodeId) -> Result<(NodeStatus, NodeMoves), String> {
+    let status = member_queries::send(shared, node, MemberQuery::Status).await?;
+    let moves = member_queries::send(shared, node, MemberQuery::Moves).await?;
+    let status = NodeStatus::decode(&status.body).map_err(|error| error.to_string())?;
+    Ok((status, decode_control(&moves.body, "moves").map_err(|error| error.to_string())?))
+}
+
+fn count(findings: Vec<Finding>) -> Vec<FindingCount> {
+    let mut counts = BTreeMap::new();
+    for first in findings {
+        counts.entry((first.kind, first.severity)).or_insert(FindingCount { first, count: 0 }).count += 1;
+    }
+    counts.into_values().collect()
+}
+
+/// The filter that passes each serious or expiring finding to the log when it is new, grows, or is a day old.
+///
+/// A finding must last two rounds, so that a brief interruption logs nothing.
+#[derive(Debug, Default)]
+struct FindingLog(BTreeMap<(FindingKind, Severity), Option<LogEntry>>);
+
+/// The time at which a finding was last logged, with its count.
+#[derive(Debug, Clone, Copy)]
+struct LogEntry {
+    at: Instant,
+    count: u32,
+}
+
+impl FindingLog {
+    fn select<'a>(&mut self, counts: &'a [FindingCount], now: Instant) -> Vec<&'a FindingCount> {
+        use FindingKind::{CaExpiring, CredentialsExpiring, NodeCertificateExpiring};
+        let previous = std::mem::take(&mut self.0);
+        let mut selected = Vec::new();
+        for found in counts {
+            let Finding { kind, severity, .. } = found.first;
+            if severity < Severity::Critical
+                && !matches!(kind, CaExpiring | NodeCertificateExpiring | CredentialsExpiring)
+            {
+                continue;
+            }
+            let entry = match previous.get(&(kind, severity)) {
+                None => None,
+                Some(Some(entry)) if found.count <= entry.count && now < entry.at + LOG_REPEAT_INTERVAL => Some(*entry),
+                Some(_) => {
+                    selected.push(found);
+                    Some(LogEntry { at: now, count: found.count })
+                }
+            };
+            self.0.insert((kind, severity), entry);
+        }
+        selected
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finding_is_logged_in_its_second_round_when_it_grows_and_daily() {
+        let found = |kind, severity, count| FindingCount {
+            first: Finding {
+                kind,
+                severity,
+                node: None,
+                summary: String::new(),
+                effect: String::new(),
+                remedies: vec![],
+            },
+            count,
+        };
+        let mut log = FindingLog::default();
+        let start = Instant::now();
+        let logged = [(0, 1), (0, 1), (1, 1), (1, 2), (24, 2), (25, 2)].map(|(hours, count)| {
+            let counts = [
+                found(FindingKind::NodeDown, Severity::Critical, count),
+                found(FindingKind::LinkDown, Severity::Warning, 1),
+            ];
+            log.select(&counts, start + Duration::from_hours(hours)).len()
+        });
+        assert_eq!(logged, [0, 1, 0, 1, 0, 1]);
+    }
+}
