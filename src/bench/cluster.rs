@@ -276,7 +276,7 @@ impl LocalCluster {
             let level = control.hello().supported_level();
             // On a busy disk, creating the partitions can outlast the timeout. The request is idempotent, so retry.
             while let Err(error) = control.create(&spec, level).await {
-                if !matches!(error, ClientError::NoResponse { .. }) || started_at.elapsed() > STARTUP_TIMEOUT {
+                if !matches!(error, ClientError::Unconfirmed { .. }) || started_at.elapsed() > STARTUP_TIMEOUT {
                     return Err(self.not_serving(&error));
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;

@@ -293,7 +293,7 @@ pub(crate) fn error_name(error: &ClientError) -> &'static str {
     match error {
         ClientError::Rejected { failure, .. } | ClientError::Local(failure) => failure.code.as_str(),
         ClientError::ConditionFailed(_) => "condition_failed",
-        ClientError::OutcomeUnknown { .. } => "outcome_unknown",
+        ClientError::OutcomeUnknown { .. } | ClientError::Unconfirmed { .. } => "outcome_unknown",
         ClientError::TableKind(_) => "bad_input",
         ClientError::NoResponse { .. } => "no_response",
         ClientError::Corrupt { .. } => "corrupt",

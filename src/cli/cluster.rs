@@ -90,7 +90,8 @@ const DEFAULT_PARTITIONS_MIN: u32 = 64;
 ///
 /// Nothing is changed unless every node can reach the control and shard ports of all the others.
 ///
-/// The command is safe to repeat: existing members are unchanged, and the remaining nodes join.
+/// The command is safe to repeat: existing members are unchanged, and the remaining nodes join. The exit code is 5 if a
+/// node has not answered, and may yet join.
 ///
 /// A member that lost its disk does not need this command, because it rejoins through its configured seeds. Listing
 /// only empty nodes always creates a new cluster.
@@ -403,6 +404,12 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
             Some(_) => "already a member".to_owned(),
             None => match bootstrap_node(control, &spec, level, metadata.as_ref()).await {
                 Ok(_) => "joined".to_owned(),
+                Err(error @ ClientError::Unconfirmed { .. }) => {
+                    if outcome == CommandOutcome::Success {
+                        outcome = CommandOutcome::Unconfirmed;
+                    }
+                    error.to_string()
+                }
                 Err(error) => {
                     outcome = CommandOutcome::Failed;
                     format!("failed: {error}")

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use futures_util::future::join_all;
-use quorate_client::AdminClient;
+use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Credentials;
 use quorate_protocol::ring::Member;
 use quorate_protocol::wire::{CompactRequest, CompactionProgress};
@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Nodes do this on their own once enough of a partition is obsolete. This command compacts every partition now, which
 /// can rewrite all of a node's data. The nodes keep serving requests, and finish even if the command is interrupted.
 ///
-/// Requires an administrator certificate. The exit code is 1 if any node fails or does not respond.
+/// Requires an administrator certificate. The exit code is 1 if any node fails or cannot be reached, and 5 if a node
+/// stops responding, so that its outcome is unknown.
 #[derive(Debug, Args)]
 pub(crate) struct CompactArgs {
     /// Name of the node to compact. Default: all nodes at the same time.
@@ -44,6 +45,8 @@ struct NodeCompaction<'a> {
     progress: CompactionProgress,
     /// The reason why the node's progress can no longer be followed.
     request_error: Option<String>,
+    /// Whether the node has stopped responding after it was asked to start, and so may still be compacting.
+    is_unknown: bool,
 }
 
 impl NodeCompaction<'_> {
@@ -74,7 +77,12 @@ impl NodeCompaction<'_> {
         };
         match reply.await.and_then(|progress| progress.context("the node restarted; run the command again")) {
             Ok(progress) => self.progress = progress,
-            Err(error) => self.request_error = Some(output::error_text(&error)),
+            Err(error) => {
+                let is_silent =
+                    |cause: &ClientError| matches!(cause, ClientError::NoResponse { .. } | ClientError::Session { .. });
+                self.is_unknown = self.control.is_some() && error.downcast_ref().is_some_and(is_silent);
+                self.request_error = Some(output::error_text(&error));
+            }
         }
     }
 }
@@ -93,8 +101,13 @@ pub(crate) fn run(args: CompactArgs, connector: &Connector) -> anyhow::Result<Co
         members.sort_by_key(|member| &member.name);
         let nodes = compact(members, &credentials, timeout).await;
         print_results(&nodes, args.json)?;
-        let has_failed = nodes.iter().any(|node| node.error().is_some());
-        Ok(if has_failed { CommandOutcome::Failed } else { CommandOutcome::Success })
+        Ok(if nodes.iter().any(|node| node.error().is_some() && !node.is_unknown) {
+            CommandOutcome::Failed
+        } else if nodes.iter().any(|node| node.is_unknown) {
+            CommandOutcome::Unconfirmed
+        } else {
+            CommandOutcome::Success
+        })
     })
 }
 
@@ -104,8 +117,13 @@ async fn compact<'a>(
     credentials: &Credentials,
     timeout: Duration,
 ) -> Vec<NodeCompaction<'a>> {
-    let new =
-        |member| NodeCompaction { member, control: None, progress: CompactionProgress::default(), request_error: None };
+    let new = |member| NodeCompaction {
+        member,
+        control: None,
+        progress: CompactionProgress::default(),
+        request_error: None,
+        is_unknown: false,
+    };
     let mut nodes: Vec<_> = members.into_iter().map(new).collect();
     let mut reporter = ProgressReporter::new("compacted", "percent", 100, 0);
     join_all(nodes.iter_mut().map(|node| node.update(CompactRequest::Start, credentials, timeout))).await;
@@ -139,7 +157,10 @@ fn print_results(nodes: &[NodeCompaction<'_>], json: bool) -> anyhow::Result<()>
             output::print(format!("{name}: reclaimed {reclaimed}\n").as_bytes())?;
         }
         if let Some(error) = node.error() {
-            output::print_stderr(&format!("error: failed to compact {name}: {error}"));
+            output::print_stderr(&match node.is_unknown {
+                true => format!("warning: the outcome on {name} is unknown: {error}; see OBSOLETE in `quorate status`"),
+                false => format!("error: failed to compact {name}: {error}"),
+            });
         }
     }
     Ok(())

@@ -15,6 +15,7 @@ use super::access::AccessKeyArgs;
 use super::build_info::{self, BUILD, USE_RELEASE_BUILD};
 use super::cluster::{self, DesiredChange};
 use super::connection::Connector;
+use super::exit_code::{CommandOutcome, UnknownOutcome};
 
 /// Run a local development cluster until Ctrl-C.
 ///
@@ -94,7 +95,7 @@ const DEFAULT_DIR: &str = ".quorate";
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs `quorate dev`.
-pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: DevArgs) -> anyhow::Result<CommandOutcome> {
     match args.command {
         Some(DevCommand::Add { dir }) => return add(&dir),
         Some(DevCommand::Remove { name, dir }) => {
@@ -126,7 +127,7 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
     let ephemeral = temporary.is_some();
     dev::run(&options, |cluster| print(&banner(cluster, &options, ephemeral)))?;
     print("stopped; all acknowledged writes are on disk\n");
-    Ok(())
+    Ok(CommandOutcome::Success)
 }
 
 /// Returns the settings for connecting as an administrator to the development cluster in `dir`.
@@ -142,7 +143,7 @@ fn admin_connector(dir: &Path) -> anyhow::Result<Connector> {
 
 /// Makes the running `quorate dev` process start another node, and then adds that node to the cluster so that it
 /// receives partitions.
-fn add(dir: &Path) -> anyhow::Result<()> {
+fn add(dir: &Path) -> anyhow::Result<CommandOutcome> {
     let connector = admin_connector(dir)?;
     // Only a running `quorate dev` process can start the node.
     cluster::ensure_reachable(&connector)?;
@@ -154,11 +155,14 @@ fn add(dir: &Path) -> anyhow::Result<()> {
         if let Some(address) = nodes.into_iter().find(|address| !before.contains(address)) {
             break address;
         }
-        anyhow::ensure!(
-            started.elapsed() < NODE_START_TIMEOUT,
-            "node {name} did not start within {} s; check the output of `quorate dev`",
-            NODE_START_TIMEOUT.as_secs()
-        );
+        if started.elapsed() >= NODE_START_TIMEOUT {
+            let text = format!(
+                "node {name} has not started within {} s, and may still do so; check the output of `quorate dev`, and \
+                 `quorate status`, which says how to add it",
+                NODE_START_TIMEOUT.as_secs()
+            );
+            return Err(UnknownOutcome(text).into());
+        }
         std::thread::sleep(Duration::from_millis(50));
     };
     cluster::change_unconfirmed(&DesiredChange::add_node(name, address), &connector)

@@ -12,7 +12,7 @@ use quorate_server::node::NodeError;
 /// The exit code of a usage error, matching clap's.
 pub(super) const EXIT_USAGE: u8 = 2;
 
-/// The exit code of a request that did not reach its quorum, or of a write whose outcome is unknown.
+/// The exit code of a request that did not reach its quorum, or of a write or a change whose outcome is unknown.
 const EXIT_QUORUM_NOT_MET: u8 = 5;
 
 /// The exit code of a write that the state of a linearizable item did not allow.
@@ -42,7 +42,7 @@ pub(crate) enum CommandOutcome {
     NotFound,
     /// A write to a linearizable item was decided and not applied.
     ConditionFailed,
-    /// A revocation was stored, but not every member has confirmed it.
+    /// A change may have taken effect, or has done so in part, but a node has not confirmed it.
     Unconfirmed,
 }
 
@@ -73,6 +73,17 @@ impl UsageError {
     }
 }
 
+/// An administrative command whose effect is unknown or incomplete, because a node did not answer in time. The text
+/// says how to find out. The process exits with code 5.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct UnknownOutcome(pub(super) String);
+
+/// Returns whether an error leaves open if the command has taken effect.
+pub(super) fn is_unknown_outcome(error: &anyhow::Error) -> bool {
+    error.chain().any(|e| e.is::<UnknownOutcome>() || matches!(e.downcast_ref(), Some(ClientError::Unconfirmed { .. })))
+}
+
 /// Returns the process exit code for an error.
 pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if error.chain().any(|e| e.is::<UsageError>() || e.is::<TableKindError>()) {
@@ -81,7 +92,8 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if matches!(error.downcast_ref(), Some(NodeError::StaleDirectory { .. } | NodeError::RemovedSource { .. })) {
         return EXIT_STALE_DIRECTORY;
     }
-    if matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_))) {
+    if is_unknown_outcome(error) || matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_)))
+    {
         return EXIT_QUORUM_NOT_MET;
     }
     if let Some(error) = error.downcast_ref::<BackupError>() {

@@ -80,7 +80,7 @@ use exit_code::CommandOutcome;
 #[command(name = "quorate", version, arg_required_else_help = true, propagate_version = true)]
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 siblings found, 4 not found, 5 quorum not met \
-                  or outcome unknown (a write may still take effect), 6 condition failed (server: stale data \
+                  or outcome unknown (a write or change may still take effect), 6 condition failed (server: stale data \
                   directory), 7 lock lost, 8 access denied."
 )]
 struct Cli {
@@ -193,7 +193,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Backup(args) => backup::run(&args, &connector),
         Command::Import(args) => import::run(&args, &connector),
         Command::Export(args) => export::run(args, &connector),
-        Command::Dev(args) => dev::run(args).map(|()| CommandOutcome::Success),
+        Command::Dev(args) => dev::run(args),
         Command::Server(args) => server::run(&args).map(|()| CommandOutcome::Success),
         Command::Probe(args) => probe::run(&args).map(|()| CommandOutcome::Success),
         Command::Sim(args) => sim::run(args).map(|()| CommandOutcome::Success),

@@ -325,7 +325,7 @@ async fn delete_all(tables: &TableAdmin, name: &TableName) -> anyhow::Result<u64
     let mut deleted = 0;
     let result = tables.delete_all(name, &mut deleted).await;
     result.with_context(|| {
-        format!("failed to drop the table after deleting {}; run the command again", plural(deleted, "item"))
+        format!("the drop stopped after deleting {}; run the command again", plural(deleted, "item"))
     })?;
     Ok(deleted)
 }

@@ -2,6 +2,9 @@
 //!
 //! Unlike [`Client`](crate::Client), it also works with a node that is not yet part of a cluster. Any client may
 //! request the view, status and stats. Requests that change the cluster or return secrets require an admin certificate.
+//!
+//! A node applies a change whether or not the sender still waits. A change therefore gets more time than other
+//! requests, is sent again over a new connection if that is safe, and ends as [`ClientError::Unconfirmed`] otherwise.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,12 +17,13 @@ use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::settings::{ClusterSettings, SettingsChange};
 use quorate_protocol::types::{HostPort, NodeId, WallTime};
 use quorate_protocol::wire::{
-    ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Hello, Kind, NodeMoves,
-    NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
+    ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
+    NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
     TableAdminCheck, TableChange, ViewReply, WireError, decode_control, decode_with_layout, encode_control,
 };
 use quorate_transport::{CallError, RpcClient};
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use crate::dialer::Dialer;
 use crate::error::ClientError;
@@ -28,6 +32,14 @@ use crate::seeds::Seeds;
 /// Time to wait for one node before also trying the next. It is long, so that successive commands use the same member
 /// and see each other's changes.
 const MEMBER_STAGGER: Duration = Duration::from_secs(2);
+
+/// The time that a change may take, as a multiple of the timeout. It waits for fsyncs, and a join also creates a column
+/// family for each partition.
+const CHANGE_TIMEOUT_FACTOR: u32 = 6;
+/// Maximum number of new connections for one change. It ends the wait early if the node refuses them.
+const RECONNECTS_MAX: u32 = 10;
+/// The pause before a new connection. A node restarts in a few times as much.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 
 /// A client that sends administrative requests to one node. Dropping it closes the connection.
 pub struct AdminClient {
@@ -41,7 +53,7 @@ pub struct AdminClient {
 impl AdminClient {
     /// Connects to the node at `address`, which can be any node of the cluster that the credentials belong to.
     ///
-    /// `timeout` applies to the connection attempt and then to each request.
+    /// `timeout` applies to the connection attempt and then to each request. A change may take six times as long.
     pub async fn connect(
         credentials: &Credentials,
         address: impl Into<HostPort>,
@@ -344,7 +356,11 @@ impl AdminClient {
 
     async fn call(&self, kind: Kind, body: Bytes, expected: Kind) -> Result<Bytes, ClientError> {
         let node = || self.address.to_string();
-        let frame = self.rpc.call(kind, body, self.timeout).await.map_err(|error| match error {
+        let reply = match outcome_check(kind) {
+            Some(check) => self.call_change(kind, body, check).await?,
+            None => self.rpc.call(kind, body, self.timeout).await,
+        };
+        let frame = reply.map_err(|error| match error {
             CallError::Rejected(failure) => ClientError::Rejected { node: node(), failure },
             CallError::Malformed(source) => ClientError::Malformed { node: node(), source },
             error => ClientError::NoResponse {
@@ -361,9 +377,73 @@ impl AdminClient {
         Err(self.malformed(WireError::Field { what: "reply kind", found: u64::from(frame.header.kind) }))
     }
 
+    /// Sends a change, and returns its definite result. Fails with `Unconfirmed` if it has none.
+    async fn call_change(
+        &self,
+        kind: Kind,
+        body: Bytes,
+        check: &'static str,
+    ) -> Result<Result<Frame, CallError>, ClientError> {
+        // A live connection delivers the request eventually, so a second copy would only be audited twice.
+        let patience = self.timeout.saturating_mul(CHANGE_TIMEOUT_FACTOR);
+        let started = Instant::now();
+        let left = || patience.saturating_sub(started.elapsed());
+        let mut reply = self.rpc.call(kind, body.clone(), patience).await;
+        let mut unanswered = None;
+        let mut reconnects = if is_repeatable(kind) { RECONNECTS_MAX } else { 0 };
+        loop {
+            match &reply {
+                Ok(_) => return Ok(reply),
+                Err(error @ (CallError::TimedOut(_) | CallError::ConnectionLost(_))) => {
+                    unanswered = Some(error.to_string());
+                }
+                Err(
+                    CallError::NotConnected(_)
+                    | CallError::Rejected(Failure { code: FailureCode::Overloaded | FailureCode::Stopping, .. }),
+                ) => {}
+                Err(_) => break,
+            }
+            if reconnects == 0 || left() <= RECONNECT_PAUSE {
+                break;
+            }
+            reconnects -= 1;
+            tokio::time::sleep(RECONNECT_PAUSE).await;
+            let timeout = self.timeout.min(left());
+            if let Ok(other) = Self::connect_with(self.dialer.clone(), self.address.clone(), self.node(), timeout).await
+            {
+                reply = other.rpc.call(kind, body.clone(), left()).await;
+            }
+        }
+        // Even the rejection of a repetition says nothing about the attempt before it.
+        let Some(cause) = unanswered else { return Ok(reply) };
+        Err(ClientError::Unconfirmed { what: request_name(kind), address: self.address.clone(), cause, check })
+    }
+
     fn malformed(&self, source: WireError) -> ClientError {
         ClientError::Malformed { node: self.address.to_string(), source }
     }
+}
+
+/// Returns how to find out whether a change has taken effect, or `None` if the request is not a change.
+const fn outcome_check(kind: Kind) -> Option<&'static str> {
+    Some(match kind {
+        Kind::Create | Kind::Join | Kind::EnableFormats | Kind::AcceptLoss => {
+            "`quorate status` shows the result, and the command is safe to repeat"
+        }
+        Kind::Change => "`quorate cluster progress` shows the current layout and its author",
+        Kind::ChangeTable => "`quorate table list` shows the current settings",
+        Kind::ChangeAccess => "`quorate access list` shows the current policy",
+        Kind::ChangeQuotas => "`quorate quota list` shows the current quotas",
+        Kind::ChangeSettings => "`quorate cluster settings` shows the current settings",
+        Kind::Rekey => "clients are not affected, and repeating the command completes the rotation",
+        _ => return None,
+    })
+}
+
+/// Returns whether a change may be sent again over a new connection. A table change would conflict with itself, a loss
+/// could be a new one, and the phases of `EnableFormats` must reach one process.
+const fn is_repeatable(kind: Kind) -> bool {
+    !matches!(kind, Kind::ChangeTable | Kind::AcceptLoss | Kind::EnableFormats)
 }
 
 /// Returns the name of a request kind for use in error messages.

@@ -63,6 +63,10 @@ pub enum ClientError {
         last: String,
         write_id: Option<WriteId>,
     },
+    /// A node was sent an administrative change and has not answered. The change may have been applied or may still be.
+    /// `check` says how to find out.
+    #[error("the outcome of {what} is unknown, because {address} has not answered ({cause}); {check}")]
+    Unconfirmed { what: &'static str, address: HostPort, cause: String, check: &'static str },
     /// A write to a `.cas` table was not applied because of the item's state.
     #[error(transparent)]
     ConditionFailed(Box<ConditionFailure>),
@@ -113,7 +117,7 @@ impl ClientError {
     pub const fn code(&self) -> Option<FailureCode> {
         match self {
             Self::Rejected { failure, .. } | Self::Local(failure) => Some(failure.code),
-            Self::OutcomeUnknown { .. } => Some(FailureCode::OutcomeUnknown),
+            Self::OutcomeUnknown { .. } | Self::Unconfirmed { .. } => Some(FailureCode::OutcomeUnknown),
             _ => None,
         }
     }

@@ -1,6 +1,5 @@
 //! `quorate quota`: sets, removes and lists storage quotas and rate quotas.
 
-use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use quorate_config::ByteSize;
 use quorate_model::objects::BucketName;
@@ -102,7 +101,7 @@ fn change(
             return Ok(CommandOutcome::NotFound);
         }
         let change = AccessPolicy::default().with_quotas(quotas.change(subject, limit, session.now()));
-        session.apply(&change).await.context("failed to change the quota")?;
+        session.apply(&change).await?;
         anyhow::ensure!(
             session.policy().quotas().limit(subject) == limit,
             "the quota of {subject} was changed concurrently; check `quorate quota list` and retry"

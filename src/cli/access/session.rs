@@ -1,6 +1,5 @@
 //! Runs an access or settings command in a [`PolicySession`].
 
-use anyhow::Context as _;
 use quorate_client::PolicySession;
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::types::ClusterId;
@@ -42,7 +41,7 @@ pub(super) fn run_in_cluster<T>(
 
 /// Applies a change on all reachable members.
 pub(super) async fn apply(session: &mut PolicySession, change: &AccessPolicy) -> anyhow::Result<()> {
-    session.apply(change).await.context("failed to change the access policy")
+    Ok(session.apply(change).await?)
 }
 
 /// Returns the outcome of a revocation or a change of settings, which every member must confirm.

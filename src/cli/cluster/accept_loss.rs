@@ -60,7 +60,7 @@ pub(super) fn run(args: AcceptLossArgs, connector: &Connector) -> anyhow::Result
                 control.close().await;
                 Ok(())
             });
-            accepted.with_context(|| format!("failed to accept the loss on {}; run the command again", member.name))?;
+            accepted.with_context(|| format!("{} has not confirmed that it accepts the loss", member.name))?;
         }
         output::print(format!("accepted the loss on {names}\n").as_bytes())?;
     }

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use quorate_client::AdminClient;
+use futures_util::future::join_all;
+use quorate_client::{AdminClient, ClientError};
 use quorate_pki::{Credentials, Role};
 use quorate_protocol::ring::ClusterMetadata;
 use quorate_protocol::types::HostPort;
@@ -37,7 +38,7 @@ use super::{data_loss, desired, reachability};
 ///
 /// Without --commit, prints the plan and changes nothing. After a commit, partitions move incrementally, and an old
 /// replica is deleted only when the new owners have its data. Follow the rebalance with `quorate cluster progress`. The
-/// command is safe to repeat.
+/// command is safe to repeat. The exit code is 5 if a node has not answered, so that the outcome is unknown.
 ///
 /// Nothing is changed unless the nodes can reach each other. Members that are down or being removed are not checked,
 /// and --dead is checked only together with --add.
@@ -177,10 +178,13 @@ pub(super) fn run(args: ChangeArgs, connector: &Connector) -> anyhow::Result<Com
 }
 
 /// Applies a membership change without requiring `--commit`, and prints its plan.
-pub(in crate::cli) fn change_unconfirmed(desired: &DesiredChange, connector: &Connector) -> anyhow::Result<()> {
+pub(in crate::cli) fn change_unconfirmed(
+    desired: &DesiredChange,
+    connector: &Connector,
+) -> anyhow::Result<CommandOutcome> {
     let options = connector.options(None)?;
     let member = (options.nodes, options.credentials, options.timeouts.request);
-    block_on(change(desired, &Confirmation::Any, &super::admin::progress_command(connector), member)).map(drop)
+    block_on(change(desired, &Confirmation::Any, &super::admin::progress_command(connector), member))
 }
 
 /// Fails unless at least one node in the profile responds.
@@ -245,6 +249,8 @@ async fn change(
         // The plan was already printed by the run that produced the layout ID.
         text.clear();
     }
+    // Nothing after the commit may depend on the contacted member.
+    let spec = control.state().await?.spec.context("the contacted node no longer belongs to a cluster")?;
     let committed = match &next {
         Some(next) => control.change_metadata(current.layout().id(), next).await?,
         None => current.clone(),
@@ -252,11 +258,24 @@ async fn change(
     for name in newly_dead(&current, &committed) {
         writeln!(text, "{name} was declared dead and permanently removed")?;
     }
-    let spec = control.state().await?.spec.context("the contacted node no longer belongs to a cluster")?;
-    for new_node in joining {
-        let joined = new_node.control.join(&spec, &committed).await;
-        joined.with_context(|| format!("node {} failed to join; run the same command again", new_node.name))?;
-        writeln!(text, "{} joined the cluster", new_node.name)?;
+    let joins = join_all(joining.iter().map(|new_node| new_node.control.join(&spec, &committed))).await;
+    let mut outcome = CommandOutcome::Success;
+    let mut errors = Vec::new();
+    for (JoiningNode { name, .. }, joined) in joining.into_iter().zip(joins) {
+        match joined {
+            Ok(_) => writeln!(text, "{name} joined the cluster")?,
+            Err(error @ ClientError::Rejected { .. }) => {
+                outcome = CommandOutcome::Failed;
+                errors.push(format!("error: the change is committed, but {name} refused to join: {error}"));
+            }
+            Err(error) => {
+                if outcome == CommandOutcome::Success {
+                    outcome = CommandOutcome::Unconfirmed;
+                }
+                errors
+                    .push(format!("warning: the change is committed, but {name} has not confirmed its join: {error}"));
+            }
+        }
     }
     let propagation = propagation_summary(
         &committed,
@@ -268,7 +287,10 @@ async fn change(
     }
     control.close().await;
     output::print(text.as_bytes())?;
-    Ok(CommandOutcome::Success)
+    for error in errors {
+        output::print_stderr(&error);
+    }
+    Ok(outcome)
 }
 
 /// Describes the effects of a membership change before it is applied. Fails if a node lacks the disk space, or if data

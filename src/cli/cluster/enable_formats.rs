@@ -23,7 +23,7 @@ use serde::Serialize;
 use super::admin::{MemberArgs, dial_any};
 use super::settings::InitialSettings;
 use crate::cli::connection::{Connector, block_on};
-use crate::cli::exit_code::CommandOutcome;
+use crate::cli::exit_code::{CommandOutcome, UnknownOutcome, is_unknown_outcome};
 use crate::cli::output;
 
 const LEVEL: FormatLevel = FormatLevel::LATEST;
@@ -123,6 +123,9 @@ fn require_all<T>(members: &[&Member], results: Vec<anyhow::Result<T>>) -> anyho
     let failures: Vec<_> = std::iter::zip(members, &results)
         .filter_map(|(member, result)| Some(format!("{}: {}", member.name, output::error_text(result.as_ref().err()?))))
         .collect();
+    if results.iter().any(|result| result.as_ref().is_err_and(is_unknown_outcome)) {
+        return Err(UnknownOutcome(format!("not every member has confirmed:\n  {}", failures.join("\n  "))).into());
+    }
     ensure!(failures.is_empty(), "every member must be running and upgraded:\n  {}", failures.join("\n  "));
     results.into_iter().collect()
 }

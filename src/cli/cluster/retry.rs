@@ -23,7 +23,7 @@ pub(super) async fn retry_for(
         match attempt().await {
             result if started.elapsed() >= wait => return result,
             // The command has printed the reason.
-            Ok(CommandOutcome::Failed) => {}
+            Ok(CommandOutcome::Failed | CommandOutcome::Unconfirmed) => {}
             Err(error) if !error.is::<PermanentError>() && !is_broken_pipe(&error) => {
                 let reason = output::error_text(&error);
                 if reason != reported {

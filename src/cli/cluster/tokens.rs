@@ -77,13 +77,7 @@ async fn rotate_once(members: &mut [MemberKeys]) -> anyhow::Result<KeyRotation> 
         for member in &mut *members {
             let Some(next) = rotation.next(&member.keys, all_have_key) else { continue };
             let rekeyed = member.control.rekey(&RekeyRequest { expected: member.keys, keys: next }).await;
-            rekeyed.with_context(|| {
-                format!(
-                    "failed to update the token keys of {}; clients are not affected; run the command again when \
-                     the node is reachable",
-                    member.name
-                )
-            })?;
+            rekeyed.with_context(|| format!("the rotation stopped at {}; run the command again", member.name))?;
             member.keys = next;
         }
     }
