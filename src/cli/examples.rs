@@ -76,6 +76,13 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "touch",
+        &[
+            ("quorate touch 5f1c --table sessions --ttl 1h", "Let a session expire an hour from now"),
+            ("quorate touch 5f1c --table sessions --ttl never", "Make it permanent"),
+        ],
+    ),
+    (
         "add",
         &[
             ("quorate add visits 1 --table counters.cas", "Increment a counter and print the sum"),

@@ -56,6 +56,7 @@ mod sim;
 mod status;
 mod tables;
 mod top;
+mod touch;
 
 mod address;
 mod confirm;
@@ -102,6 +103,7 @@ enum Command {
     Sim(sim::SimArgs),
     Put(put::PutArgs),
     Get(get::GetArgs),
+    Touch(touch::TouchArgs),
     Add(register::AddArgs),
     Resolve(register::ResolveArgs),
     Range(range::RangeArgs),
@@ -170,6 +172,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
     match cli.command {
         Command::Put(args) => put::run(&args, &connector),
         Command::Get(args) => get::run(&args, &connector),
+        Command::Touch(args) => touch::run(&args, &connector),
         Command::Add(args) => register::add(&args, &connector),
         Command::Resolve(args) => register::resolve(&args, &connector),
         Command::Range(args) => range::run(&args, &connector),

@@ -17,12 +17,15 @@ use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 use super::register::{ConditionArgs, keep_unknown, report_failure, warn_if_unprinted};
 use super::request::{RequestArgs, replica_count_parser};
+use super::touch::ExpiryArgs;
 
 /// Write an item.
 ///
 /// Without --context, the value replaces the versions that a quorum read returns. With the context from
 /// `quorate get --print-context`, it replaces exactly the versions that the get returned. Concurrent writes are kept as
 /// siblings, unless the table uses last writer wins. Two writes without --context or --sibling may replace each other.
+///
+/// Without --ttl or --expires-at, the value has the table's TTL. It does not inherit the previous value's.
 ///
 /// In a table whose name ends in .cas, writes are applied in order and can have a condition. The exit code is 6 if the
 /// condition fails, and 5 if the outcome is unknown; see `quorate resolve`.
@@ -33,10 +36,8 @@ pub(crate) struct PutArgs {
     /// Value to write, - to read standard input, or @FILE to read a file.
     #[arg(value_name = "VALUE|-|@FILE", allow_hyphen_values = true)]
     value: String,
-    /// Time to live, such as 90s, 1h or 30d; at most ten years. The TTL of the previous value is not inherited.
-    /// Default: the table's TTL.
-    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
-    ttl: Option<Duration>,
+    #[command(flatten)]
+    expiry: ExpiryArgs,
     /// Add the value as a sibling instead of replacing the existing values.
     #[arg(long, conflicts_with = "context")]
     sibling: bool,
@@ -99,7 +100,7 @@ pub(crate) fn run(args: &PutArgs, connector: &Connector) -> anyhow::Result<Comma
     let value = read_value(&args.value)?;
     let written = connector.with_client(args.request.timeout, async |client| {
         let put = client.put(address.clone(), value).condition(args.condition.to_condition());
-        let put = if let Some(ttl) = args.ttl { put.ttl(ttl) } else { put };
+        let put = if let Some(ttl) = args.expiry.to_ttl() { put.expiry(ttl) } else { put };
         let put = args.write.apply(if args.sibling { put.sibling() } else { put }, args.request.strict);
         Ok((put.send().await.map_err(|error| report_failure(error, args.request.json))?, client.view().roster))
     });

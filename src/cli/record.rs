@@ -1,7 +1,5 @@
 //! `quorate record`: reads and updates items that consist of named attributes.
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
 use quorate_client::{AttributeValue, Attributes, Record, WriteResult};
 use serde::Serialize;
@@ -10,8 +8,8 @@ use super::address::AddressArgs;
 use super::connection::Connector;
 use super::exit_code::CommandOutcome;
 use super::output;
-use super::put::parse_ttl;
 use super::request::{RequestArgs, replica_count_parser};
+use super::touch::ExpiryArgs;
 
 /// Read and update records of named attributes.
 ///
@@ -31,10 +29,12 @@ enum RecordCommand {
     /// The exit code is 4 if the record does not exist. --json also shows the expiry time.
     Get(RecordGetArgs),
     /// Replace a record, removing all attributes that are not given.
+    ///
+    /// Without --ttl or --expires-at, the record has the table's TTL.
     Put(RecordSetArgs),
-    /// Set attributes and keep the others.
+    /// Set attributes, and keep the others and the expiry.
     Set(RecordSetArgs),
-    /// Remove attributes and keep the others.
+    /// Remove attributes, and keep the others and the expiry.
     Unset(RecordUnsetArgs),
 }
 
@@ -77,9 +77,8 @@ struct RecordUnsetArgs {
 /// The arguments that record updates share: TTL, write quorum and request options.
 #[derive(Debug, Args)]
 struct RecordWriteArgs {
-    /// Time to live of the record, such as 90s, 1h or 30d. The previous TTL is not inherited. Default: the table's TTL.
-    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
-    ttl: Option<Duration>,
+    #[command(flatten)]
+    expiry: ExpiryArgs,
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
     w: Option<u8>,
@@ -166,7 +165,7 @@ fn update(
     let written = connector.with_client(args.request.timeout, async |client| {
         let record = build(client.record(address));
         let record = if let Some(w) = args.w { record.w(w) } else { record };
-        let record = if let Some(ttl) = args.ttl { record.ttl(ttl) } else { record };
+        let record = if let Some(ttl) = args.expiry.to_ttl() { record.ttl(ttl) } else { record };
         let record = if args.request.strict { record.strict() } else { record };
         Ok((record.send().await?, client.view().roster))
     });

@@ -5,6 +5,7 @@ use futures_util::{StreamExt, stream};
 use crate::error::ClientError;
 use crate::register::{Add, AddResult};
 use crate::request::{Get, Put};
+use crate::touch::Touch;
 use crate::versions::{Versions, WriteResult};
 
 /// Maximum number of requests of one batch in flight. Bounds the load that a batch causes, and matches the batch size
@@ -33,6 +34,8 @@ pub enum BatchRequest<'a> {
     Put(Put<'a>),
     /// A request to add to a counter.
     Add(Add<'a>),
+    /// A request to change the expiry of one item.
+    Touch(Touch<'a>),
 }
 
 /// The result of one successful read, write or delete in a [`Batch`] of concurrent client requests.
@@ -44,6 +47,8 @@ pub enum BatchResponse {
     Write(WriteResult),
     /// The result of an addition.
     Add(AddResult),
+    /// The number of values whose expiry a touch has changed.
+    Touch(u16),
 }
 
 impl<'a> Batch<'a> {
@@ -68,6 +73,7 @@ impl BatchRequest<'_> {
             Self::Get(get) => get.send().await.map(BatchResponse::Read),
             Self::Put(put) => put.send().await.map(BatchResponse::Write),
             Self::Add(add) => Box::pin(add.send()).await.map(BatchResponse::Add),
+            Self::Touch(touch) => Box::pin(touch.send()).await.map(BatchResponse::Touch),
         }
     }
 }
@@ -93,5 +99,11 @@ impl<'a> From<Put<'a>> for BatchRequest<'a> {
 impl<'a> From<Add<'a>> for BatchRequest<'a> {
     fn from(add: Add<'a>) -> Self {
         Self::Add(add)
+    }
+}
+
+impl<'a> From<Touch<'a>> for BatchRequest<'a> {
+    fn from(touch: Touch<'a>) -> Self {
+        Self::Touch(touch)
     }
 }

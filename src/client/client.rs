@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_model::expiry::Ttl;
 use quorate_model::objects::ObjectStore;
 use quorate_model::registers::{Edit, Lock, UpdateResult, update, write_with_id};
 use quorate_protocol::register::{Change, Condition};
@@ -28,6 +29,7 @@ use crate::request::{Get, Put};
 use crate::scan::Scan;
 use crate::set::ValueSet;
 use crate::shared::{ClientInner, refresh_periodically};
+use crate::touch::Touch;
 
 /// The time to wait for a member's hint count, so that an unreachable member does not delay the caller.
 const HINT_COUNT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,6 +75,13 @@ impl Client {
         Put::new(&self.0, address, WriteMode::DeleteCurrent, Bytes::new())
     }
 
+    /// Returns a builder that changes only the expiry of an item or a record, to a [`Duration`] or a [`Ttl`].
+    ///
+    /// Siblings stay siblings, and an absent item stays absent. The quorums are always strict.
+    pub fn touch(&self, address: Address, ttl: impl Into<Ttl>) -> Touch<'_> {
+        Touch::new(&self.0, address, ttl.into())
+    }
+
     /// Returns a builder that atomically adds `delta` to a counter in a `.cas` table.
     ///
     /// A counter is a value that holds a signed 64-bit integer in decimal. An absent item counts as 0.
@@ -80,7 +89,8 @@ impl Client {
         Add::new(&self.0, address, delta)
     }
 
-    /// Atomically changes an item of a `.cas` table as `function` decides from its value.
+    /// Atomically changes an item of a `.cas` table as `function` decides from its value. The item keeps its expiry
+    /// unless the function returns [`Edit::PutWithTtl`].
     ///
     /// The function runs again whenever another writer came first, and only its last run counts. It must not block.
     /// Concurrent calls for one item through this client and its clones run in order and share one write. If the future

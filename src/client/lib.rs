@@ -158,6 +158,7 @@ mod shared;
 mod tables;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
+mod touch;
 mod versions;
 
 pub use admin::AdminClient;
@@ -171,6 +172,7 @@ pub use keys::KeysPage;
 pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use policy_session::PolicySession;
+pub use quorate_model::expiry::Ttl;
 pub use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
@@ -189,6 +191,7 @@ pub use row::{CellPut, Cells, CellsPage, Row};
 pub use scan::Scan;
 pub use set::{SetEntry, ValueSet};
 pub use tables::{ClusterUsage, TableAdmin, TableChangeResult, TableSize};
+pub use touch::Touch;
 pub use versions::{Context, Value, Versions, WriteResult};
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_model::expiry::Ttl;
 use quorate_model::item_store::{ItemStore as _, QuorumOptions};
 use quorate_model::records::{AttributeValue, Attributes, RecordUpdate};
 use quorate_protocol::types::{Address, Strictness};
@@ -35,7 +36,7 @@ pub struct Record<'a> {
     address: Address,
     changes: RecordUpdate,
     options: QuorumOptions,
-    ttl: Option<Duration>,
+    ttl: Option<Ttl>,
     timeout: Duration,
 }
 
@@ -76,10 +77,10 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Sets the record's time to live. An update without one resets the TTL to the table's default, counted from that
-    /// update.
-    pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(ttl);
+    /// Sets the record's expiry, as a [`Duration`] or a [`Ttl`]. Without it, an update keeps the expiry. The table's
+    /// default applies to a new record and after [`Record::replace_all`].
+    pub fn ttl(mut self, ttl: impl Into<Ttl>) -> Self {
+        self.ttl = Some(ttl.into());
         self
     }
 

@@ -4,12 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_model::expiry::{Ttl, request_expiry};
 use quorate_model::registers;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
 use quorate_protocol::types::{Address, WriteId};
 use quorate_protocol::wire::{Decision, UpdateRequest};
 
-use crate::request::{Ttl, to_versions_unchecked};
+use crate::request::to_versions_unchecked;
 use crate::shared::ClientInner;
 use crate::{ClientError, ClientItemStore, Versions};
 
@@ -53,15 +54,16 @@ pub struct Add<'a> {
     min: i64,
     max: i64,
     condition: Condition,
-    ttl: Ttl,
+    ttl: Option<Ttl>,
     write_id: Option<WriteId>,
     timeout: Duration,
 }
 
 impl<'a> Add<'a> {
     pub(crate) fn new(shared: &'a Arc<ClientInner>, address: Address, delta: i64) -> Self {
-        let (condition, ttl, timeout) = (Condition::None, Ttl::TableDefault, shared.timeouts.request);
-        Self { shared, address, delta, min: i64::MIN, max: i64::MAX, condition, ttl, write_id: None, timeout }
+        let condition = Condition::None;
+        let timeout = shared.timeouts.request;
+        Self { shared, address, delta, min: i64::MIN, max: i64::MAX, condition, ttl: None, write_id: None, timeout }
     }
 
     /// Applies the addition only if the sum is at least `min`.
@@ -84,7 +86,7 @@ impl<'a> Add<'a> {
 
     /// Sets the time to live of the counter if this addition creates it. An existing counter keeps its expiry.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Ttl::For(ttl);
+        self.ttl = Some(Ttl::For(ttl));
         self
     }
 
@@ -110,7 +112,7 @@ impl<'a> Add<'a> {
         let change = Change::Add {
             delta: self.delta,
             bounds: self.min..=self.max,
-            expires_at: self.ttl.expiry(&self.shared.clock)?,
+            expires_at: request_expiry(self.ttl, || self.shared.clock.now())?,
         };
         let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
         let Decision { outcome, revision, write_id, .. } =

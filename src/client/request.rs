@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::expiry::{Ttl, request_expiry};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::limits::CLIENT_FRAME_BYTES_MAX;
@@ -13,7 +14,6 @@ use quorate_protocol::wire::{
     Body, Failure, FailureCode, GetReply, GetRequest, HEADER_BYTES, Kind, PutReply, PutRequest, WriteMode,
 };
 
-use crate::clock::ClusterClock;
 use crate::connection::RequestKind;
 use crate::error::ClientError;
 use crate::retry::{RequestSpec, RetryableFailure, RetryingRequest};
@@ -126,34 +126,10 @@ pub struct Put<'a> {
     ordinary_feature: Option<&'static str>,
     write_id: Option<WriteId>,
     attempt: Attempt,
-    ttl: Ttl,
+    ttl: Option<Ttl>,
     preserved_time: Option<Hlc>,
     revision_floor: Option<Revision>,
     timeout: Duration,
-}
-
-/// The time to live requested for a value.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Ttl {
-    /// The table's default TTL, or no expiry if the table has none.
-    TableDefault,
-    /// The value expires this long after the request reaches its coordinator.
-    For(Duration),
-    /// The value expires at this wall-clock time.
-    Until(WallTime),
-    /// The value never expires, even if the table has a default TTL.
-    Forever,
-}
-
-impl Ttl {
-    pub(crate) fn expiry(self, clock: &ClusterClock) -> Result<Expiry, ExpiryError> {
-        match self {
-            Self::TableDefault => Ok(Expiry::NEVER),
-            Self::For(ttl) => Expiry::relative(ttl),
-            Self::Until(end) => Expiry::until(end, clock.now()),
-            Self::Forever => Ok(Expiry::EXPLICIT_NEVER),
-        }
-    }
 }
 
 impl<'a> Put<'a> {
@@ -170,7 +146,7 @@ impl<'a> Put<'a> {
             ordinary_feature: None,
             write_id: None,
             attempt: Attempt::First,
-            ttl: Ttl::TableDefault,
+            ttl: None,
             preserved_time: None,
             revision_floor: None,
             timeout: shared.timeouts.request,
@@ -271,15 +247,28 @@ impl<'a> Put<'a> {
 
     /// Sets the value's time to live, from 1 ms to ten years, measured by the coordinator's clock.
     ///
-    /// Reads do not return expired values. A write that replaces the value does not inherit its TTL.
+    /// Reads do not return expired values. A later put does not inherit the TTL; see [`Put::keep_expiry`].
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Ttl::For(ttl);
+        self.ttl = Some(Ttl::For(ttl));
         self
     }
 
-    /// Sets an absolute expiry time. Pass [`Value::expires_at`] to keep the expiry of a value that is rewritten.
+    /// Keeps the expiry of the values in `read`, for a write that is derived from them: see [`Versions::expires_at`].
+    /// A permanent item stays permanent, and an absent one gets the table's default TTL.
+    pub fn keep_expiry(mut self, read: &Versions) -> Self {
+        self.ttl = (!read.is_absent()).then(|| read.expires_at().map_or(Ttl::Forever, Ttl::Until));
+        self
+    }
+
+    /// Sets the value's expiry in any of the forms of [`Put::ttl`], [`Put::expires_at`] and [`Put::no_expiry`].
+    pub const fn expiry(mut self, ttl: Ttl) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets an absolute expiry time.
     pub const fn expires_at(mut self, end: WallTime) -> Self {
-        self.ttl = Ttl::Until(end);
+        self.ttl = Some(Ttl::Until(end));
         self
     }
 
@@ -305,7 +294,7 @@ impl<'a> Put<'a> {
 
     /// Keeps the value until it is replaced or deleted, even if the table has a default TTL.
     pub const fn no_expiry(mut self) -> Self {
-        self.ttl = Ttl::Forever;
+        self.ttl = Some(Ttl::Forever);
         self
     }
 
@@ -344,7 +333,7 @@ impl<'a> Put<'a> {
             (None, condition) if self.token.is_empty() => condition,
             (None, _) => return invalid("the context is not from a .cas table; use one from a read of this item"),
         };
-        let change = match self.ttl.expiry(&self.shared.clock)? {
+        let change = match request_expiry(self.ttl, || self.shared.clock.now())? {
             Expiry::NEVER if is_delete => Change::Delete,
             _ if is_delete => return invalid("a delete cannot have a TTL"),
             expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
@@ -362,7 +351,7 @@ impl<'a> Put<'a> {
     }
 
     fn into_request(self) -> Result<PutRequest, ExpiryError> {
-        let expires_at = self.ttl.expiry(&self.shared.clock)?;
+        let expires_at = request_expiry(self.ttl, || self.shared.clock.now())?;
         let write_id = self.write_id.unwrap_or_else(|| self.shared.next_write_id());
         Ok(PutRequest {
             checksum: checksum(&self.address, write_id, self.mode.is_delete(), &self.value),

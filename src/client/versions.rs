@@ -4,9 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use quorate_model::expiry::kept_expiry;
 use quorate_model::{StampedValue, WriteStamp};
 use quorate_protocol::register::Revision;
-use quorate_protocol::types::{Hlc, WallTime, WriteId};
+use quorate_protocol::types::{Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::version;
 use quorate_protocol::version::{ContextError, Dot};
 use quorate_protocol::wire::{PutReply, StoredCopies};
@@ -122,6 +123,13 @@ impl Versions {
             [only] => Some(only),
             _ => None,
         }
+    }
+
+    /// Returns the time at which the item's last value expires, or `None` if one is permanent or there are none.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        let kept = kept_expiry(self.values.iter().map(|value| value.expires_at));
+        kept.time().filter(|_| kept != Expiry::EXPLICIT_NEVER)
     }
 
     /// Returns whether the item has no live value.

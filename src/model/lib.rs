@@ -13,10 +13,12 @@
 //! | [`row`] | A key with columns in families, each with its newest versions, as in Bigtable and Cassandra |
 //! | [`registers`] | Conditional writes, counters, atomic updates and locks in linearizable tables |
 //! | [`objects`] | Buckets of objects of any size |
+//! | [`expiry`] | Setting, keeping and changing the expiry of an item |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
 //! | `timestamp` | [`WriteStamp`], which orders writes where a model must choose the later one |
 
+pub mod expiry;
 pub mod item_store;
 pub mod json;
 pub mod objects;

@@ -22,6 +22,12 @@
 //!
 //! Replacing the entire record removes every older attribute.
 //!
+//! # Expiry
+//!
+//! An update keeps the latest expiry of the siblings that it has read. A sloppy update that cannot read the record
+//! cannot know its expiry, and says so with [`SEEN_UNKNOWN_EXPIRY`]. Its own expiry then counts only if it has no
+//! siblings.
+//!
 //! # Removals
 //!
 //! A sibling can still hold an attribute that was removed. Two things keep it from coming back:
@@ -44,6 +50,7 @@
 //! - A removal applies only to attributes that its writer read. An attribute that is created concurrently survives.
 //! - If a record is deleted during an update, it survives as the update wrote it.
 //! - In a last-writer-wins table, one of two concurrent updates is lost.
+//! - The attributes of an update that could not read the record outlive it, unless another update or a touch follows.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,6 +79,10 @@ pub const NAME_BYTES_MAX: usize = u8::MAX as usize;
 
 /// The expiry time that represents a version without a TTL.
 const NEVER: WallTime = WallTime::from_millis(u64::MAX);
+
+/// The value of `seen` in an update that was meant to keep an expiry that it could not read. It is before every real
+/// timestamp, so it does not affect the order of writes.
+pub const SEEN_UNKNOWN_EXPIRY: Hlc = Hlc::from_bits(1);
 
 const FORMAT: u8 = 2;
 const REPLACED_BY_THIS_WRITE: u8 = 1;
@@ -133,8 +144,16 @@ pub struct Attributes {
     history: VersionVector,
     /// The timestamp of the newest removal marker that was dropped because of [`REMOVAL_MARKERS_MAX`], or zero.
     evicted: Hlc,
-    /// The latest expiry time among the merged versions.
-    expiry: WallTime,
+    /// The greatest expiry among the merged versions.
+    expiry: VersionExpiry,
+}
+
+/// The expiry of one version of a record. A known one is greater than any other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct VersionExpiry {
+    /// Whether the writer has read or chosen the expiry.
+    is_known: bool,
+    time: WallTime,
 }
 
 /// The latest value or removal of one named attribute of an item, with the write time that resolves conflicts. When
@@ -174,7 +193,7 @@ impl RecordUpdate {
     pub fn apply_to(&self, current: &Attributes) -> Result<Bytes, RecordError> {
         let exists = |name: &String| current.get(name).is_some();
         let changed = self.by_name.iter().filter(|(name, value)| value.is_some() || exists(name));
-        self.encode(changed.collect(), current)
+        self.encode(changed.collect(), current, current.latest_hlc())
     }
 
     /// Encodes only the attributes that this update changes, for use when the item's current attributes could not be
@@ -183,13 +202,19 @@ impl RecordUpdate {
     /// # Errors
     /// Fails if a name is invalid or the update exceeds a limit.
     pub fn encode_blind(&self) -> Result<Bytes, RecordError> {
-        self.encode(self.by_name.iter().collect(), &Attributes::default())
+        self.encode(self.by_name.iter().collect(), &Attributes::default(), Hlc::ZERO)
+    }
+
+    /// Like [`Self::encode_blind`], for an update that leaves the expiry to its siblings.
+    fn encode_blind_without_expiry(&self) -> Result<Bytes, RecordError> {
+        self.encode(self.by_name.iter().collect(), &Attributes::default(), SEEN_UNKNOWN_EXPIRY)
     }
 
     fn encode(
         &self,
         mut changed: BTreeMap<&String, &Option<AttributeValue>>,
         current: &Attributes,
+        seen: Hlc,
     ) -> Result<Bytes, RecordError> {
         let is_invalid = |name: &&&String| name.is_empty() || name.len() > NAME_BYTES_MAX;
         if let Some(name) = self.by_name.keys().collect::<Vec<_>>().iter().find(is_invalid) {
@@ -214,7 +239,7 @@ impl RecordUpdate {
         out.put_u8(FORMAT);
         let replaced_at = current.replaced_at.filter(|_| !self.replace);
         out.put_u8(if self.replace { REPLACED_BY_THIS_WRITE } else { replaced_at.map_or(0, |_| REPLACED_EARLIER) });
-        out.put_u64(current.latest_hlc().to_bits());
+        out.put_u64(seen.to_bits());
         if let Some(stamp) = replaced_at {
             put_stamp(&mut out, stamp);
         }
@@ -272,7 +297,7 @@ impl Attributes {
     pub fn read<'a>(versions: impl IntoIterator<Item = impl Into<StampedValue<'a>>>) -> Result<Self, RecordError> {
         let decode = |StampedValue { stamp, expires_at, value }| {
             let one = Self::decode(stamp, value.clone()).ok_or(RecordError::NotARecord(stamp.dot))?;
-            Ok(Self { expiry: expires_at.unwrap_or(NEVER), ..one })
+            Ok(Self { expiry: VersionExpiry { time: expires_at.unwrap_or(NEVER), ..one.expiry }, ..one })
         };
         let versions: Vec<Self> = versions.into_iter().map(Into::into).map(decode).collect::<Result<_, _>>()?;
         let mut all = Self::merge(&versions);
@@ -358,7 +383,7 @@ impl Attributes {
     /// of them can expire earlier.
     #[must_use]
     pub fn expires_at(&self) -> Option<WallTime> {
-        Some(self.expiry).filter(|until| (WallTime::from_millis(1)..NEVER).contains(until))
+        Some(self.expiry.time).filter(|until| (WallTime::from_millis(1)..NEVER).contains(until))
     }
 
     /// Returns the hybrid logical clock timestamp of the latest change to the attribute map.
@@ -374,7 +399,8 @@ impl Attributes {
             return None;
         }
         let flags = buf.try_get_u8().ok()?;
-        let write_stamp = version_stamp.advance_past(take_hlc(buf)?);
+        let seen = take_hlc(buf)?;
+        let write_stamp = version_stamp.advance_past(seen);
         let replaced_at = match flags {
             0 => None,
             REPLACED_BY_THIS_WRITE => Some(write_stamp),
@@ -410,7 +436,8 @@ impl Attributes {
         });
         let history = VersionVector::from_sorted(entries.collect::<Option<_>>()?)?;
         let evicted = take_hlc(buf)?;
-        buf.is_empty().then_some(Self { replaced_at, by_name, history, evicted, expiry: NEVER })
+        let expiry = VersionExpiry { is_known: seen != SEEN_UNKNOWN_EXPIRY, time: NEVER };
+        buf.is_empty().then_some(Self { replaced_at, by_name, history, evicted, expiry })
     }
 }
 

@@ -41,6 +41,7 @@ use quorate_protocol::types::{WallTime, WriteId};
 use quorate_protocol::wire::{Failure, FailureCode, RANGE_ITEMS_MAX};
 use serde_json::{Value, json};
 
+use crate::expiry::Ttl;
 use crate::json;
 use crate::timestamp::StampedValue;
 
@@ -98,7 +99,7 @@ pub struct Timestamp(u64);
 pub struct ColumnFamily {
     name: String,
     versions: u16,
-    ttl: Option<Duration>,
+    ttl: Option<Ttl>,
 }
 
 /// A column of a row, identified by family and name.
@@ -223,14 +224,14 @@ impl ColumnFamily {
 
     /// Sets the time to live of the family's cells. By default, the table's TTL applies.
     #[must_use]
-    pub const fn with_ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(ttl);
+    pub fn with_ttl(mut self, ttl: impl Into<Ttl>) -> Self {
+        self.ttl = Some(ttl.into());
         self
     }
 
     /// Returns the time to live of the family's cells, if one is set.
     #[must_use]
-    pub const fn ttl(&self) -> Option<Duration> {
+    pub const fn ttl(&self) -> Option<Ttl> {
         self.ttl
     }
 

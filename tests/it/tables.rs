@@ -198,7 +198,7 @@ fn concurrent_settings_changes_converge_on_one_winner() {
 const EXPLICIT_TTL: [&str; 2] = ["10d", "864000000"];
 
 /// Writes items without a TTL through every API and returns their number. Most of them overwrite an item that was first
-/// written with an explicit TTL.
+/// written with an explicit TTL. A record update would keep that TTL, so it creates its record.
 fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
     let run = |arguments: &[&str]| {
         let common_args = ["--table", table, "--timeout", "20s"];
@@ -207,7 +207,6 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
     let [duration, millis] = EXPLICIT_TTL;
     for ttl in [&["--ttl", duration][..], &[]] {
         run(&[&["put", "by cli", "x"], ttl].concat());
-        run(&[&["record", "set", "record", "x=1"], ttl].concat());
         run(&[&["record", "put", "whole record", "x=1"], ttl].concat());
         run(&[&["row", "put", "row", "heat:celsius=20", "--versions", "1"], ttl].concat());
     }
@@ -216,10 +215,12 @@ fn write_via_every_api(cluster: &TestCluster, table: &str) -> usize {
             cluster.http(node).request(method, target, &[], body).expect(200);
         };
         request("PUT", &format!("/v1/kv/{table}/http{ttl}"), b"x");
-        request("PATCH", &format!("/v1/record/{table}/http%20record{ttl}"), br#"{"set": {"x": "1"}}"#);
         request("PUT", &format!("/v1/record/{table}/http%20whole{ttl}"), br#"{"x": "1"}"#);
         request("PUT", &format!("/v1/cell/{table}/http%20row/heat/celsius{ttl}versions=1"), b"20");
     }
+    run(&["record", "set", "record", "x=1"]);
+    let target = format!("/v1/record/{table}/http%20record");
+    cluster.http(0).request("PATCH", &target, &[], br#"{"set": {"x": "1"}}"#).expect(200);
     let put = |ttl: Json| json!([{"put": {"table": table, "key": "batch", "value": "eA==", "ttl_ms": ttl}}]);
     for ttl in [json!(864_000_000), Json::Null] {
         let results =

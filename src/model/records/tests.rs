@@ -15,7 +15,8 @@ fn any_attributes() -> impl Strategy<Value = Attributes> {
     let stamps = || (0..6_u64, 0..3_u64).prop_map(|(millis, counter)| stamp(millis, counter));
     let state = (stamps(), prop::option::of("[xyz]?".prop_map(AttributeValue::from)));
     let state = state.prop_map(|(stamp, value)| AttributeState { stamp, value });
-    let expiry = (0..3_u64).prop_map(WallTime::from_millis);
+    let expiry =
+        (0..3_u64).prop_map(|millis| VersionExpiry { is_known: millis != 2, time: WallTime::from_millis(millis) });
     let all = (prop::option::of(stamps()), prop::collection::btree_map("[abcd]", state, 0..4), expiry);
     // Merging drops the attributes older than `replaced_at`, which a real record never contains.
     all.prop_map(|(replaced_at, by_name, expiry)| {
@@ -172,6 +173,19 @@ fn record_expires_with_its_last_sibling() {
     };
     assert_eq!([until(&[Some(7)]), until(&[Some(7), Some(9)]), until(&[Some(9), None])], [Some(7), Some(9), None]);
     assert_eq!(Attributes::default().expires_at(), None);
+}
+
+#[test]
+fn update_that_could_not_read_the_record_does_not_make_it_permanent() {
+    let expiring = set("a", "1").apply_to(&Attributes::default()).unwrap();
+    let blind = set("b", "2").encode_blind_without_expiry().unwrap();
+    let end = Some(WallTime::from_millis(7));
+    let versions = [
+        StampedValue { stamp: stamp(1, 1), expires_at: end, value: &expiring },
+        StampedValue { stamp: stamp(2, 2), expires_at: None, value: &blind },
+    ];
+    let merged = Attributes::read(versions).unwrap();
+    assert_eq!((merged.expires_at(), merged.iter().count()), (end, 2));
 }
 
 #[test]

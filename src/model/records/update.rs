@@ -7,6 +7,7 @@ use quorate_protocol::types::{Address, Expiry, ExpiryError, Strictness, WriteId,
 use quorate_protocol::wire::{FailureCode, PutReply, WriteMode};
 
 use super::{Attributes, RecordError, RecordUpdate};
+use crate::expiry::{Ttl, kept_expiry, request_expiry};
 use crate::item_store::{Attempt, QuorumOptions, TimedItemStore};
 
 /// The longest time that an attribute update with a sloppy quorum waits to read the current attributes before it writes
@@ -29,11 +30,20 @@ fn read_timeout(timeout: Duration, strictness: Strictness) -> Duration {
     }
 }
 
+/// The put that applies an update.
+#[derive(Clone)]
+struct PreparedUpdate {
+    value: Bytes,
+    expires_at: Expiry,
+    mode: WriteMode,
+    token: Bytes,
+}
+
 impl RecordUpdate {
     /// Applies this update to the named attributes of a stored item within `timeout`.
     ///
-    /// The item expires `ttl` after this write, or according to the table's default. An update that was not
-    /// acknowledged may still take effect, and repeating it is harmless.
+    /// Without `ttl`, the record keeps its expiry. It gets the table's default if the update creates it or replaces all
+    /// attributes. An update that was not acknowledged may still take effect, and repeating it is harmless.
     ///
     /// If concurrent updates have filled the item with siblings, the update starts over and merges them. If the user
     /// supplied `write_id`, `supplied` is the kind of this attempt. Otherwise the update may change its ID.
@@ -43,11 +53,12 @@ impl RecordUpdate {
         (record, mut write_id): (Address, WriteId),
         supplied: Option<Attempt>,
         quorum: QuorumOptions,
-        ttl: Option<Duration>,
+        ttl: Option<Ttl>,
         timeout: Duration,
     ) -> Result<PutReply, I::Error> {
         let deadline = items.instant().after(timeout);
         let quorum = if self.replace { quorum.for_timestamped(write_id, items.now()) } else { quorum };
+        let requested = ttl.is_some().then(|| request_expiry(ttl, || items.now())).transpose()?;
         let mut attempt = supplied.unwrap_or(Attempt::First);
         // Many updates of one large record can fill the queues between its owners, so that quorums fail immediately.
         let may_be_congested = |error: &I::Error, delay: Duration| {
@@ -64,9 +75,9 @@ impl RecordUpdate {
             rounds += 1;
             let prepared = match unconfirmed.take() {
                 Some(prepared) => Ok(prepared),
-                None => self.prepare(items, &record, quorum, remaining).await,
+                None => self.prepare(items, &record, quorum, requested, remaining).await,
             };
-            let (value, mode, token) = match prepared {
+            let prepared = match prepared {
                 Err(error) if may_be_congested(&error, delay) => {
                     items.sleep(delay).await;
                     continue;
@@ -74,8 +85,8 @@ impl RecordUpdate {
                 Err(error) => return Err(indeterminate.unwrap_or(error)),
                 Ok(prepared) => prepared,
             };
-            let expires_at = ttl.map_or(Ok(Expiry::NEVER), Expiry::relative)?;
-            let request = quorum.put((record.clone(), write_id), mode, (value.clone(), expires_at), token.clone());
+            let PreparedUpdate { value, expires_at, mode, token } = prepared.clone();
+            let request = quorum.put((record.clone(), write_id), mode, (value, expires_at), token);
             let error = match items.put_attempt(request, attempt).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
@@ -89,7 +100,7 @@ impl RecordUpdate {
                     true
                 }
                 _ if may_be_congested(&error, delay) => {
-                    unconfirmed = Some((value, mode, token));
+                    unconfirmed = Some(prepared);
                     indeterminate = Some(error);
                     false
                 }
@@ -104,27 +115,35 @@ impl RecordUpdate {
         }
     }
 
-    /// Returns the value, write mode and causal context that apply this attribute update, reading the current
-    /// attributes first if necessary.
+    /// Returns the put that applies this update, reading the current attributes first if necessary.
     async fn prepare<I: TimedItemStore<Error: From<RecordError>>>(
         &self,
         items: &I,
         record: &Address,
         quorum: QuorumOptions,
+        requested: Option<Expiry>,
         timeout: Duration,
-    ) -> Result<(Bytes, WriteMode, Bytes), I::Error> {
+    ) -> Result<PreparedUpdate, I::Error> {
+        let without_read = |value, mode| {
+            let expires_at = requested.unwrap_or(Expiry::NEVER);
+            PreparedUpdate { value, expires_at, mode, token: Bytes::new() }
+        };
         if self.replace {
-            return Ok((self.apply_to(&Attributes::default())?, WriteMode::Replace, Bytes::new()));
+            return Ok(without_read(self.apply_to(&Attributes::default())?, WriteMode::Replace));
         }
         match items.with_timeout(read_timeout(timeout, quorum.strictness)).get(quorum.get(record.clone())).await {
             Ok(read) => {
                 let mut current = Attributes::read(&read.versions)?;
                 current.purge(read.horizon);
-                Ok((self.apply_to(&current)?, WriteMode::Patch, read.token))
+                let kept = kept_expiry((!read.versions.is_empty()).then(|| current.expires_at()));
+                let expires_at = requested.unwrap_or(kept);
+                let value = self.apply_to(&current)?;
+                Ok(PreparedUpdate { value, expires_at, mode: WriteMode::Patch, token: read.token })
             }
             // The owners are unreachable. Fallback nodes store the change as a sibling, which a later read merges.
             Err(error) if I::is_unavailable(&error) && quorum.strictness == Strictness::Sloppy => {
-                Ok((self.encode_blind()?, WriteMode::Patch, Bytes::new()))
+                let value = if requested.is_some() { self.encode_blind() } else { self.encode_blind_without_expiry() };
+                Ok(without_read(value?, WriteMode::Patch))
             }
             Err(error) => Err(error),
         }

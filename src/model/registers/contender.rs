@@ -298,7 +298,7 @@ impl<S: SpawningStore> Contender<S> {
     }
 
     fn decode(&mut self, item: Result<Snapshot, S::Error>) -> Result<(), LockError<S::Error>> {
-        let Snapshot { value, revision } = item.map_err(LockError::Store)?;
+        let Snapshot { value, revision, .. } = item.map_err(LockError::Store)?;
         let value = value.map_or_else(|| Ok(LockValue::default()), |value| serde_json::from_slice(&value));
         let value = value.map_err(|error| LockError::NotALock(error.to_string().chars().take(100).collect()))?;
         if value.queue.len() > ENTRIES_MAX || !value.queue.iter().all(|it| LEASE_RANGE.contains(&it.lease())) {

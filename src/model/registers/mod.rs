@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition, ReceiptKey, Revision};
-use quorate_protocol::types::{Address, Consistency, Hlc, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, WriteId};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 
 use self::callers::CallerPool;
@@ -29,6 +29,7 @@ pub use self::outcome::{describe_outcome, outcome_name};
 pub use self::recent_deletes::RecentDeletes;
 use self::update::UpdateQueues;
 pub use self::update::{Edit, UpdateResult, update};
+use crate::expiry::kept_expiry;
 use crate::item_store::{Attempt, ItemStore, TimedItemStore};
 
 /// Maximum number of write IDs that one write tries. The second is normally in range.
@@ -94,6 +95,12 @@ pub enum WriteError<E> {
 }
 
 impl<E> WriteError<E> {
+    /// Returns the error of the last attempt, for a write that is safe to repeat whatever its outcome.
+    pub(crate) fn into_cause(self) -> E {
+        let (Self::NotApplied(cause) | Self::OutcomeUnknown { cause, .. }) = self;
+        cause
+    }
+
     fn map<F>(self, convert: impl FnOnce(E) -> F) -> WriteError<F> {
         match self {
             Self::NotApplied(cause) => WriteError::NotApplied(convert(cause)),
@@ -105,22 +112,25 @@ impl<E> WriteError<E> {
 }
 
 /// The value of a linearizable item at one revision.
-struct Snapshot {
-    value: Option<Bytes>,
-    revision: Revision,
+pub(crate) struct Snapshot {
+    pub(crate) value: Option<Bytes>,
+    pub(crate) revision: Revision,
+    /// The expiry field of a write that keeps the expiry of `value`.
+    expires_at: Expiry,
 }
 
 impl Snapshot {
-    async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
+    pub(crate) async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
         let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
         Self::from_reply::<S>(store.get(request).await?)
     }
 
-    fn from_reply<S: RegisterStore>(mut reply: GetReply) -> Result<Self, S::Error> {
+    pub(crate) fn from_reply<S: RegisterStore>(mut reply: GetReply) -> Result<Self, S::Error> {
         let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
         let revision =
             reply.revision().ok_or_else(|| S::local_error(Failure::new(FailureCode::Unsupported, message)))?;
-        Ok(Self { value: reply.versions.pop().map(|version| version.value), revision })
+        let expires_at = kept_expiry(reply.versions.iter().map(|version| version.expires_at.time()));
+        Ok(Self { value: reply.versions.pop().map(|version| version.value), revision, expires_at })
     }
 }
 

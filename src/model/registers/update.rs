@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::register::{Change, Condition};
-use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::types::{Address, Expiry, Instant};
 use quorate_protocol::wire::{Decision, Failure, FailureCode};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{RegisterStore, Snapshot, SpawningStore, WriteError, check_table, jitter, write};
+use crate::expiry::{Ttl, request_expiry};
 
 /// Maximum number of calls that wait for one item. It bounds the time for which a batch occupies its thread.
 const QUEUE_MAX: usize = 16_384;
@@ -28,8 +29,10 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 pub enum Edit {
     /// Leave the item as it is.
     Keep,
-    /// Replace the value. The new value has the table's default TTL.
+    /// Replace the value and keep its expiry. If the item is absent, the value has the table's default TTL.
     Put(Bytes),
+    /// Replace the value and its expiry.
+    PutWithTtl(Bytes, Ttl),
     /// Remove the value.
     Delete,
 }
@@ -170,7 +173,7 @@ async fn commit<S: RegisterStore>(
     batch: &mut Vec<UpdateCall>,
 ) -> Result<Option<Duration>, WriteError<S::Error>> {
     let mut item = Snapshot::read(store, address).await.map_err(WriteError::NotApplied)?;
-    while let Some(change) = run_functions(store, batch, item.value) {
+    while let Some(change) = run_functions(store, batch, item.value, item.expires_at) {
         let sent = store.instant();
         let Decision { current, contended, .. } =
             write(store, address.clone(), Condition::Revision(item.revision), change).await?;
@@ -183,8 +186,13 @@ async fn commit<S: RegisterStore>(
 }
 
 /// Runs the functions in order, and returns their combined change. Removes the calls that were dropped, have timed out
-/// or panic.
-fn run_functions(store: &impl RegisterStore, batch: &mut Vec<UpdateCall>, mut value: Option<Bytes>) -> Option<Change> {
+/// or panic, or whose TTL is invalid.
+fn run_functions(
+    store: &impl RegisterStore,
+    batch: &mut Vec<UpdateCall>,
+    mut value: Option<Bytes>,
+    mut expires_at: Expiry,
+) -> Option<Change> {
     let mut is_changed = false;
     for mut call in std::mem::take(batch).into_iter().filter(|call| !call.reply.is_closed()) {
         if store.instant().since(call.started) >= call.timeout {
@@ -197,7 +205,14 @@ fn run_functions(store: &impl RegisterStore, batch: &mut Vec<UpdateCall>, mut va
         match catch_unwind(AssertUnwindSafe(|| (call.function)(old.as_ref()))) {
             Ok(Edit::Keep) => {}
             Ok(Edit::Put(new)) => (value, is_changed) = (Some(new), true),
-            Ok(Edit::Delete) => (value, is_changed) = (None, true),
+            Ok(Edit::PutWithTtl(new, ttl)) => match request_expiry(Some(ttl), || store.now()) {
+                Ok(requested) => (value, expires_at, is_changed) = (Some(new), requested, true),
+                Err(error) => {
+                    call.finish(Err(WriteError::NotApplied(error.into())));
+                    continue;
+                }
+            },
+            Ok(Edit::Delete) => (value, expires_at, is_changed) = (None, Expiry::NEVER, true),
             Err(panic) => {
                 call.reply.send(Err(panic)).unwrap_or_default();
                 continue;
@@ -206,5 +221,5 @@ fn run_functions(store: &impl RegisterStore, batch: &mut Vec<UpdateCall>, mut va
         call.tentative = UpdateResult { old, new: value.clone() };
         batch.push(call);
     }
-    is_changed.then(|| value.map_or(Change::Delete, Change::put))
+    is_changed.then(|| value.map_or(Change::Delete, |value| Change::Put { value, expires_at, preserved_time: None }))
 }

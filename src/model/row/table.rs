@@ -8,6 +8,7 @@ use quorate_protocol::types::{Address, Expiry, ExpiryError, WallTime, WriteId};
 use quorate_protocol::wire::{Cursor, CursorError, GetReply, PutReply, RANGE_ITEMS_MAX, RangeRequest, WriteMode};
 
 use super::{Cell, CellError, CellSelection, ColumnFamily, RowBuilder, Timestamp};
+use crate::expiry::request_expiry;
 use crate::item_store::{Attempt, ItemsPage, QuorumOptions, TimedItemStore, read_page};
 
 /// The number of cells that are deleted concurrently.
@@ -156,10 +157,7 @@ where
             Some(sort_key) => sort_key.clone(),
             None => family.sort_key(column, time, &cells, self.items.now(), write_id)?,
         };
-        let expires_at = match family.ttl() {
-            Some(ttl) => Expiry::relative(ttl)?,
-            None => Expiry::NEVER,
-        };
+        let expires_at = request_expiry(family.ttl(), || self.items.now())?;
         let excess: Vec<Bytes> =
             family.excess_cells(&cells, &sort_key).into_iter().map(|cell| cell.sort.clone()).collect();
         let own = cells.iter().find(|cell| cell.sort == sort_key);

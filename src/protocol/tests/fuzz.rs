@@ -538,6 +538,15 @@ fn write_modes_are_pinned() {
 }
 
 #[test]
+fn touch_mode_is_pinned() {
+    let encode = |mode| PutRequest { mode, ..put() }.to_body();
+    let touch = encode(WriteMode::Touch);
+    let changed: Vec<_> = encode(WriteMode::Put).into_iter().zip(touch.clone()).filter(|(a, b)| a != b).collect();
+    assert_eq!(changed, [(0, 5)]);
+    assert_eq!(PutRequest::decode(touch).unwrap().mode, WriteMode::Touch);
+}
+
+#[test]
 fn handoff_and_transfer_messages_are_pinned() {
     let (partition, record) = (PartitionId::new(3), item().to_record());
     let known = ProposalId { ballot: Ballot::from_bits(7), counter: 1 };

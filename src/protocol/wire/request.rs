@@ -66,6 +66,9 @@ pub enum WriteMode {
     /// Like `Put`, for a value that each attempt derives anew from a read. Attempts then differ in value and context,
     /// so the write ID alone identifies a retry.
     Patch,
+    /// Read a quorum first, and give the live versions found the request's expiry. The request is strict, and has no
+    /// value, context or preserved time. It needs format level 2.
+    Touch,
 }
 
 impl WriteMode {
@@ -350,6 +353,7 @@ impl Body for PutRequest {
             WriteMode::DeleteCurrent => 2,
             WriteMode::Replace => 3,
             WriteMode::Patch => 4,
+            WriteMode::Touch => 5,
         });
         put_consistency(out, self.consistency);
         put_bytes_u32(out, &self.token);
@@ -377,6 +381,7 @@ impl PutRequest {
                 2 => WriteMode::DeleteCurrent,
                 3 => WriteMode::Replace,
                 4 => WriteMode::Patch,
+                5 => WriteMode::Touch,
                 other => return Err(WireError::Field { what: "write mode", found: u64::from(other) }),
             },
             consistency: consistency(&mut reader, "w")?,

@@ -26,15 +26,19 @@
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Expiry, Hlc, WallTime};
 use quorate_protocol::version::ConflictPolicy;
-use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
+use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
 use crate::local::ShardContext;
 
-/// Returns whether a put needs a correct wall clock. It does if the value expires, the request supplies its own
-/// timestamp, or the table uses last-writer-wins.
+/// Returns whether a put needs a correct wall clock. It does if the value expires, the request is a touch or
+/// supplies its own timestamp, or the table uses last-writer-wins.
 pub(super) fn needs_clock(cx: &ShardContext<'_>, request: &PutRequest) -> bool {
     let settings = cx.env().view.settings(request.address.table());
-    let expires = request.expires_at != Expiry::NEVER || settings.ttl().is_some() && !request.mode.is_delete();
+    let expires = match request.expires_at {
+        Expiry::NEVER => settings.ttl().is_some() && !request.mode.is_delete(),
+        Expiry::EXPLICIT_NEVER => request.mode == WriteMode::Touch,
+        _ => true,
+    };
     expires || request.preserved_time.is_some() || settings.conflicts == ConflictPolicy::LastWriterWins
 }
 

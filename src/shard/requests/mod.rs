@@ -113,6 +113,7 @@
 //! | `fallback`    | Choosing fallbacks and sending them hints and reads                            |
 //! | `reply`       | Replies and quorum errors for the client                                       |
 //! | `read`        | Quorum reads, write-back and read repair                                       |
+//! | `touch`       | Changing only the expiry of an item                                            |
 //! | `fanout`      | Choosing the replicas to read from, and hedging                                |
 //! | `range`       | Range reads, which have their own state machine (`RangeCoordinator`)           |
 //! | `stats`       | Request counters and latency histograms                                        |
@@ -140,6 +141,7 @@ mod slow_log;
 mod stats;
 mod timers;
 mod timings;
+mod touch;
 mod validate;
 mod write;
 mod write_order;

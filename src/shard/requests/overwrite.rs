@@ -54,6 +54,7 @@ pub(super) fn needs_pre_read(cx: &ShardContext<'_>, put: &PutState, policy: Conf
     };
     put.is_overwrite(policy)
         || put.restore_start().is_some()
+        || request.mode == WriteMode::Touch
         || put.is_repeat
         || needs_receipts
         || id_time(cx, request.write_id).is_none()

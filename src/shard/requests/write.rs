@@ -18,6 +18,7 @@ use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
 use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
 use super::replicate::Replicator;
+use super::touch::{apply_touch, validate_touch};
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use super::write_order::{WriteOrder, closes_receipt};
 use crate::env::{InjectedBug, Now, Ticket};
@@ -33,6 +34,9 @@ pub(super) fn validate_put(cx: &ShardContext<'_>, request: &PutRequest) -> Resul
         return Err(checksum_mismatch());
     }
     validate_times(cx, request.expires_at, request.preserved_time)?;
+    if request.mode == WriteMode::Touch {
+        validate_touch(cx, request)?;
+    }
     if request.token.is_empty() {
         return Ok(CausalContext::default());
     }
@@ -117,60 +121,14 @@ pub(super) fn apply_write(
 ) -> Result<(), Failure> {
     let operation = replicator.operation(id).expect("the caller checked that the operation is in flight");
     let context = resolve_context(cx, operation, item)?;
-    let put = operation.request.put();
-    let request = &put.request;
-    let table = operation.address.table();
-    let initial_policy = cx.env().initial_policy(table);
-    let policy = cx.env().view.policy(table);
     let arrival =
         Now { wall_time: cx.env().corrected_wall_time(cx.now()), ..cx.now() }.wall_time_at(operation.arrived_at);
-    let order = WriteOrder::new(cx, put, arrival, policy)?;
-    order.check_restore(item, arrival)?;
-    let hlc = order.timestamp(item)?;
-    // The timestamp of a restoring put is not a time that users should see.
-    let preserved_time = request.preserved_time.or_else(|| put.restore_start().map(|_| Hlc::ZERO.tick(arrival)));
-    validate_vector_size(item)?;
-    validate_item_limits(item, |version| order.replaces(version), request, policy)?;
+    let dot = match operation.request.put().request.mode {
+        WriteMode::Touch => apply_touch(cx, operation, arrival, existing, item)?,
+        _ => add_version(cx, operation, &context, arrival, existing, item)?,
+    };
     let partition = operation.partition;
     let key = operation.key.clone();
-    let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
-    // Estimate the new record's size in case it is a hint. `item` already includes the data read from peers, and the
-    // version vector grows by at most the size of the client's token.
-    let new_bytes = item.record_bytes() + request.value.len() + request.token.len() + HINT_GROWTH_BYTES;
-    if let Err(failure) = cx.check_hint_capacity(&key, old_bytes, new_bytes) {
-        cx.env_mut().counters.hints_rejected += 1;
-        return Err(failure);
-    }
-    let replaceable = order.is_replaceable();
-    let is_contended = order.replaces_concurrent(item);
-    item.replace(hlc, |version| order.replaces(version) && !context.covers(version.dot));
-    cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
-    let dot = cx.mint(partition, &key, existing);
-    // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.
-    let expires_at = match (request.mode.is_delete(), request.expires_at) {
-        (true, _) | (false, Expiry::EXPLICIT_NEVER) => Expiry::NEVER,
-        (false, Expiry::NEVER) => cx.env().view.default_expiry(table, arrival),
-        (false, explicit) => explicit.resolve(arrival),
-    };
-    cx.env_mut().counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
-    let version = Version {
-        dot,
-        hlc,
-        write_id: request.write_id,
-        tombstone: request.mode.is_delete(),
-        expires_at,
-        context_hash: put.context.fingerprint(),
-        policy_flipped: policy != initial_policy,
-        replaceable,
-        preserved_time,
-        checksum: request.checksum,
-        value: request.value.clone(),
-    };
-    item.put(&context, version, initial_policy);
-    // With this bug, no version has the time of a receipt, so the exception for duplicates never applies.
-    let closed_at = if cx.env().has_bug(InjectedBug::DropEveryDuplicate) { hlc.tick(WallTime::default()) } else { hlc };
-    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt));
-    add_receipt(cx, put, dot, put.fingerprint(), item);
     let token = context.after_write(dot, item).to_token(&operation.address, &cx.env().view.token_keys);
     let versions = live_version_count(item, cx.now().wall_time);
     operation.request.put_mut().stage = PutStage::Minted { dot, token, versions };
@@ -185,6 +143,73 @@ pub(super) fn apply_write(
         replicator.on_local_write_stored(cx, id);
     }
     Ok(())
+}
+
+/// Adds the version of a put or delete to `item`, and returns its dot.
+fn add_version(
+    cx: &mut ShardContext<'_>,
+    operation: &Operation,
+    context: &CausalContext,
+    arrival: WallTime,
+    existing: Option<&StoredItem>,
+    item: &mut Siblings,
+) -> Result<Dot, Failure> {
+    let put = operation.request.put();
+    let request = &put.request;
+    let table = operation.address.table();
+    let initial_policy = cx.env().initial_policy(table);
+    let policy = cx.env().view.policy(table);
+    let order = WriteOrder::new(cx, put, arrival, policy)?;
+    order.check_restore(item, arrival)?;
+    let hlc = order.timestamp(item)?;
+    // The timestamp of a restoring put is not a time that users should see.
+    let preserved_time = request.preserved_time.or_else(|| put.restore_start().map(|_| Hlc::ZERO.tick(arrival)));
+    validate_vector_size(item)?;
+    validate_item_limits(item, |version| order.replaces(version), request, policy)?;
+    let old_bytes = existing.map_or(0, StoredItem::stored_bytes);
+    // Estimate the new record's size in case it is a hint. `item` already includes the data read from peers, and the
+    // version vector grows by at most the size of the client's token.
+    let new_bytes = item.record_bytes() + request.value.len() + request.token.len() + HINT_GROWTH_BYTES;
+    if let Err(failure) = cx.check_hint_capacity(&operation.key, old_bytes, new_bytes) {
+        cx.env_mut().counters.hints_rejected += 1;
+        return Err(failure);
+    }
+    let replaceable = order.is_replaceable();
+    let is_contended = order.replaces_concurrent(item);
+    item.replace(hlc, |version| order.replaces(version) && !context.covers(version.dot));
+    cx.env_mut().counters.concurrent_overwrites += u64::from(is_contended);
+    let dot = cx.mint(operation.partition, &operation.key, existing);
+    let expires_at = resolve_expiry(cx, request, arrival);
+    cx.env_mut().counters.expiring_writes += u64::from(expires_at != Expiry::NEVER);
+    let version = Version {
+        dot,
+        hlc,
+        write_id: request.write_id,
+        tombstone: request.mode.is_delete(),
+        expires_at,
+        context_hash: put.context.fingerprint(),
+        policy_flipped: policy != initial_policy,
+        replaceable,
+        preserved_time,
+        checksum: request.checksum,
+        value: request.value.clone(),
+    };
+    item.put(context, version, initial_policy);
+    // With this bug, no version has the time of a receipt, so the exception for duplicates never applies.
+    let closed_at = if cx.env().has_bug(InjectedBug::DropEveryDuplicate) { hlc.tick(WallTime::default()) } else { hlc };
+    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt));
+    add_receipt(cx, put, dot, put.fingerprint(), item);
+    Ok(dot)
+}
+
+/// Returns the expiry that is stored for a request.
+pub(super) fn resolve_expiry(cx: &ShardContext<'_>, request: &PutRequest, arrival: WallTime) -> Expiry {
+    // In a request, `NEVER` means "not specified" and selects the table's default TTL. `EXPLICIT_NEVER` overrides it.
+    match (request.mode.is_delete(), request.expires_at) {
+        (true, _) | (false, Expiry::EXPLICIT_NEVER) => Expiry::NEVER,
+        (false, Expiry::NEVER) => cx.env().view.default_expiry(request.address.table(), arrival),
+        (false, explicit) => explicit.resolve(arrival),
+    }
 }
 
 /// Returns the context to apply to `item`. Fails if the put depends on versions that the coordinator could not fetch.

@@ -185,6 +185,7 @@ pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt) 
     match put.request.mode {
         _ if env.has_bug(InjectedBug::KeepReceiptsOpen) => false,
         WriteMode::Replace | WriteMode::DeleteCurrent => true,
+        WriteMode::Touch => false,
         // The duplicate of an update can hold the only copy of a change that it has read and replaced.
         WriteMode::Patch if receipt.covered_at.is_none() && !env.has_bug(InjectedBug::PatchClosesReceipts) => false,
         WriteMode::Put | WriteMode::Delete | WriteMode::Patch => put.context.covers(receipt.dot),

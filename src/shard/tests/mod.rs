@@ -36,6 +36,7 @@ mod scrub;
 mod slow_log;
 mod slow_peers;
 mod stats;
+mod touch;
 mod transfer;
 mod ttl;
 mod vector_pruning;

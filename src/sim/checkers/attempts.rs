@@ -64,7 +64,7 @@ fn check_timestamp(sim: &SimCluster, version: &Version, sent: &SentWrite) -> Res
 /// Checks that a put or delete has closed the receipts that its coordinator had for the versions that it replaces.
 fn check_closing(sent: &SentWrite, before: &Siblings, after: &Siblings) -> Result<(), String> {
     let must_close = |receipt: &&Receipt| match sent.mode {
-        WriteMode::Patch => false,
+        WriteMode::Patch | WriteMode::Touch => false,
         WriteMode::Replace | WriteMode::DeleteCurrent => after.has_replaced(receipt.dot),
         WriteMode::Put | WriteMode::Delete => after.has_replaced(receipt.dot) && sent.context.covers(receipt.dot),
     };

@@ -16,7 +16,7 @@ use quorate_model::records::RecordError;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::row::CellError;
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::types::{Address, ExpiryError, Instant, Strictness, WallTime, WriteId};
+use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply,
@@ -204,7 +204,11 @@ impl SimItemStore {
             ItemRequest::Put(PutRequest { address, write_id, mode, token, value, expires_at, .. }, _) => {
                 let item = item_index(sim, &address);
                 // The checkers need the expiry time in advance, so the simulated client resolves a TTL.
-                let expires_at = expires_at.resolve(WallTime::from_millis(sim.wall_clock()));
+                let expires_at = match expires_at {
+                    // No simulated table has a default TTL, so this is what the coordinator stores.
+                    Expiry::EXPLICIT_NEVER => Expiry::NEVER,
+                    other => other.resolve(WallTime::from_millis(sim.wall_clock())),
+                };
                 requests::new_write(sim, item, mode, write_id, token, value, expires_at)
             }
             // The checkers identify versions by their values.

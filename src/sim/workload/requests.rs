@@ -201,10 +201,10 @@ fn new_put(sim: &mut SimCluster, session_idx: usize, item: usize, mode: WriteMod
         WriteMode::Put | WriteMode::Patch | WriteMode::Replace => {
             sim.workload.unique_value(sim.workload.started, &sim.options.load)
         }
-        WriteMode::Delete | WriteMode::DeleteCurrent => Bytes::new(),
+        WriteMode::Delete | WriteMode::DeleteCurrent | WriteMode::Touch => Bytes::new(),
     };
     let token = match mode {
-        WriteMode::DeleteCurrent | WriteMode::Replace => Bytes::new(),
+        WriteMode::DeleteCurrent | WriteMode::Replace | WriteMode::Touch => Bytes::new(),
         WriteMode::Put | WriteMode::Patch | WriteMode::Delete => {
             sim.workload.sessions[session_idx].tokens.get(&item).cloned().unwrap_or_default()
         }

@@ -220,6 +220,7 @@ impl ItemStore for MemoryStore {
         let mut item = state.items.get(&request.address).cloned().unwrap_or_default();
         let context = match request.mode {
             WriteMode::DeleteCurrent | WriteMode::Replace => CausalContext::of(&item),
+            WriteMode::Touch => unreachable!("objects have no expiry"),
             WriteMode::Put | WriteMode::Patch | WriteMode::Delete if request.token.is_empty() => {
                 CausalContext::default()
             }

@@ -2,6 +2,7 @@ use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 
 use super::*;
+use crate::expiry::Ttl;
 
 fn number(value: Option<&Bytes>) -> usize {
     value.map_or(0, |value| str::from_utf8(value).unwrap().parse().unwrap())
@@ -114,5 +115,26 @@ fn update_with_a_lost_reply_is_unknown_and_not_repeated() {
             assert!(matches!(call.await.unwrap(), Err(WriteError::OutcomeUnknown { .. })));
         }
         assert_eq!(store.value().unwrap(), "2");
+    });
+}
+
+/// The table of `TestStore` has a default TTL.
+#[test]
+fn update_keeps_the_expiry_unless_it_sets_one_or_creates_the_item() {
+    run(async {
+        let store = TestStore::new();
+        let expiry = || store.server().state.read().versions[0].expires_at;
+        for ttl in [Ttl::For(Duration::from_secs(60)), Ttl::Forever] {
+            start(&store, move |_| Edit::PutWithTtl("1".into(), ttl)).await.unwrap().unwrap();
+            let before = expiry();
+            assert_eq!(before == Expiry::NEVER, ttl == Ttl::Forever);
+            start(&store, increment).await.unwrap().unwrap();
+            assert_eq!(expiry(), before);
+        }
+        let invalid = start(&store, |_| Edit::PutWithTtl("1".into(), Ttl::For(Duration::ZERO)));
+        let batch = [start(&store, |_| Edit::Delete), start(&store, increment)];
+        assert!(invalid.await.unwrap().is_err());
+        assert!(join_all(batch).await.into_iter().all(|result| result.unwrap().is_ok()));
+        assert_ne!(expiry(), Expiry::NEVER);
     });
 }

@@ -1,0 +1,95 @@
+//! Touches: puts that change the expiry of an item's live versions and nothing else.
+//!
+//! A version is immutable, so the coordinator replaces each one with a copy that has a new dot. The pre-read is strict,
+//! and the copies are made from its result and the local item in one step. A touch therefore cannot undo a write that
+//! was acknowledged before it began, or that its coordinator has stored since.
+//!
+//! A copy keeps the write ID, the checksum and the write time of its original. To the rest of the system it is a
+//! duplicate from a retry of that write, which has three effects:
+//!
+//! - Reads show the copies from concurrent touches as one value.
+//! - The touch leaves a receipt for the original. A write whose context covers the original closes that receipt, which
+//!   drops the copies. A context thus stays valid across touches.
+//! - Records and cells keep their order.
+//!
+//! As in a restoring put, the timestamp is the lowest that is allowed, so that a concurrent write wins in a
+//! last-writer-wins table.
+//!
+//! # Limitations
+//!
+//! In a table that keeps siblings, a write whose coordinator has no receipt for the original yet does not drop the
+//! copy. If such a write or delete overlaps the first touch of a value, the value stays as its sibling.
+
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::types::{Expiry, Hlc, WallTime};
+use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
+use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
+
+use super::lww::next_timestamp;
+use super::operation::Operation;
+use super::validate::validate_vector_size;
+use super::write::{above_cut, add_receipt, resolve_expiry};
+use crate::local::{ShardContext, StoredItem};
+
+/// Runs the checks that are specific to a touch.
+pub(super) fn validate_touch(cx: &ShardContext<'_>, request: &PutRequest) -> Result<(), Failure> {
+    cx.env().view.formats.require(FormatLevel::V2, "changing the expiry of an item in an ordinary table")?;
+    let has_extras = !request.value.is_empty() || !request.token.is_empty() || request.preserved_time.is_some();
+    if has_extras || request.consistency.is_sloppy() || request.expires_at == Expiry::NEVER {
+        let message = "invalid touch; send an expiry and a strict quorum, and no value, context or write time";
+        return Err(Failure::new(FailureCode::BadInput, message));
+    }
+    Ok(())
+}
+
+/// Replaces the live versions of `item` with copies, and returns the last new dot. Fails with `Conflict` if there are
+/// none. After an error, `item` is unchanged.
+pub(super) fn apply_touch(
+    cx: &mut ShardContext<'_>,
+    operation: &Operation,
+    arrival: WallTime,
+    existing: Option<&StoredItem>,
+    item: &mut Siblings,
+) -> Result<Dot, Failure> {
+    let put = operation.request.put();
+    let table = operation.address.table();
+    let initial_policy = cx.env().initial_policy(table);
+    let policy = cx.env().view.policy(table);
+    let now = cx.env().corrected_wall_time(cx.now());
+    let mut originals = item.visible(now).with_policy(policy).live;
+    originals.sort_by_key(Version::precedence);
+    // The next join would drop the copy of such a version.
+    if originals.iter().any(|original| item.receipts().of(original.write_id).any(|it| it.covered_at.is_some())) {
+        let message = "cannot change the expiry: the item has a value from a retried write that another write has \
+            replaced; nothing was written; read the item and write it with the context of that read";
+        return Err(Failure::new(FailureCode::Conflict, message));
+    }
+    if originals.is_empty() {
+        return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
+    }
+    validate_vector_size(item)?;
+    let cut = cx.env().purge.cut.wall_time();
+    let mut hlc = next_timestamp(cut, item.hlc(), policy, false)?;
+    let expires_at = resolve_expiry(cx, &put.request, arrival);
+    let stamp = Hlc::at(above_cut(cx, now));
+    item.replace(hlc, |version| version.is_live(now));
+    let mut last = None;
+    for original in originals {
+        let write_id = original.write_id;
+        let fingerprint = original.fingerprint();
+        // One receipt serves all touches of a value, because a context that covers a copy also covers the original.
+        let first = item.receipts().of(write_id).next().copied();
+        let receipt = first.unwrap_or(Receipt { write_id, fingerprint, dot: original.dot, stamp, covered_at: None });
+        item.add_receipt(Receipt { stamp, ..receipt });
+        let dot = cx.mint(operation.partition, &operation.key, existing);
+        let preserved_time = Some(original.write_time());
+        let policy_flipped = policy != initial_policy;
+        let copy = Version { dot, hlc, expires_at, policy_flipped, preserved_time, ..original };
+        item.put(&CausalContext::default(), copy, initial_policy);
+        hlc = hlc.tick(cut);
+        last = Some(dot);
+    }
+    let dot = last.expect("the item had a live version");
+    add_receipt(cx, put, dot, put.fingerprint(), item);
+    Ok(dot)
+}
