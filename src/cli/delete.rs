@@ -2,9 +2,8 @@
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate_client::{BatchResponse, Client, ClientError, Cursor, Page};
-use quorate_protocol::types::{Address, plural};
-use quorate_protocol::wire::RANGE_ITEMS_MAX;
+use quorate_client::{Client, ClientError, Cursor, ItemCounts, Page};
+use quorate_protocol::types::{Address, Strictness, plural};
 use serde_json::json;
 
 use super::address::AddressArgs;
@@ -101,7 +100,7 @@ async fn read_key_state(args: &DeleteArgs, client: &Client, address: &Address) -
     let mut state = KeyState { has_item: false, has_sort_keys: false };
     let mut after = None;
     loop {
-        let page = read_page(args, client, address, after.as_ref(), 2).await?;
+        let page = read_page(args, client, address, after.as_ref()).await?;
         state.has_item |= page.items.iter().any(|item| item.sort == address.sort());
         if !address.sort().is_empty() {
             return Ok(state);
@@ -115,33 +114,20 @@ async fn read_key_state(args: &DeleteArgs, client: &Client, address: &Address) -
 }
 
 async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow::Result<CommandOutcome> {
-    let incomplete =
-        |deleted| format!("delete of {key:?} failed after {}; run the command again", plural(deleted, "item"));
-    let (mut deleted, mut kept, mut after) = (0_u64, 0_u64, None);
-    loop {
-        let page = read_page(args, client, key, after.as_ref(), RANGE_ITEMS_MAX).await;
-        let page = page.with_context(|| incomplete(deleted))?;
-        let mut batch = client.batch();
-        for item in page.items {
-            let address = Address::new(key.table().as_bytes().clone(), key.key().clone(), item.sort)?;
-            let delete = client.delete(address).context(&item.versions.context);
-            batch = batch.with(args.write.apply(delete, args.request.strict));
-        }
-        let mut outcome = Ok(());
-        for result in batch.send().await {
-            match result {
-                Ok(BatchResponse::Write(written)) if written.versions > 0 => kept += 1,
-                Err(ClientError::ConditionFailed(_)) => kept += 1,
-                Ok(_) => deleted += 1,
-                Err(error) => outcome = Err(error),
-            }
-        }
-        outcome.with_context(|| incomplete(deleted))?;
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
+    let mut quorums = client.quorums();
+    if let Some(w) = args.write.w {
+        key.table().require_ordinary("write quorums")?;
+        quorums.write = Some(w);
     }
+    if args.request.strict {
+        quorums.strictness = Strictness::Strict;
+    }
+    let mut counts = ItemCounts::default();
+    let result = client.delete_key(key, quorums, &mut counts).await;
+    let ItemCounts { items: deleted, kept, .. } = counts;
+    result.with_context(|| {
+        format!("delete of {key:?} failed after {}; run the command again", plural(deleted, "item"))
+    })?;
     if args.request.json {
         output::print_json(&json!({ "deleted": deleted }))?;
     } else {
@@ -153,15 +139,14 @@ async fn delete_key(args: &DeleteArgs, client: &Client, key: &Address) -> anyhow
     Ok(CommandOutcome::Success)
 }
 
-/// Reads a page of the key's items, starting at `first`, without their values.
+/// Reads up to two of the key's items, starting at `first`, without their values.
 async fn read_page(
     args: &DeleteArgs,
     client: &Client,
     first: &Address,
     after: Option<&Cursor>,
-    limit: u16,
 ) -> Result<Page, ClientError> {
-    let range = client.range(first.clone()).limit(limit).without_values();
+    let range = client.range(first.clone()).limit(2).without_values();
     let range = if args.request.strict { range.strict() } else { range };
     let range = if let Some(cursor) = after { range.after(cursor) } else { range };
     range.send().await

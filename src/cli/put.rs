@@ -57,7 +57,7 @@ pub(super) struct WriteArgs {
     context: Option<Context>,
     /// Write quorum (W), 1 to 7. Default: from the profile, then from the cluster.
     #[arg(short, value_name = "REPLICAS", value_parser = replica_count_parser())]
-    w: Option<u8>,
+    pub(super) w: Option<u8>,
     /// Write ID, 32 hexadecimal digits. Reuse it to safely retry a write whose outcome is unknown. For a .cas table, it
     /// must start with the current time, like a version 7 UUID.
     #[arg(long, value_name = "ID")]

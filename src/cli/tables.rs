@@ -6,18 +6,17 @@
 //!   drop          count the items    -> confirm -> delete each item    -> remove the settings
 //! ```
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
-use quorate_client::{Client, ClientOptions, ClusterUsage, TableAdmin, TableChangeResult, TableSize, Usage};
-use quorate_protocol::ring::{TableSettings, Tables};
+use quorate_client::{Client, ClientOptions, ItemCounts, TableAdmin, TableChangeResult};
+use quorate_model::tables::{SettingsChange, hides_siblings, require_droppable};
+use quorate_protocol::ring::TableSettings;
 use quorate_protocol::types::{ConflictPolicy, TableName, plural};
-use quorate_report::tables::{COLUMNS, conflicts_label, listed_tables, table_row};
-use serde_json::json;
+use quorate_report::tables::{COLUMNS, TableListJson, listed_tables, table_row};
 
 use super::address::parse_table_name;
 use super::cluster::{ConflictPolicyArg, MemberArgs};
@@ -144,13 +143,12 @@ impl FromStr for TtlArg {
 }
 
 impl TableSettingsArgs {
-    /// Returns `current` with the settings from the command line applied.
-    fn apply_to(&self, current: TableSettings) -> TableSettings {
+    fn to_change(&self) -> SettingsChange {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        TableSettings {
-            conflicts: self.conflicts.map_or(current.conflicts, |ConflictPolicyArg(conflicts)| conflicts),
-            ttl_ms: self.ttl.map_or(current.ttl_ms, |TtlArg(ttl)| ttl.map(millis)),
-            versions: self.versions.or(current.versions),
+        SettingsChange {
+            conflicts: self.conflicts.map(|ConflictPolicyArg(conflicts)| conflicts),
+            ttl_ms: self.ttl.map(|TtlArg(ttl)| ttl.map(millis)),
+            versions: self.versions,
         }
     }
 
@@ -217,7 +215,7 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
     tables.check_admin(name).await?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
-    let settings = requested.apply_to(TableSettings::default());
+    let settings = requested.to_change().apply_to(name, TableSettings::default())?;
     match current.and_then(|entry| entry.settings) {
         // The command may be a retry after a lost reply.
         Some(existing) if existing == settings => {}
@@ -226,10 +224,7 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
             name.as_str(),
             describe_settings(name, &existing)
         ),
-        // A table without settings may already contain items.
-        None if settings.conflicts == ConflictPolicy::LastWriterWins => {
-            ensure_no_siblings(&tables, name).await?;
-        }
+        None if hides_siblings(None, settings) => ensure_no_siblings(&tables, name).await?,
         None => {}
     }
     print_change(name, &settings, &tables.change(name, current, Some(settings)).await?)
@@ -263,10 +258,10 @@ async fn set(
     let Some(before) = current.and_then(|entry| entry.settings) else {
         bail!("table {} has no settings; nothing was changed; use `quorate table create` first", name.as_str());
     };
-    let settings = requested.apply_to(before);
+    let settings = requested.to_change().apply_to(name, before)?;
     let mut siblings = Vec::new();
-    if (before.conflicts, settings.conflicts) == (ConflictPolicy::Siblings, ConflictPolicy::LastWriterWins) {
-        let TableSize { items, values, with_siblings } =
+    if hides_siblings(Some(before), settings) {
+        let ItemCounts { items, values, with_siblings, .. } =
             tables.measure(name).await.context("cannot count the values of the table; nothing was changed")?;
         let prompt = format!(
             "table {} has {} with {}; switching to lww discards {}",
@@ -294,12 +289,10 @@ async fn set(
 }
 
 async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Result<CommandOutcome> {
-    if name.is_model_table() {
-        bail!("cannot drop {}: it is an internal table; to delete objects, use `quorate object rm`", name.as_str());
-    }
+    require_droppable(name)?;
     let tables = client.tables();
     tables.check_admin(name).await?;
-    let TableSize { items, .. } = tables.measure(name).await.context("cannot count the items of the table")?;
+    let ItemCounts { items, .. } = tables.measure(name).await.context("cannot count the items of the table")?;
     let all = tables.all().await?;
     let current = all.entry(name.as_str());
     let has_settings = current.is_some_and(|entry| entry.settings.is_some());
@@ -342,7 +335,8 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
         output::print_stderr(&format!("warning: the list does not include {items}, because there are too many tables"));
     }
     if json {
-        output::print_json(&tables_json(&all, &usage))?;
+        let list = TableListJson::new(&all, listed_tables(&all, &usage.tables), usage.other, usage.missing.len());
+        output::print_json(&serde_json::to_value(list)?)?;
         return Ok(CommandOutcome::Success);
     }
     let rows =
@@ -355,30 +349,6 @@ async fn list(client: &Client, json: bool) -> anyhow::Result<CommandOutcome> {
     let (lines, _) = TextTable::new(&COLUMNS, rows).render(output::terminal_width(), Colors::for_stdout());
     output::print((lines.join("\n") + "\n").as_bytes())?;
     Ok(CommandOutcome::Success)
-}
-
-/// Builds the output of `table list --json`, keyed by table name.
-fn tables_json(all: &Tables, usage: &ClusterUsage) -> serde_json::Value {
-    let table = |(name, usage): (&str, Usage)| {
-        let settings = all.settings(name);
-        let change = all.entry(name).filter(|entry| entry.settings.is_some() && !entry.author.is_empty());
-        let fields = json!({
-            "conflicts": conflicts_label(name, &settings),
-            "ttl_ms": settings.ttl_ms,
-            "versions": settings.versions,
-            "changed_at": change.map(|entry| output::format_time(entry.stamp.wall_time())),
-            "changed_by": change.map(|entry| &entry.author),
-            "items": usage.live_items,
-            "deleted_items": usage.items.saturating_sub(usage.live_items),
-            "bytes": usage.bytes,
-        });
-        (name.to_owned(), fields)
-    };
-    json!({
-        "tables": listed_tables(all, &usage.tables).into_iter().map(table).collect::<BTreeMap<_, _>>(),
-        "other": { "items": usage.other.live_items, "bytes": usage.other.bytes },
-        "missing_partitions": usage.missing.len(),
-    })
 }
 
 fn print_change(
@@ -422,16 +392,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn omitted_settings_are_unchanged() {
+    fn ttl_argument_is_a_duration_or_never() {
         let existing = TableSettings { conflicts: ConflictPolicy::LastWriterWins, ttl_ms: Some(5), versions: Some(3) };
-        let requested = |ttl: Option<&str>, versions| TableSettingsArgs {
-            conflicts: None,
-            ttl: ttl.map(|text| text.parse().unwrap()),
-            versions,
+        let ttl_ms = |text: &str| {
+            TableSettingsArgs { conflicts: None, ttl: Some(text.parse().unwrap()), versions: None }.to_change().ttl_ms
         };
-        assert_eq!(requested(None, Some(7)).apply_to(existing), TableSettings { versions: Some(7), ..existing });
-        assert_eq!(requested(Some("never"), None).apply_to(existing), TableSettings { ttl_ms: None, ..existing });
-        assert_eq!(requested(Some("2h"), None).apply_to(existing).ttl(), Some(Duration::from_secs(7_200)));
+        assert_eq!([ttl_ms("never"), ttl_ms("2h")], [Some(None), Some(Some(7_200_000))]);
         assert!("soon".parse::<TtlArg>().unwrap_err().contains("30d, or never"));
         assert_eq!(describe_settings(&parse_table_name("t").unwrap(), &existing), "conflicts lww, ttl 5ms, versions 3");
     }

@@ -176,6 +176,7 @@ pub use quorate_model::expiry::Ttl;
 pub use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
+pub use quorate_model::tables::ItemCounts;
 pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;
 pub use quorate_protocol::register::{Condition, Outcome, Revision};
@@ -190,7 +191,7 @@ pub use restore::{RegisterOutcome, RestoreRun};
 pub use row::{CellPut, Cells, CellsPage, Row};
 pub use scan::Scan;
 pub use set::{SetEntry, ValueSet};
-pub use tables::{ClusterUsage, TableAdmin, TableChangeResult, TableSize};
+pub use tables::{ClusterUsage, TableAdmin, TableChangeResult};
 pub use touch::Touch;
 pub use versions::{Context, Value, Versions, WriteResult};
 

@@ -2,32 +2,32 @@
 //!
 //! Each table has one settings entry. Any member accepts a change and propagates it to the others.
 //!
-//! Items are scanned by key and then read or written individually. There is no operation that drops all of them in one
-//! step, because a node that missed it would resurrect the items.
+//! Items are scanned by key and then read or written individually, by [`quorate_model::tables`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use quorate_model::item_store::QuorumOptions;
+use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition, keep_latest};
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{Address, PartitionId, TableName};
-use quorate_protocol::version::Version;
-use quorate_protocol::wire::{Kind, TableAdminCheck, TableChange, UsageRequest, decode_usage_reply};
+use quorate_protocol::wire::{Kind, RANGE_ITEMS_MAX, TableAdminCheck, TableChange, UsageRequest, decode_usage_reply};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::admin::AdminClient;
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::range::RangeItem;
+use crate::item_store::ClientItemStore;
+use crate::options::Quorums;
 use crate::retry::{RequestSpec, RetryingRequest};
-use crate::versions::Context;
 
 /// Maximum number of keys that a table operation processes concurrently.
 const KEY_CONCURRENCY: usize = 16;
-/// Maximum number of items of one key that are written concurrently.
+/// Maximum number of items whose siblings are discarded concurrently.
 const ITEM_CONCURRENCY: usize = 16;
 /// Maximum number of partitions whose usage is requested concurrently. It is high because a partition without a
 /// reachable owner occupies its slot until the request times out.
@@ -63,37 +63,47 @@ pub struct ClusterUsage {
     pub missing: BTreeMap<PartitionId, ClientError>,
 }
 
-/// The item and value counts of a table.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct TableSize {
-    /// The number of items with at least one live value.
-    pub items: u64,
-    /// The number of live values, which exceeds `items` if some items have siblings.
-    pub values: u64,
-    /// The addresses of the items that have siblings.
-    pub with_siblings: Vec<Address>,
-}
-
-impl TableSize {
-    fn add(&mut self, other: Self) {
-        self.items += other.items;
-        self.values += other.values;
-        self.with_siblings.extend(other.with_siblings);
-    }
-}
-
-/// Selects whether a scan of an entire table counts its items or deletes them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ItemAction {
-    Count,
-    Delete,
-}
-
 impl Client {
     /// Returns a handle for table administration.
     #[must_use]
     pub fn tables(&self) -> TableAdmin {
         TableAdmin(self.clone())
+    }
+
+    /// Deletes the items of all sort keys under the key of `address`, one by one. [`Client::quorums`] returns the
+    /// default `quorums`.
+    ///
+    /// Adds the items to `counts`, even on failure. Items that are written concurrently may remain.
+    ///
+    /// # Errors
+    /// Fails if too few owners respond. The call can be retried.
+    pub async fn delete_key(
+        &self,
+        address: &Address,
+        quorums: Quorums,
+        counts: &mut ItemCounts,
+    ) -> Result<(), ClientError> {
+        let quorum = QuorumOptions {
+            r: quorums.read.unwrap_or(0),
+            w: quorums.write.unwrap_or(0),
+            strictness: quorums.strictness,
+        };
+        self.for_each_item_of_key(address, ItemAction::Delete, quorum, counts).await
+    }
+
+    async fn for_each_item_of_key(
+        &self,
+        address: &Address,
+        action: ItemAction,
+        quorum: QuorumOptions,
+        counts: &mut ItemCounts,
+    ) -> Result<(), ClientError> {
+        let store = ClientItemStore::new(&self.0, self.0.timeouts.request);
+        let mut next = Some(KeyPosition::start(address));
+        while let Some(position) = next {
+            next = action.apply_to_page(&store, quorum, position, RANGE_ITEMS_MAX, counts).await?;
+        }
+        Ok(())
     }
 }
 
@@ -185,8 +195,8 @@ impl TableAdmin {
     ///
     /// # Errors
     /// Fails if too few owners of a partition respond.
-    pub async fn measure(&self, name: &TableName) -> Result<TableSize, ClientError> {
-        let mut size = TableSize::default();
+    pub async fn measure(&self, name: &TableName) -> Result<ItemCounts, ClientError> {
+        let mut size = ItemCounts::default();
         self.for_each_item(name, ItemAction::Count, &mut size).await.map(|()| size)
     }
 
@@ -201,8 +211,9 @@ impl TableAdmin {
         let mut remaining = items.into_iter().peekable();
         while remaining.peek().is_some() {
             let tasks = remaining.by_ref().take(ITEM_CONCURRENCY).map(|address| {
-                let client = self.0.clone();
-                tokio::spawn(async move { keep_latest(&client, address).await })
+                let store = ClientItemStore::new(&self.0.0, self.0.0.timeouts.request);
+                let quorum = self.0.0.quorum_options();
+                tokio::spawn(async move { keep_latest(&store, quorum, address).await })
             });
             for task in tasks.collect::<Vec<_>>() {
                 join_task(task).await?;
@@ -218,7 +229,7 @@ impl TableAdmin {
     /// # Errors
     /// Fails if too few owners of a partition respond. The call can be retried.
     pub async fn delete_all(&self, name: &TableName, deleted: &mut u64) -> Result<(), ClientError> {
-        let mut done = TableSize::default();
+        let mut done = ItemCounts::default();
         let result = self.for_each_item(name, ItemAction::Delete, &mut done).await;
         *deleted += done.items;
         result
@@ -288,7 +299,7 @@ impl TableAdmin {
         &self,
         name: &TableName,
         action: ItemAction,
-        done: &mut TableSize,
+        done: &mut ItemCounts,
     ) -> Result<(), ClientError> {
         let mut scan = self.0.scan(Some(name));
         let (mut tasks, mut failed, mut scan_done) = (VecDeque::new(), None, false);
@@ -297,9 +308,13 @@ impl TableAdmin {
                 match scan.next().await {
                     Ok(Some(found)) => {
                         scan.skip_key(&found);
-                        let (table, key) = (found.table().as_bytes().clone(), found.key().clone());
-                        let Ok(first) = Address::new(table, key, Bytes::new()) else { continue };
-                        tasks.push_back(tokio::spawn(for_each_item_of_key(self.0.clone(), first, action)));
+                        let client = self.0.clone();
+                        tasks.push_back(tokio::spawn(async move {
+                            let mut counts = ItemCounts::default();
+                            let quorum = client.0.quorum_options();
+                            let result = client.for_each_item_of_key(&found, action, quorum, &mut counts).await;
+                            (counts, result)
+                        }));
                     }
                     Ok(None) => scan_done = true,
                     Err(error) => {
@@ -318,61 +333,6 @@ impl TableAdmin {
         }
         failed.map_or(Ok(()), Err)
     }
-}
-
-/// Applies `action` to each item of a key. Returns the counts of processed items even on failure.
-async fn for_each_item_of_key(
-    client: Client,
-    first: Address,
-    action: ItemAction,
-) -> (TableSize, Result<(), ClientError>) {
-    let mut done = TableSize::default();
-    let mut after = None;
-    loop {
-        let range = client.range(first.clone()).limit(1_000).without_values();
-        let page = match if let Some(cursor) = &after { range.after(cursor) } else { range }.send().await {
-            Ok(page) => page,
-            Err(error) => return (done, Err(error)),
-        };
-        let address = |item: &RangeItem| {
-            let (table, key) = (first.table().as_bytes().clone(), first.key().clone());
-            Address::new(table, key, item.sort.clone()).expect("a range returns only valid sort keys")
-        };
-        for chunk in page.items.chunks(ITEM_CONCURRENCY) {
-            let work = chunk.iter().map(|item| {
-                let (client, address) = (client.clone(), address(item));
-                let delete = async move { client.delete(address).send().await.map(drop) };
-                (item, (action == ItemAction::Delete).then(|| tokio::spawn(delete)))
-            });
-            for (item, task) in work.collect::<Vec<_>>() {
-                if let Some(task) = task
-                    && let Err(error) = join_task(task).await
-                {
-                    return (done, Err(error));
-                }
-                let values = item.versions.values.len();
-                done.items += 1;
-                done.values += u64::try_from(values).unwrap_or(u64::MAX);
-                if action == ItemAction::Count && values > 1 {
-                    done.with_siblings.push(address(item));
-                }
-            }
-        }
-        match page.next {
-            Some(next) => after = Some(next),
-            None => return (done, Ok(())),
-        }
-    }
-}
-
-/// Replaces all siblings of an item with its latest value, keeping that value's expiry regardless of the table's TTL.
-async fn keep_latest(client: &Client, address: Address) -> Result<(), ClientError> {
-    let read = client.get(address.clone()).send_raw().await?;
-    // A node that has not yet received the new policy returns all siblings. Rank them as last-writer-wins does.
-    let Some(latest) = read.versions.into_iter().max_by_key(Version::precedence) else { return Ok(()) };
-    let put = client.put(address, latest.value).context(&Context::from_token(read.token));
-    let put = if let Some(end) = latest.expires_at.time() { put.expires_at(end) } else { put.no_expiry() };
-    put.send().await.map(drop)
 }
 
 /// Waits for a task and returns its output, propagating any panic.

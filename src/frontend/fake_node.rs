@@ -16,7 +16,7 @@ use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::ring::{LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
-    ActorId, Address, ClusterId, Consistency, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
+    ActorId, Address, ClusterId, Consistency, Expiry, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
 };
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
@@ -315,7 +315,11 @@ fn put(state: &mut State, view: &View, request: &PutRequest, timeout: Duration) 
     let version = Version {
         hlc: item.hlc().tick(NOW),
         tombstone,
-        expires_at: request.expires_at.resolve(wall_clock()),
+        expires_at: if request.expires_at == Expiry::EXPLICIT_NEVER {
+            Expiry::NEVER
+        } else {
+            request.expires_at.resolve(wall_clock())
+        },
         checksum: request.checksum,
         value: request.value.clone(),
         ..Version::sample(dot, request.write_id)

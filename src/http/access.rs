@@ -11,6 +11,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::body::BufferedBody;
 use quorate_frontend::{ClientIdentity, HttpPeer};
 use quorate_pki::Role;
@@ -47,7 +48,9 @@ pub(crate) enum AccessRule {
     Monitoring,
     /// The principal needs a grant on the table in the path: `read` for GET and HEAD, and otherwise `write`.
     Table,
-    /// Any principal is accepted, and the handler calls [`admit_operation`] for each operation in the body.
+    /// Like `Table`, but with `admin` in place of `write`. A denied change is audited.
+    TableAdmin,
+    /// Any principal is accepted, and the handler checks its grant for each operation or table.
     EachOperation,
 }
 
@@ -57,7 +60,8 @@ impl AccessRule {
             Route::Items | Route::Range | Route::Keys | Route::Values | Route::Record | Route::Row | Route::Cell => {
                 Self::Table
             }
-            Route::Batch => Self::EachOperation,
+            Route::Table => Self::TableAdmin,
+            Route::Batch | Route::Tables => Self::EachOperation,
             Route::Status | Route::Metrics => Self::Monitoring,
             Route::OpenApi | Route::Health | Route::Readiness => Self::Public,
         }
@@ -73,16 +77,27 @@ struct Authorization {
 
 /// Checks a request against the [`AccessRule`] of its route, and attaches its principal for [`client_identity`].
 pub(crate) fn authorize(state: &AppState, route: Route, parts: &mut Parts) -> Result<(), ApiError> {
-    let has_table = match (AccessRule::for_route(route), &state.kind) {
+    let rule = AccessRule::for_route(route);
+    let has_table = match (rule, &state.kind) {
         (AccessRule::Public, _) | (AccessRule::Monitoring, ListenerKind::Plain { .. }) => return Ok(()),
         (AccessRule::Monitoring, ListenerKind::Data) | (AccessRule::EachOperation, _) => false,
-        (AccessRule::Table, _) => true,
+        (AccessRule::Table | AccessRule::TableAdmin, _) => true,
     };
     let client = ClientIdentity::Principal(authenticate(state, parts)?);
-    let level = if matches!(parts.method, Method::GET | Method::HEAD) { AccessLevel::Read } else { AccessLevel::Write };
+    let level = match (&parts.method, rule) {
+        (&Method::GET | &Method::HEAD, _) => AccessLevel::Read,
+        (_, AccessRule::TableAdmin) => AccessLevel::Admin,
+        _ => AccessLevel::Write,
+    };
     let grant = if has_table { Some((path::table_of(route, parts.uri.path())?, level)) } else { None };
-    if let Some((table, level)) = &grant {
-        admit_operation(state, &client, table, *level)?;
+    if let Some((table, level)) = &grant
+        && let Err(error) = admit_operation(state, &client, table, *level)
+    {
+        if *level == AccessLevel::Admin && error.code == ErrorCode::Failed(FailureCode::NotAllowed) {
+            let action = Action::new("table.change", table.as_str());
+            start_action(state, parts, principal(&client)?, action).finish(AuditOutcome::Denied, None);
+        }
+        return Err(error);
     }
     parts.extensions.insert(Authorization { client, grant });
     Ok(())
@@ -95,8 +110,7 @@ pub(crate) fn check_table(
     table: &TableName,
     level: AccessLevel,
 ) -> Result<(), ApiError> {
-    let ClientIdentity::Principal(principal) = client else { return Err(missing_identity()) };
-    Ok(state.backend.authorize(principal, Resource::table(table), level)?)
+    Ok(state.backend.authorize(principal(client)?, Resource::table(table), level)?)
 }
 
 /// Like [`check_table`], and counts the operation toward the principal's rate quota.
@@ -106,9 +120,23 @@ pub(crate) fn admit_operation(
     table: &TableName,
     level: AccessLevel,
 ) -> Result<(), ApiError> {
-    let ClientIdentity::Principal(principal) = client else { return Err(missing_identity()) };
     check_table(state, client, table, level)?;
-    Ok(state.backend.admit_request(principal)?)
+    Ok(state.backend.admit_request(principal(client)?)?)
+}
+
+/// Returns the role of a client that [`authorize`] has accepted.
+pub(crate) fn principal(client: &ClientIdentity) -> Result<&Role, ApiError> {
+    if let ClientIdentity::Principal(principal) = client { Ok(principal) } else { Err(missing_identity()) }
+}
+
+/// Returns the origin of a request's connection, as the audit log shows it.
+pub(crate) fn source(parts: &Parts) -> String {
+    parts.extensions.get::<HttpPeer>().map_or_else(|| "-".to_owned(), |peer| peer.identity().to_string())
+}
+
+/// Starts an administrative action of a request, for the audit log.
+pub(crate) fn start_action(state: &AppState, parts: &Parts, principal: &Role, action: Action) -> PendingActions {
+    PendingActions::start(state.backend.clone(), principal, source(parts), vec![action])
 }
 
 /// Returns whether `principal` may see the limit and the usage of a quota.

@@ -39,6 +39,8 @@ pub(crate) enum ErrorCode {
     ConditionFailed,
     /// A first attempt was not executed because of the time in its write ID.
     WriteIdOutOfRange,
+    /// The path or query differs from the one that the client says it has sent.
+    TargetRewritten,
     /// No route matches the path.
     NoSuchPath,
     /// The route does not support the method. Holds the value of the `Allow` header.
@@ -57,7 +59,8 @@ pub(crate) enum ErrorCode {
 
 impl ErrorCode {
     /// The error codes that only the HTTP layer produces.
-    const HTTP_ONLY: [Self; 10] = [
+    const HTTP_ONLY: [Self; 11] = [
+        Self::TargetRewritten,
         Self::NotFound,
         Self::ConditionFailed,
         Self::WriteIdOutOfRange,
@@ -81,6 +84,7 @@ impl ErrorCode {
             Self::NotFound => "not_found",
             Self::ConditionFailed => "condition_failed",
             Self::WriteIdOutOfRange => "write_id_out_of_range",
+            Self::TargetRewritten => "target_rewritten",
             Self::NoSuchPath => "no_such_path",
             Self::NoSuchMethod(_) => "no_such_method",
             Self::NotAuthenticated(_) => "not_authenticated",
@@ -98,6 +102,7 @@ impl ErrorCode {
             Self::NotFound
             | Self::ConditionFailed
             | Self::WriteIdOutOfRange
+            | Self::TargetRewritten
             | Self::NoSuchPath
             | Self::NoSuchMethod(_)
             | Self::NotAuthenticated(_)
@@ -107,7 +112,9 @@ impl ErrorCode {
 
     pub(crate) const fn status(self) -> StatusCode {
         match self {
-            Self::Failed(FailureCode::BadInput | FailureCode::Unsupported) => StatusCode::BAD_REQUEST,
+            Self::Failed(FailureCode::BadInput | FailureCode::Unsupported) | Self::TargetRewritten => {
+                StatusCode::BAD_REQUEST
+            }
             Self::Failed(FailureCode::TooLarge | FailureCode::TooManySiblings) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Failed(FailureCode::NotAllowed) => StatusCode::FORBIDDEN,
             Self::Failed(FailureCode::Overloaded) => StatusCode::TOO_MANY_REQUESTS,
@@ -300,6 +307,7 @@ impl ApiError {
             | ErrorCode::NotFound
             | ErrorCode::ConditionFailed
             | ErrorCode::WriteIdOutOfRange
+            | ErrorCode::TargetRewritten
             | ErrorCode::NoSuchPath
             | ErrorCode::NotReady
             | ErrorCode::Internal => {}

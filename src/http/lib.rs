@@ -3,13 +3,16 @@
 //! ```text
 //!   GET HEAD PUT DELETE  /v1/kv/{table}/{key}[/{sort}]             one item; the segments are percent-encoded bytes
 //!   POST                 /v1/kv/{table}/{key}[/{sort}]             an addition or a resolve in a .cas table
-//!   GET HEAD             /v1/range/{table}/{key}                   the items of one key, in sort key order
+//!   PATCH                /v1/kv/{table}/{key}[/{sort}]             a touch, which changes only the expiry
+//!   GET HEAD DELETE      /v1/range/{table}/{key}                   the items of one key, in sort key order
 //!   GET HEAD             /v1/keys/{table}                          the keys of a table, in hash order
 //!   GET HEAD PUT PATCH   /v1/record/{table}/{key}[/{sort}]         an item with individually updatable attributes
 //!   GET HEAD DELETE      /v1/row/{table}/{key}[/{family}]          the cells of a key, by family and column
 //!   GET HEAD PUT DELETE  /v1/cell/{table}/{key}/{family}/{column}  one column with its versions
 //!   GET HEAD POST        /v1/values/{table}/{key}                  the set of values of a key
 //!   POST                 /v1/batch                                 up to 100 reads and writes, each with its result
+//!   GET HEAD             /v1/tables                                the tables with their settings and sizes
+//!   GET HEAD PUT PATCH   /v1/tables/{table}                        the settings of a table; DELETE drops it
 //!   GET HEAD             /v1/cluster/status                        this node, its cluster, and partitions per node
 //!   GET HEAD             /v1/openapi.json                          the OpenAPI description of these routes
 //!   GET HEAD             /healthz  /readyz  /metrics               liveness, readiness and Prometheus metrics
@@ -29,7 +32,7 @@
 //! - The `Host` header must be a configured name. This prevents DNS rebinding attacks.
 //! - Cross-site requests from browsers are rejected.
 //! - A request for data needs a bearer token or a client certificate whose principal has a grant on the table.
-//! - No route changes the configuration of the cluster.
+//! - Changes of a table's settings need `admin` on the table. No route changes members, grants or credentials.
 //! - A TLS connection is closed when the client certificate expires and when the listener's credentials are renewed.
 //!
 //! # Invariants
@@ -52,6 +55,7 @@
 //! | `console` | The web console |
 //! | `state` | The [`Monitor`] trait and the state that handlers share |
 //! | `origin`, `access` | Host and origin checks, credentials and grants |
+//! | `target` | Escaped paths, and the detection of rewritten ones |
 //! | `path` | Parsing of item addresses |
 //! | `parameter_names`, `parameters` | Names and values of query parameters and custom headers |
 //! | `preconditions` | `If-Match` and `If-None-Match` |
@@ -73,6 +77,7 @@ mod response;
 mod router;
 mod routes;
 mod state;
+mod target;
 
 pub use config::{ListenerConfig, tls_config};
 pub use state::{MemberQuery, Monitor};

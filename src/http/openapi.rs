@@ -9,9 +9,10 @@ use std::sync::LazyLock;
 
 use axum::http::StatusCode;
 use quorate_model::records::{ATTRIBUTES_MAX, DEPTH_MAX, NAME_BYTES_MAX};
-use quorate_model::row::FAMILY_BYTES_MAX;
-use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
+use quorate_model::row::{FAMILY_BYTES_MAX, VERSIONS_MAX};
+use quorate_protocol::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX, TTL_MAX};
 use quorate_protocol::wire::FailureCode;
+use quorate_report::tables::{SettingsJson, TableListJson};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
@@ -25,6 +26,7 @@ use crate::reply::{EXPIRES, OCTET_STREAM, VERSIONS, VersionsJson, WriteResultJso
 use crate::response::{CONTEXT, ETAG, JSON, WRITE_ID};
 use crate::routes::Route;
 use crate::routes::batch::{BatchResultJson, Operation as BatchOperation};
+use crate::routes::bulk::DeleteProgressJson;
 use crate::routes::keys::KeysJson;
 use crate::routes::range::PageJson;
 use crate::routes::record::RecordJson;
@@ -32,6 +34,8 @@ use crate::routes::register::ResolutionJson;
 use crate::routes::row::{CellsJson, DeleteResultJson};
 use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
+use crate::routes::tables::TableProgressJson;
+use crate::routes::touch::TouchResultJson;
 
 /// The introduction of the `OpenAPI` document, written for readers who have no other documentation.
 const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an optional sort key. A read returns a \
@@ -40,8 +44,8 @@ const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an opt
     the table uses last-writer-wins.\n\nPath segments are percent-encoded bytes: write a slash within a key as %2F. \
     Generated clients should send `Accept: application/json`; without it, a read of one version returns raw bytes. \
     Unknown query parameters are rejected. Data requests need a bearer token or, over TLS, a client certificate of \
-    the cluster. Its principal needs a grant on the table: read for GET and HEAD, and otherwise write. Each \
-    operation of a batch is checked separately.\n\nA table whose name ends in .cas is \
+    the cluster. Its principal needs a grant on the table: read for GET and HEAD, and otherwise write, or \
+    admin to change a table. Each operation of a batch is checked separately.\n\nA table whose name ends in .cas is \
     linearizable. Its items have a revision, which is their ETag, and support If-Match, If-None-Match and counters. A \
     write to it is applied (200), fails its condition (412), has an unknown outcome (504), or is not applied (any \
     other error). Such a table rejects sets, records, rows, r, w, quorum=sloppy and sibling=true. Any other request \
@@ -173,7 +177,8 @@ impl ResponseSpec {
 }
 
 /// The errors that any route can return. They come from the access checks and the header limits.
-const COMMON_ERRORS: [ErrorCode; 4] = [
+const COMMON_ERRORS: [ErrorCode; 5] = [
+    ErrorCode::TargetRewritten,
     ErrorCode::Failed(FailureCode::BadInput),
     ErrorCode::Failed(FailureCode::NotAllowed),
     ErrorCode::Failed(FailureCode::Overloaded),
@@ -185,7 +190,12 @@ const COMMON_ERRORS: [ErrorCode; 4] = [
 fn data_errors(excluded: &[FailureCode], extra: &[ErrorCode]) -> Vec<ErrorCode> {
     let shard_errors = FailureCode::ALL.into_iter().filter(|code| !excluded.contains(code)).map(ErrorCode::Failed);
     shard_errors
-        .chain([ErrorCode::HeadersTooLarge, ErrorCode::NotAuthenticated(""), ErrorCode::Internal])
+        .chain([
+            ErrorCode::TargetRewritten,
+            ErrorCode::HeadersTooLarge,
+            ErrorCode::NotAuthenticated(""),
+            ErrorCode::Internal,
+        ])
         .chain(extra.iter().copied())
         .collect()
 }
@@ -205,7 +215,9 @@ impl OperationSpec {
                 Self { summary: "Delete an item", query: Some(&parameter_names::DELETE), ..Self::item_write(schemas) }
             }
             (Route::Items, "POST") => Self::add_or_resolve(schemas),
+            (Route::Items, "PATCH") => Self::touch(schemas),
             (Route::Items, _) => Self::read(schemas),
+            (Route::Tables | Route::Table, _) | (Route::Range, "DELETE") => Self::for_tables(route, method, schemas),
             (Route::Range, _) => Self {
                 summary: "Read the items of a key in sort key order",
                 query: Some(&parameter_names::RANGE),
@@ -289,6 +301,59 @@ impl OperationSpec {
                 let base = Self::info_operation("Check that the node is ready for requests", text_content());
                 Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
             }
+        }
+    }
+
+    fn touch(schemas: &mut Schemas) -> Self {
+        Self {
+            summary: "Change only the expiry of an item or a record",
+            query: Some(&parameter_names::TOUCH),
+            ..Self::json_operation(
+                "All values have the new expiry. The request needs ttl_ms or expires_at, and is safe to repeat.",
+                schemas.json_content::<TouchResultJson>(),
+                data_errors(&[], &[ErrorCode::NotFound]),
+            )
+        }
+    }
+
+    /// Describes the operations on a table or on a whole key.
+    fn for_tables(route: Route, method: &str, schemas: &mut Schemas) -> Self {
+        let read = |summary, content| Self {
+            summary,
+            query: Some(&parameter_names::TABLE_READ),
+            ..Self::json_operation("The request succeeded.", content, data_errors(WRITE_ONLY_FAILURES, &[]))
+        };
+        let long = |summary, query, content: Vec<(&'static str, Json)>| Self {
+            summary,
+            query: Some(query),
+            successes: vec![
+                ResponseSpec::ok("The operation is finished.", content.clone(), &[]),
+                ResponseSpec {
+                    status: StatusCode::ACCEPTED,
+                    description: "The operation is not finished. Send the same request again, with `next` as `after`.",
+                    content,
+                    headers: &[],
+                },
+            ],
+            errors: data_errors(&[], &[ErrorCode::BodyTimedOut]),
+            ..Self::default()
+        };
+        let body = Some(json!({JSON: {"schema": schema_ref("SettingsChange")}}));
+        let deleted = schemas.json_content::<DeleteProgressJson>();
+        let changed = schemas.json_content::<TableProgressJson>();
+        match (route, method) {
+            (Route::Range, _) => long("Delete all items of a key", &parameter_names::KEY_DELETE, deleted),
+            (Route::Tables, _) => read("List the tables that you may read", schemas.json_content::<TableListJson>()),
+            (_, "PUT") => {
+                Self { body, ..long("Create the settings of a table", &parameter_names::TABLE_WRITE, changed) }
+            }
+            (_, "PATCH") => {
+                Self { body, ..long("Change settings of a table", &parameter_names::TABLE_UPDATE, changed) }
+            }
+            (_, "DELETE") => {
+                long("Delete all items and the settings of a table", &parameter_names::TABLE_WRITE, deleted)
+            }
+            _ => read("Read the settings of a table", schemas.json_content::<SettingsJson>()),
         }
     }
 
@@ -413,12 +478,15 @@ impl OperationSpec {
                 self.errors.push(ErrorCode::NotAuthenticated(""));
                 json!([{}, {"token": []}])
             }
-            AccessRule::Table | AccessRule::EachOperation => json!([{"token": []}]),
+            AccessRule::Table | AccessRule::TableAdmin | AccessRule::EachOperation => json!([{"token": []}]),
         };
         let segments = path.split(['/', '.']).filter(|segment| !matches!(*segment, "" | "v1"));
         let name = segments.map(|segment| segment.trim_matches(['{', '}'])).collect::<Vec<_>>().join("_");
-        let query_params = self.query.iter().flat_map(|query| query.params).map(|name| parameter(name, "query"));
-        let headers = self.headers.iter().map(|name| parameter(name, "header"));
+        let escaped = route.has_key().then_some(&parameter_names::ESCAPED_PARAM);
+        let query_params = self.query.iter().flat_map(|query| query.params).chain(escaped);
+        let query_params = query_params.map(|name| parameter(name, "query"));
+        let target = route.is_data().then_some(&parameter_names::TARGET_PARAM);
+        let headers = self.headers.iter().chain(target).map(|name| parameter(name, "header"));
         let mut json = json!({
             "operationId": format!("{}_{name}", method.to_ascii_lowercase()),
             "summary": self.summary,
@@ -458,8 +526,27 @@ fn record_update_schema() -> Json {
     })
 }
 
+/// Returns the schema of a table's `PUT` or `PATCH` body.
+fn settings_change_schema() -> Json {
+    json!({
+        "description": "Settings of a table. A PATCH keeps those that are omitted. A .cas table has only ttl_ms.",
+        "type": "object",
+        "properties": {
+            "conflicts": {"type": ["string", "null"], "enum": ["siblings", "lww", null]},
+            "ttl_ms": {
+                "description": "The default time to live in milliseconds. Null removes it.",
+                "type": ["integer", "null"],
+                "minimum": 1,
+                "maximum": TTL_MAX.as_secs() * 1_000,
+            },
+            "versions": {"type": ["integer", "null"], "minimum": 1, "maximum": VERSIONS_MAX},
+        },
+        "additionalProperties": false,
+    })
+}
+
 /// Returns the schemas that are not derived from a Rust type, by name.
-fn handwritten_schemas() -> [(&'static str, Json); 6] {
+fn handwritten_schemas() -> [(&'static str, Json); 7] {
     let bytes = json!({
         "description": "A string if the bytes are valid UTF-8, and otherwise their base64 encoding in an object.",
         "oneOf": [{"type": "string"}, schema_ref("Base64Bytes")],
@@ -480,6 +567,7 @@ fn handwritten_schemas() -> [(&'static str, Json); 6] {
     [
         ("Attributes", attributes_schema()),
         ("RecordUpdate", record_update_schema()),
+        ("SettingsChange", settings_change_schema()),
         ("Bytes", bytes),
         ("Base64Bytes", base64),
         ("Cell", cell),
@@ -543,6 +631,9 @@ fn parameter(name: &ParamSpec, location: &str) -> Json {
 /// The pattern of a timestamp: microseconds since the Unix epoch, or RFC 3339 with the suffix `Z`.
 const TIME: &str = "^([0-9]{1,19}|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{1,9})?Z)$";
 
+/// The pattern of an expiry time.
+const EXPIRY_TIME: &str = "^(never|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{1,9})?Z)$";
+
 fn param_schema(values: ParamType) -> Json {
     match values {
         ParamType::Number(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
@@ -552,6 +643,8 @@ fn param_schema(values: ParamType) -> Json {
         ParamType::Quorum => schema_ref("Quorum"),
         ParamType::Bool => json!({"type": "boolean"}),
         ParamType::Time => json!({"type": "string", "pattern": TIME}),
+        ParamType::ExpiryTime => json!({"type": "string", "pattern": EXPIRY_TIME}),
+        ParamType::Target => json!({"type": "string", "pattern": "^/v1/[!-~]+$"}),
         ParamType::Bytes => json!({"type": "string", "maxLength": SORT_KEY_BYTES_MAX}),
         ParamType::Token => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]+$"}),
         ParamType::WriteId => json!({"type": "string", "pattern": "^[0-9a-f]{32}$"}),

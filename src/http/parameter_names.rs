@@ -7,6 +7,7 @@
 //! | `quorum` | both | `sloppy` (default) or `strict` |
 //! | `sibling` | PUT | If `true`, add the value as a sibling and replace nothing |
 //! | `ttl_ms` | PUT, PATCH | Time to live, 1 ms to ten years |
+//! | `expires_at` | PUT, PATCH | Instead of `ttl_ms`: the expiry time, or `never` |
 //! | `add`, `min`, `max` | POST | The number to add to a counter, and the bounds of the sum |
 //! | `resolve` | POST | The ID of the write to settle |
 //! | `timeout_ms` | all | Request timeout, 1 to 60,000 |
@@ -25,6 +26,7 @@ use crate::error::ApiError;
 use crate::path::find_invalid_escape;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
+use crate::target::{ESCAPED, TARGET};
 
 /// The maximum number of keys per page when listing a table over HTTP. Each key costs one short range read.
 pub(crate) const KEYS_MAX: u16 = 1_000;
@@ -56,6 +58,10 @@ pub(crate) enum ParamType {
     Bytes,
     /// Microseconds since the Unix epoch, or an RFC 3339 timestamp.
     Time,
+    /// An RFC 3339 timestamp, or `never`.
+    ExpiryTime,
+    /// A path with its query.
+    Target,
     /// An opaque base64url token from an earlier response.
     Token,
     /// 32 hexadecimal digits.
@@ -104,13 +110,59 @@ const SIBLING: ParamSpec = ParamSpec {
 
 const TTL: ParamSpec = ParamSpec {
     name: "ttl_ms",
-    description: "Time to live in milliseconds, after which reads no longer return the value. Defaults to the \
-        table's TTL, regardless of the TTL of the previous value.",
+    description: "Time to live in milliseconds, after which reads no longer return the value. Without it, a PUT \
+        gets the table's TTL, and a PATCH of a record keeps the expiry.",
     value_type: ParamType::Millis(TTL_MAX.as_secs() * 1_000),
 };
 
+const EXPIRES_AT: ParamSpec = ParamSpec {
+    name: "expires_at",
+    description: "Instead of ttl_ms: the expiry time in UTC, or `never`, which also overrides the table's TTL.",
+    value_type: ParamType::ExpiryTime,
+};
+const CONTINUE: ParamSpec = ParamSpec {
+    name: "after",
+    description: "The `next` cursor from the previous response with status 202.",
+    value_type: ParamType::Token,
+};
+
+/// The query parameter of every path with a key. The router removes it before a handler parses the query.
+pub(crate) const ESCAPED_PARAM: ParamSpec = ParamSpec {
+    name: ESCAPED,
+    description: "If true, the segments after the table have ~XX, in upper case, for ~ / \\ % ; ? #, control \
+        characters and the dots of . and .., which no proxy rewrites. Only valid if a segment has one of these \
+        other than ~.",
+    value_type: ParamType::Bool,
+};
+/// The header of every request for data.
+pub(crate) const TARGET_PARAM: ParamSpec = ParamSpec {
+    name: TARGET,
+    description: "The path and query of this request, from /v1 on. If a proxy has changed them, the request fails \
+        with `target_rewritten`.",
+    value_type: ParamType::Target,
+};
+
+pub(crate) const TOUCH: QuerySpec = QuerySpec { request_kind: "a touch", params: &[TTL, EXPIRES_AT, W, TIMEOUT] };
+pub(crate) const KEY_DELETE: QuerySpec =
+    QuerySpec { request_kind: "a delete of a key", params: &[CONTINUE, W, QUORUM, TIMEOUT] };
+pub(crate) const TABLE_READ: QuerySpec = QuerySpec { request_kind: "a read of tables", params: &[TIMEOUT] };
+pub(crate) const TABLE_WRITE: QuerySpec =
+    QuerySpec { request_kind: "a create or drop of a table", params: &[CONTINUE, TIMEOUT] };
+pub(crate) const TABLE_UPDATE: QuerySpec = QuerySpec {
+    request_kind: "a change of a table",
+    params: &[
+        ParamSpec {
+            name: "discard_siblings",
+            description: "If true, a change to lww keeps only the latest value of each item instead of failing.",
+            value_type: ParamType::Bool,
+        },
+        CONTINUE,
+        TIMEOUT,
+    ],
+};
 pub(crate) const READ: QuerySpec = QuerySpec { request_kind: "a read", params: &[R, QUORUM, TIMEOUT] };
-pub(crate) const WRITE: QuerySpec = QuerySpec { request_kind: "a write", params: &[SIBLING, TTL, W, QUORUM, TIMEOUT] };
+pub(crate) const WRITE: QuerySpec =
+    QuerySpec { request_kind: "a write", params: &[SIBLING, TTL, EXPIRES_AT, W, QUORUM, TIMEOUT] };
 pub(crate) const DELETE: QuerySpec = QuerySpec { request_kind: "a delete", params: &[W, QUORUM, TIMEOUT] };
 pub(crate) const ITEM_POST: QuerySpec = QuerySpec {
     request_kind: "an addition or a resolve",
@@ -136,7 +188,7 @@ pub(crate) const ITEM_POST: QuerySpec = QuerySpec {
     ],
 };
 pub(crate) const RECORD_UPDATE: QuerySpec =
-    QuerySpec { request_kind: "a record update", params: &[TTL, W, QUORUM, TIMEOUT] };
+    QuerySpec { request_kind: "a record update", params: &[TTL, EXPIRES_AT, W, QUORUM, TIMEOUT] };
 pub(crate) const BATCH: QuerySpec = QuerySpec { request_kind: "a batch", params: &[TIMEOUT] };
 pub(crate) const RANGE: QuerySpec = QuerySpec {
     request_kind: "a range read",
@@ -288,6 +340,7 @@ pub(crate) const CELL_WRITE: QuerySpec = QuerySpec {
             value_type: ParamType::Time,
         },
         TTL,
+        EXPIRES_AT,
         W,
         QUORUM,
         TIMEOUT,

@@ -7,6 +7,7 @@ use axum::http::header::ACCEPT;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use quorate_model::expiry::Ttl;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX};
 use quorate_protocol::types::{Consistency, Strictness, TableName, WriteId};
@@ -32,13 +33,15 @@ pub(crate) enum RequestKind {
     Delete,
     /// An update of an item's named attributes, with the quorum parameter `w`.
     Update,
+    /// A change of an item's expiry, with the quorum parameter `w`.
+    Touch,
 }
 
 impl RequestKind {
     const fn quorum_param(self) -> &'static str {
         match self {
             Self::Read => "r",
-            Self::Write | Self::Delete | Self::Update => "w",
+            Self::Write | Self::Delete | Self::Update | Self::Touch => "w",
         }
     }
 
@@ -49,6 +52,7 @@ impl RequestKind {
             Self::Write => &parameter_names::WRITE,
             Self::Delete => &parameter_names::DELETE,
             Self::Update => &parameter_names::RECORD_UPDATE,
+            Self::Touch => &parameter_names::TOUCH,
         }
     }
 }
@@ -61,8 +65,8 @@ pub(crate) struct QueryParams {
     pub(crate) timeout: Duration,
     /// Whether the write adds a sibling instead of replacing existing versions.
     pub(crate) sibling: bool,
-    /// The time to live of the written value.
-    pub(crate) ttl: Option<Duration>,
+    /// The expiry of the written value, from `ttl_ms` or `expires_at`.
+    pub(crate) ttl: Option<Ttl>,
 }
 
 impl QueryParams {
@@ -76,7 +80,7 @@ impl QueryParams {
                 "quorum" => params.consistency.strictness = parse_strictness(&value)?,
                 "timeout_ms" => params.timeout = parse_timeout(&value)?,
                 "sibling" => params.sibling = parse_bool(name, &value)?,
-                "ttl_ms" => params.ttl = Some(parse_ttl(&value)?),
+                "ttl_ms" | "expires_at" => set_expiry(&mut params.ttl, name, &value)?,
                 unknown => return Err(kind.query().unknown_param(unknown)),
             }
         }
@@ -101,7 +105,9 @@ pub(crate) fn parse_quorum(kind: RequestKind, value: &str) -> Result<u8, ApiErro
     let name = kind.quorum_param();
     let minimum_text = match kind {
         RequestKind::Read => "a read needs at least 1 replica",
-        RequestKind::Write | RequestKind::Delete | RequestKind::Update => "a write needs at least 1 copy",
+        RequestKind::Write | RequestKind::Delete | RequestKind::Update | RequestKind::Touch => {
+            "a write needs at least 1 copy"
+        }
     };
     match value.parse::<u8>() {
         Ok(0) => Err(bad_input(format!("{name} = 0 is out of range; {minimum_text}"))),
@@ -157,6 +163,18 @@ pub(crate) fn parse_ttl(value: &str) -> Result<Duration, ApiError> {
     value.parse().map(Duration::from_millis).map_err(|_| invalid())
 }
 
+/// Parses `ttl_ms` or `expires_at` into `ttl`. Fails if the other one has already set it.
+pub(crate) fn set_expiry(ttl: &mut Option<Ttl>, name: &str, value: &str) -> Result<(), ApiError> {
+    let parsed = match name {
+        "ttl_ms" => Ttl::For(parse_ttl(value)?),
+        _ => value.parse().map_err(|error| bad_input(format!("{name} = {:?}: {error}", truncate(value))))?,
+    };
+    match ttl.replace(parsed) {
+        None => Ok(()),
+        Some(_) => Err(bad_input("cannot combine ttl_ms with expires_at; omit one of them".to_owned())),
+    }
+}
+
 /// Rejects a data request if its route would ignore a precondition, causal context or write ID header in it. Ignoring
 /// such a header is unsafe, because the client relies on it to restrict the request's effect.
 pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
@@ -170,7 +188,19 @@ pub(crate) fn check_unsupported_headers(parts: &Parts) -> Result<(), ApiError> {
         }
         // An unsupported method gets a 405 instead.
         let Some(route) = route().filter(|route| route.methods().contains(parts.method.as_str())) else { break };
+        let is_idempotent = match route {
+            Route::Items => parts.method == Method::PATCH,
+            Route::Range | Route::Table => is_write,
+            _ => false,
+        };
         return Err(match (name, route) {
+            _ if is_idempotent && !is_precondition => {
+                bad_input(format!("this request takes no context or write ID, and is safe to repeat; omit {name}"))
+            }
+            (_, Route::Items) if is_idempotent => ApiError::failed(
+                FailureCode::Unsupported,
+                format!("a touch cannot have a condition; nothing was done; remove the header {}", truncate(name)),
+            ),
             (CONTEXT | WRITE_ID, Route::Items) => continue,
             (IF_MATCH | IF_NONE_MATCH, Route::Items) if parse_address(parts.uri.path())?.table().is_linearizable() => {
                 continue;

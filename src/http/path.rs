@@ -17,8 +17,6 @@ use crate::routes::Route;
 
 /// The URL path prefix for reading and writing single items.
 pub(crate) const ITEMS: &str = "/v1/kv";
-/// The URL path prefix for listing the keys of a table.
-const TABLES: &str = "/v1/keys";
 /// The URL path prefix for single cells of wide-column rows.
 const CELLS: &str = "/v1/cell";
 /// The URL path prefix for items that hold a map of named attributes.
@@ -68,11 +66,12 @@ pub(crate) fn parse_key(root: &str, path: &str) -> Result<Address, ApiError> {
     }
 }
 
-/// Parses the table name from `/v1/keys/{table}`.
-pub(crate) fn parse_table(path: &str) -> Result<TableName, ApiError> {
-    let rest = path.strip_prefix(TABLES).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
+/// Parses the table name from a path that ends with it, such as `/v1/keys/{table}`.
+pub(crate) fn parse_table(route: Route, path: &str) -> Result<TableName, ApiError> {
+    let root = route.name();
+    let rest = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/')).unwrap_or_default();
     if rest.contains('/') {
-        return Err(bad_input(format!("the path {path:?} has too many segments; use /v1/keys/{{table}}")));
+        return Err(bad_input(format!("the path {path:?} has too many segments; use {root}/{{table}}")));
     }
     TableName::new(decode(rest, "table")?).map_err(address_error)
 }

@@ -16,9 +16,9 @@ use quorate_protocol::wire::{ClientInterface, Failure};
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
-use crate::routes::{Route, batch, keys, kv, range, record, row, set};
+use crate::routes::{Route, batch, keys, kv, range, record, row, set, tables};
 use crate::state::AppState;
-use crate::{access, console, openapi, response};
+use crate::{access, console, openapi, response, target};
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 /// The content type of the Prometheus text format.
@@ -50,8 +50,11 @@ async fn handle(state: Arc<AppState>, request: Request<Body>) -> Response {
     let is_head = parts.method == Method::HEAD;
     let is_console = route.is_none() && console::matches(parts.uri.path());
     let mut response = match check_header_size(&parts).and_then(|()| state.origin.check(&parts)) {
-        Ok(()) if is_console => Box::pin(console::serve(state.clone(), parts, body)).await,
-        Ok(()) => match check_unsupported_headers(&parts) {
+        // A client of the API that has reached the console was redirected, and fails the check of its target.
+        Ok(()) if is_console && !parts.headers.contains_key(target::TARGET) => {
+            Box::pin(console::serve(state.clone(), parts, body)).await
+        }
+        Ok(()) => match target::check(&parts).and_then(|()| check_unsupported_headers(&parts)) {
             Ok(()) => dispatch(state.clone(), route, parts, body).await,
             Err(error) => error.into_response(None),
         },
@@ -92,6 +95,11 @@ async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, 
     if let Err(error) = access::authorize(&state, route, &mut parts) {
         return error.into_response(None);
     }
+    if route.has_key()
+        && let Err(error) = target::unescape(&mut parts)
+    {
+        return error.into_response(None);
+    }
     match route {
         Route::Items => kv::serve(state, parts, body).await,
         Route::Range => Box::pin(range::serve(state, parts)).await,
@@ -101,6 +109,8 @@ async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, 
         Route::Row => Box::pin(row::serve(state, parts)).await,
         Route::Cell => Box::pin(row::serve_cell(state, parts, body)).await,
         Route::Batch => Box::pin(batch::serve(state, parts, body)).await,
+        Route::Tables => Box::pin(tables::serve_list(state, parts)).await,
+        Route::Table => Box::pin(tables::serve(state, parts, body)).await,
         Route::Status => {
             response::json(StatusCode::OK, &StatusJson::new(state.monitor.status(), state.backend.view().as_deref()))
         }

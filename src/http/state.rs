@@ -9,10 +9,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::body::{self, BufferedBody};
 use quorate_frontend::{Backend, BodyBudget, ClientIdentity, HttpMemoryBudget, NodeItemStore, ShardClient};
+use quorate_pki::Role;
 use quorate_protocol::access::QuotaStatus;
-use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::ring::{ClusterMetadata, Tables};
 use quorate_protocol::types::{HostPort, NodeId};
-use quorate_protocol::wire::{FailureCode, Frame, InspectRequest, NodeStatus};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, InspectRequest, NodeStatus, TableChange};
 
 use crate::access::ListenerKind;
 use crate::console::ConsoleState;
@@ -20,7 +21,8 @@ use crate::error::{ApiError, ErrorCode};
 use crate::origin::OriginCheck;
 use crate::reply::ReplyCharges;
 
-/// The status, metrics and member queries of a node, which the monitoring routes and the web console show.
+/// The status, metrics and member queries of a node, which the monitoring routes and the web console show, and the
+/// changes of table settings.
 pub trait Monitor: Debug + Send + Sync {
     /// Returns the node's current status.
     fn status(&self) -> NodeStatus;
@@ -40,6 +42,15 @@ pub trait Monitor: Debug + Send + Sync {
     /// Returns a human-readable reason if the member refuses the query or does not reply within a second.
     fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>>;
 
+    /// Changes the settings of a table, and records that in the audit log with the client's address, `source`. Returns
+    /// the settings of all tables. The caller must have checked the access of `principal`.
+    fn change_table<'a>(
+        &'a self,
+        principal: &'a Role,
+        source: String,
+        change: TableChange,
+    ) -> BoxFuture<'a, Result<Tables, Failure>>;
+
     /// Checks whether the node is ready to serve requests.
     ///
     /// # Errors
@@ -51,7 +62,7 @@ pub trait Monitor: Debug + Send + Sync {
     fn metrics(&self) -> Bytes;
 }
 
-/// A read-only request from a node or its web console to one member.
+/// A read-only request to one member.
 #[derive(Debug, Clone)]
 pub enum MemberQuery {
     /// The member's health.
@@ -66,6 +77,8 @@ pub enum MemberQuery {
     Findings,
     /// Its quotas and their usage.
     Quotas,
+    /// The settings of all tables, as it knows them.
+    Tables,
     /// The metadata of its copy of an item.
     Inspect(InspectRequest),
 }

@@ -14,6 +14,7 @@
 //! | [`registers`] | Conditional writes, counters, atomic updates and locks in linearizable tables |
 //! | [`objects`] | Buckets of objects of any size |
 //! | [`expiry`] | Setting, keeping and changing the expiry of an item |
+//! | [`tables`] | Changes of table settings, and operations on all items of a key |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
 //! | `timestamp` | [`WriteStamp`], which orders writes where a model must choose the later one |
@@ -26,6 +27,7 @@ pub mod records;
 pub mod registers;
 pub mod row;
 pub mod set;
+pub mod tables;
 mod timestamp;
 
 pub use timestamp::{StampedValue, WriteStamp};

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_model::json::format_time;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{TableSettings, Tables};
 use quorate_protocol::types::{TableName, TableOwner};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::cell::{TableCell, TableColumn};
 use crate::units;
@@ -49,4 +52,78 @@ pub fn listed_tables<'a>(all: &'a Tables, usage: &'a BTreeMap<TableName, Usage>)
     }
     listed.retain(|name, _| TableOwner::of(name.as_bytes()) != TableOwner::Node);
     listed
+}
+
+/// The settings of a table, and their last change.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "TableSettings")]
+pub struct SettingsJson {
+    /// `siblings`, `lww`, or `linearizable` for a .cas table.
+    conflicts: &'static str,
+    /// The default time to live in milliseconds.
+    ttl_ms: Option<u64>,
+    /// The default number of versions per column of a row.
+    versions: Option<u16>,
+    /// The time of the last change, or null if the settings were never changed.
+    changed_at: Option<String>,
+    changed_by: Option<String>,
+}
+
+impl SettingsJson {
+    /// Describes the table `name`, which need not have settings.
+    #[must_use]
+    pub fn new(all: &Tables, name: &str) -> Self {
+        let settings = all.settings(name);
+        let change = all.entry(name).filter(|entry| entry.settings.is_some() && !entry.author.is_empty());
+        Self {
+            conflicts: conflicts_label(name, &settings),
+            ttl_ms: settings.ttl_ms,
+            versions: settings.versions,
+            changed_at: change.map(|entry| format_time(entry.stamp.wall_time())),
+            changed_by: change.map(|entry| entry.author.clone()),
+        }
+    }
+}
+
+/// The settings and the approximate size of a table, counting one replica.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Table")]
+struct TableJson {
+    #[serde(flatten)]
+    settings: SettingsJson,
+    items: u64,
+    deleted_items: u64,
+    bytes: u64,
+}
+
+/// The items that are not attributed to a table, because there are too many tables.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "OtherTables")]
+struct OtherTablesJson {
+    items: u64,
+    bytes: u64,
+}
+
+/// The tables that have items or settings.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "TableList")]
+pub struct TableListJson {
+    tables: BTreeMap<String, TableJson>,
+    other: OtherTablesJson,
+    /// The number of partitions whose items are not included, because no owner reported them.
+    missing_partitions: usize,
+}
+
+impl TableListJson {
+    /// Describes the result of [`listed_tables`].
+    #[must_use]
+    pub fn new(all: &Tables, listed: BTreeMap<&str, Usage>, other: Usage, missing_partitions: usize) -> Self {
+        let table = |(name, usage): (&str, Usage)| {
+            let settings = SettingsJson::new(all, name);
+            let deleted_items = usage.items.saturating_sub(usage.live_items);
+            (name.to_owned(), TableJson { settings, items: usage.live_items, deleted_items, bytes: usage.bytes })
+        };
+        let other = OtherTablesJson { items: other.live_items, bytes: other.bytes };
+        Self { tables: listed.into_iter().map(table).collect(), other, missing_partitions }
+    }
 }

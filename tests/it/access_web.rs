@@ -82,6 +82,7 @@ fn text(response: &HttpResponse) -> String {
 fn assert_reader_response(name: &str, method: &str, resource: &str, response: &HttpResponse) {
     let level = match method {
         "GET" | "HEAD" => "read",
+        _ if name == "/v1/tables/{table}" => "admin",
         _ if name.split_once("Bucket").is_some_and(|(_, configuration)| !configuration.is_empty()) => "admin",
         _ => "write",
     };
@@ -107,7 +108,8 @@ pub(crate) fn assert_every_route_needs_a_grant(cluster: &TestCluster) {
             let is_open = OPEN_ROUTES.contains(&path.as_str());
             anonymous.request(&method, &target("readable"), &[], &[]).expect(if is_open { 200 } else { 401 });
             // `each_batch_element_is_checked` covers the operations of a batch.
-            if is_open || path == "/v1/batch" {
+            // `http_tables` covers the list of tables.
+            if is_open || path == "/v1/batch" || path == "/v1/tables" {
                 continue;
             }
             for table in ["readable", "private"] {

@@ -89,7 +89,7 @@ fn malformed_paths_and_parameters_are_rejected() {
         let response = http.request("PUT", &item_path("t", "key"), &[("quorate-write-id", id)], b"bad");
         response.expect_error(400, "bad_input", &["Quorate-Write-Id", "32"]);
     }
-    http.request("PATCH", &item_path("t", "key"), &[], &[]).expect_error(405, "no_such_method", &[]);
+    http.request("OPTIONS", &item_path("t", "key"), &[], &[]).expect_error(405, "no_such_method", &[]);
     http.get("/v2/kv/t/key").expect_error(404, "no_such_path", &["/v1/kv/{table}/{key}"]);
     assert_unchanged(&cluster);
 }

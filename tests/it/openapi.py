@@ -20,13 +20,26 @@ def before_call(context, case, kwargs):
     # Preconditions on other tables are refused before the token is checked, which would hide the expected 401.
     if getattr(case.meta.phase.data, "parameter", None) == "Authorization" and case.path.startswith("/v1/kv/"):
         case.path_parameters["table"] = "t.cas"
-    if case.meta.generation.mode != GenerationMode.POSITIVE:
+    # A generated target is not that of the request, and is refused before anything else is checked.
+    is_positive = case.meta.generation.mode == GenerationMode.POSITIVE
+    if is_positive or getattr(case.meta.phase.data, "parameter", None) == "Authorization":
+        headers.pop("quorate-target", None)
+    if not is_positive:
         return
+    # Few generated paths are valid escaped paths. proxy.rs covers them.
+    query.pop("escaped", None)
+    # Few generated times are within ten years from now. A write has at most one expiry, and a touch needs one.
+    is_touch = case.path.startswith("/v1/kv/") and case.method.upper() == "PATCH"
+    if is_touch or "expires_at" in query:
+        query.pop("expires_at", None)
+        if "ttl_ms" not in query:
+            query["expires_at"] = "never"
+        case.query = query
     for name in ("r", "w"):
         if name in query:
             query[name] = min(int(query[name]), REPLICAS)
     # An attribute cannot be both set and removed.
-    if case.method.upper() == "PATCH" and "remove" in case.body:
+    if case.path.startswith("/v1/record/") and case.method.upper() == "PATCH" and "remove" in case.body:
         case.body["remove"] = [name for name in case.body["remove"] if name not in case.body.get("set", {})]
     # A key listing scans all partitions in turn, which is slow on a busy machine.
     if case.path.startswith("/v1/keys/"):

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_client::{Edit, Ttl};
 use quorate_protocol::types::WallTime;
 use serde_json::{Value as Json, json};
 
@@ -89,4 +90,58 @@ fn expired_value_is_hidden_and_then_purged_from_every_replica() {
         if done { Ok(()) } else { Err(format!("{expired} expired, {purged} purged")) }
     });
     assert_eq!(run(&["get", "stays"]).expect_code(0).text(), "b");
+}
+
+/// The table `sessions` has a default TTL, which must neither replace a kept expiry nor end a permanent item.
+#[test]
+fn updates_keep_the_expiry_and_a_touch_changes_only_that() {
+    let cluster = TestCluster::start(ClusterOptions::SMALL);
+    let run = |line: &str| cluster.quorate().args(line.split(' ')).run();
+    let http = cluster.http(1);
+    let send = |method: &str, target: &str, body: &str| http.request(method, target, &[], body.as_bytes());
+    let versions = |table: &str, key: &str, field: &str| -> Vec<Json> {
+        let read = run(&format!("get {key} --table {table} --strict --json")).json();
+        read["versions"].as_array().expect("expected a list").iter().map(|version| version[field].clone()).collect()
+    };
+    let expiry = |table: &str, key: &str| versions(table, key, "expires_at");
+    let runtime = runtime();
+    let client = cluster.client(&runtime);
+    send("PUT", "/v1/tables/sessions", r#"{"ttl_ms": 3600000}"#).expect(200);
+
+    for ttl in ["10d", "never"] {
+        run(&format!("record put ann user=ann --table sessions --ttl {ttl}")).expect_code(0);
+        run(&format!("put ann a --table sessions.cas --ttl {ttl}")).expect_code(0);
+        let before = [expiry("sessions", "ann"), expiry("sessions.cas", "ann")];
+        assert_eq!(before[0][0].is_null(), ttl == "never");
+        run("record set ann seen:=1 --table sessions").expect_code(0);
+        send("PATCH", "/v1/record/sessions/ann", r#"{"remove": ["seen"]}"#).expect(200);
+        let batch = json!([{"update_record": {"table": "sessions", "key": "ann", "set": {"seen": 2}}}]);
+        assert!(send("POST", "/v1/batch", &batch.to_string()).json()[0]["stored"].is_object());
+        let update = client.update(address("sessions.cas", "ann"), |_| Edit::Put("b".into()));
+        runtime.block_on(update).expect("the request failed");
+        assert_eq!([expiry("sessions", "ann"), expiry("sessions.cas", "ann")], before);
+    }
+
+    run("put bob a --table sessions").expect_code(0);
+    run("put bob b --table sessions --sibling --ttl 10d").expect_code(0);
+    let end = expiry("sessions", "bob").into_iter().max_by_key(Json::to_string).expect("the item exists");
+    let end_text = end.as_str().expect("expected a timestamp");
+    for (table, key, count) in [("sessions", "ann", 1), ("sessions", "bob", 2), ("sessions.cas", "ann", 1)] {
+        let values = versions(table, key, "value");
+        let touched = send("PATCH", &format!("/v1/kv/{table}/{key}?expires_at={end_text}"), "").expect(200);
+        assert_eq!(touched.json(), json!({"touched": count}));
+        assert_eq!(expiry(table, key), vec![end.clone(); count]);
+        run(&format!("touch {key} --table {table} --ttl never")).expect_code(0);
+        assert_eq!(expiry(table, key), vec![Json::Null; count]);
+        let batch = json!([{"touch": {"table": table, "key": key, "ttl_ms": 3_600_000}}]);
+        assert_eq!(send("POST", "/v1/batch", &batch.to_string()).json(), json!([{"touched": count}]));
+        assert!(expiry(table, key).iter().all(Json::is_string));
+        assert_eq!(versions(table, key, "value"), values);
+
+        run(&format!("delete {key} --table {table}")).expect_code(0);
+        let touch = client.touch(address(table, key), Ttl::Forever).send();
+        assert_eq!(runtime.block_on(touch).expect("the request failed"), 0);
+        send("PATCH", &format!("/v1/kv/{table}/{key}?ttl_ms=1000"), "").expect_error(404, "not_found", &[]);
+        run(&format!("touch {key} --table {table} --ttl 1h")).expect_code(4);
+    }
 }

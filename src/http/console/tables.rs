@@ -1,13 +1,7 @@
 //! The list of tables, and the keys of one table.
 
-use std::collections::BTreeMap;
-use std::pin::pin;
-
-use futures_util::{StreamExt as _, stream};
 use quorate_protocol::access::Resource;
-use quorate_protocol::merkle::{PartitionUsage, Usage};
-use quorate_protocol::types::{PartitionId, TableName, TableOwner, plural};
-use quorate_protocol::wire::UsageRequest;
+use quorate_protocol::types::{TableOwner, plural};
 use quorate_report::cell::{TableColumn, TextStyle};
 use quorate_report::tables::{COLUMNS, conflicts_label, listed_tables, table_row};
 
@@ -16,23 +10,12 @@ use super::query::Link;
 use super::{DataRequest, PAGE_ROWS, READ_TIMEOUT, SCAN_TIMEOUT};
 use crate::error::ApiError;
 use crate::routes::keys::list_keys;
-
-/// Maximum number of partitions whose usage is requested concurrently, as in `quorate table list`.
-const USAGE_CONCURRENCY: usize = 256;
+use crate::routes::tables::ClusterUsage;
 
 pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
-    let partitions: Vec<_> = request.view.layout.partitions().collect();
-    let (mut usage, mut missing, mut unnamed) = (BTreeMap::<TableName, Usage>::new(), partitions.len(), 0);
-    let replies = stream::iter(partitions).map(|partition| partition_usage(request, partition));
-    let mut replies = pin!(replies.buffer_unordered(USAGE_CONCURRENCY).take_until(tokio::time::sleep(SCAN_TIMEOUT)));
-    while let Some(reply) = replies.next().await {
-        let Some(partition) = reply else { continue };
-        missing -= 1;
-        unnamed += partition.other().live_items;
-        for (name, table) in partition.tables() {
-            *usage.entry(name.clone()).or_default() += *table;
-        }
-    }
+    let ClusterUsage { tables: usage, other, missing } =
+        ClusterUsage::fetch(&request.state, &request.client(), &request.view, READ_TIMEOUT, SCAN_TIMEOUT).await;
+    let unnamed = other.live_items;
     let (backend, settings) = (&request.state.backend, request.view.tables());
     let mut tables = listed_tables(settings, &usage);
     tables.retain(|name, _| {
@@ -56,10 +39,6 @@ pub(super) async fn list(request: &DataRequest) -> Result<Page, ApiError> {
     }
     let panels = [Panel::new("", elements), Panel::new("Open an item", vec![Element::Lookup(String::new())])];
     Ok(Page::new("Tables", "Tables", &format!("{} that you may read", plural(tables.len(), "table")), &panels))
-}
-
-async fn partition_usage(request: &DataRequest, partition: PartitionId) -> Option<PartitionUsage> {
-    request.state.shards.usage(&request.client(), &UsageRequest { partition }, READ_TIMEOUT).await.ok()
 }
 
 pub(super) async fn keys(request: &DataRequest) -> Result<Page, ApiError> {

@@ -17,8 +17,12 @@
 //! A write to a `.cas` table can have one of `if_absent`, `if_present` and `if_revision`. Such a table also has the
 //! operations `add`, with `delta`, `min` and `max`, and `resolve`, with `write_id`.
 //!
+//! `touch`, `put_record`, `update_record` and `put_cell` are in `models`.
+//!
 //! A batch is not a transaction. Each operation succeeds or fails independently, and two operations on the same item
 //! race like separate requests. A malformed body is rejected before any operation runs.
+
+mod models;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -36,6 +40,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_frontend::{ClientIdentity, MemoryCharge, body};
+use quorate_model::expiry::Ttl;
 use quorate_model::item_store::Attempt;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
@@ -45,15 +50,19 @@ use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, PutRep
 use schemars::JsonSchema;
 use serde::de::{Deserializer, Error as _, SeqAccess};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use super::Route;
 use super::kv::{expiry_from_ttl, new_write_id, write_mode};
+use super::record::RawObject;
 use super::register::{self, ResolutionJson};
+use super::touch::TouchResultJson;
 use crate::access::{admit_operation, client_identity, read_body};
 use crate::error::{ApiError, ErrorCode, ErrorJson};
 use crate::parameter_names::decode;
 use crate::parameters::{
     RequestKind, attempt_header, numbered_attempt, parse_quorum, parse_strictness, parse_timeout, parse_token,
+    set_expiry,
 };
 use crate::reply::{VersionsJson, WriteResultJson, page_response, response_bytes};
 use crate::state::AppState;
@@ -68,7 +77,7 @@ const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// One operation in the JSON body of a `/v1/batch` request.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "Operation")]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Operation<'a> {
     #[serde(borrow)]
     #[schemars(title = "BatchGet")]
@@ -85,6 +94,18 @@ pub(crate) enum Operation<'a> {
     #[serde(borrow)]
     #[schemars(title = "BatchResolve")]
     Resolve(OperationFields<'a>),
+    #[serde(borrow)]
+    #[schemars(title = "BatchTouch")]
+    Touch(OperationFields<'a>),
+    #[serde(borrow)]
+    #[schemars(title = "BatchPutRecord")]
+    PutRecord(OperationFields<'a>),
+    #[serde(borrow)]
+    #[schemars(title = "BatchUpdateRecord")]
+    UpdateRecord(OperationFields<'a>),
+    #[serde(borrow)]
+    #[schemars(title = "BatchPutCell")]
+    PutCell(OperationFields<'a>),
 }
 
 /// The arguments of one operation in a `/v1/batch` request. A field that does not apply to the kind of
@@ -123,6 +144,33 @@ pub(crate) struct OperationFields<'a> {
     #[serde(default, deserialize_with = "deserialize_integer")]
     #[schemars(range(max = u64::MAX))]
     ttl_ms: Option<u64>,
+    /// Instead of `ttl_ms`: the expiry time in UTC, or `never`.
+    #[serde(borrow, default)]
+    expires_at: Option<Cow<'a, str>>,
+    /// The attributes of a `put_record`.
+    #[serde(borrow, default)]
+    #[schemars(with = "Option<Map<String, Value>>")]
+    attributes: Option<RawObject<'a>>,
+    /// The attributes that an `update_record` sets.
+    #[serde(borrow, default)]
+    #[schemars(with = "Option<Map<String, Value>>")]
+    set: Option<RawObject<'a>>,
+    /// The names of the attributes that an `update_record` removes.
+    remove: Option<Vec<String>>,
+    /// The column family of a `put_cell`.
+    #[serde(borrow, default)]
+    family: Option<Cow<'a, str>>,
+    #[serde(borrow, default)]
+    column: Option<Cow<'a, str>>,
+    #[serde(borrow, default)]
+    column_base64: Option<Cow<'a, str>>,
+    /// The number of versions that the column of a `put_cell` keeps. Defaults to the table's setting, or 1.
+    #[serde(default, deserialize_with = "deserialize_integer")]
+    versions: Option<u16>,
+    /// The timestamp of a `put_cell` in microseconds since the Unix epoch, if the column keeps several versions.
+    #[serde(default, deserialize_with = "deserialize_integer")]
+    #[schemars(range(max = u64::MAX))]
+    time_micros: Option<u64>,
     /// Writes only if the item has no value. Like all conditions, it needs a .cas table.
     #[serde(default, deserialize_with = "reject_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
@@ -155,7 +203,9 @@ fn reject_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) 
 }
 
 /// Deserializes an optional integer. Also accepts forms such as `2.0`, which some JSON encoders use for all numbers.
-fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
+pub(super) fn deserialize_integer<'de, D: Deserializer<'de>, N: FromStr>(
+    deserializer: D,
+) -> Result<Option<N>, D::Error> {
     let number = Option::<serde_json::Number>::deserialize(deserializer)?.map(|number| match number.as_f64() {
         // A larger one may have been rounded.
         Some(float) if number.is_f64() && float.abs() < 2_f64.powi(53) => float.to_string(),
@@ -207,6 +257,7 @@ enum OperationResult {
     Applied { decision: Decision, versions: u16 },
     ConditionFailed(Outcome, GetReply, MemoryCharge),
     Resolved(ResolutionJson),
+    Touched(TouchResultJson),
 }
 
 /// The result of one operation in a `/v1/batch` response: the versions read, a write result, an outcome or an error.
@@ -217,6 +268,7 @@ pub(crate) enum BatchResultJson {
     Read(VersionsJson),
     Written(WriteResultJson),
     Resolved(ResolutionJson),
+    Touched(TouchResultJson),
     #[schemars(title = "BatchError")]
     Failed {
         error: ErrorJson,
@@ -262,6 +314,7 @@ async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
             BatchResultJson::Failed { error: ErrorJson::condition_failed(outcome, &current) }
         }
         Ok(OperationResult::Resolved(resolution)) => BatchResultJson::Resolved(resolution),
+        Ok(OperationResult::Touched(touched)) => BatchResultJson::Touched(touched),
         Err(api_error) => BatchResultJson::Failed { error: api_error.to_json(view.as_deref()) },
     });
     let results: Vec<BatchResultJson> = results.collect();
@@ -298,12 +351,10 @@ impl Operation<'_> {
     ) -> Result<OperationResult, ApiError> {
         let fields = self.fields();
         let (address, condition) = (fields.address()?, fields.condition()?);
-        let level = match self {
-            Self::Get(_) => AccessLevel::Read,
-            Self::Put(_) | Self::Delete(_) | Self::Add(_) | Self::Resolve(_) => AccessLevel::Write,
-        };
+        let level = if matches!(self, Self::Get(_)) { AccessLevel::Read } else { AccessLevel::Write };
         admit_operation(state, client, address.table(), level)?;
         self.check_options(&address)?;
+        self.check_model_fields()?;
         let supplied = self.supplied_id(default_attempt)?;
         let is_ordinary = !address.table().is_linearizable() && condition == Condition::None;
         let is_delete = match self {
@@ -313,12 +364,15 @@ impl Operation<'_> {
                 let charge = state.reply_memory.charge(client, response_bytes(&reply, true))?;
                 return Ok(OperationResult::Read(reply, charge));
             }
+            Self::Touch(_) | Self::PutRecord(_) | Self::UpdateRecord(_) | Self::PutCell(_) => {
+                return Box::pin(self.write_model(state, client, address, supplied, timeout)).await;
+            }
             Self::Put(_) if is_ordinary => false,
             Self::Delete(_) if is_ordinary => true,
             _ => return Box::pin(self.write_linearizable(state, client, address, supplied, timeout)).await,
         };
         let (write_id, attempt) = supplied.unwrap_or_else(|| (new_write_id(state.backend.now()), Attempt::First));
-        let request = fields.to_put(address, is_delete, write_id, state.backend.value_bytes_max());
+        let request = fields.to_put(state, address, is_delete, write_id);
         let result = match request {
             Ok(request) => state.shards.put(client, request, attempt, timeout).await.map_err(ApiError::from),
             Err(api_error) => Err(api_error),
@@ -337,7 +391,7 @@ impl Operation<'_> {
         address.table().require_linearizable()?;
         let fields = self.fields();
         let condition = register::with_context(fields.condition()?, &fields.token()?)?;
-        let change = self.to_change(state.backend.value_bytes_max())?;
+        let change = self.to_change(state)?;
         let store = state.store(client, timeout).with_shared_timeout();
         let mut decision = register::send(&store, address, supplied, condition, change).await?;
         Ok(match (self, decision.current.take()) {
@@ -355,26 +409,27 @@ impl Operation<'_> {
         let fields = self.fields();
         let is_resolve = matches!(self, Self::Resolve(_));
         if fields.attempt.is_some() && (fields.write_id.is_none() || is_resolve) {
-            return Err(bad_input("attempt applies only to a put, delete or add with a write_id"));
+            return Err(bad_input("attempt applies only to a write with a write_id"));
         }
         let attempt =
             if is_resolve { Attempt::Repeat } else { fields.attempt.map_or(default_attempt, numbered_attempt) };
         Ok(fields.write_id()?.map(|write_id| (write_id, attempt)))
     }
 
-    fn to_change(&self, value_bytes_max: usize) -> Result<Change, ApiError> {
-        let ttl = self.fields().ttl_ms.map(Duration::from_millis);
+    fn to_change(&self, state: &AppState) -> Result<Change, ApiError> {
         match self {
-            Self::Add(OperationFields { delta: Some(delta), min, max, value: None, .. }) => {
-                register::addition(*delta, *min, *max, ttl)
-            }
-            Self::Add(_) => Err(bad_input("an add needs a delta, and cannot have a value")),
-            Self::Resolve(OperationFields { write_id: Some(_), value: None, ttl_ms: None, .. }) => Ok(Change::Resolve),
-            Self::Resolve(_) => Err(bad_input("a resolve needs a write_id, and cannot have a value or ttl_ms")),
+            Self::Add(OperationFields {
+                delta: Some(delta), min, max, ttl_ms, value: None, expires_at: None, ..
+            }) => register::addition(*delta, *min, *max, ttl_ms.map(Duration::from_millis)),
+            Self::Add(_) => Err(bad_input("an add needs a delta, and cannot have a value or expires_at")),
+            Self::Resolve(OperationFields {
+                write_id: Some(_), value: None, ttl_ms: None, expires_at: None, ..
+            }) => Ok(Change::Resolve),
+            Self::Resolve(_) => Err(bad_input("a resolve needs a write_id, and cannot have a value or an expiry")),
             _ => {
                 let is_delete = matches!(self, Self::Delete(_));
-                let value = self.fields().value(is_delete, value_bytes_max)?;
-                let expires_at = expiry_from_ttl(is_delete, ttl)?;
+                let value = self.fields().value(is_delete, state.backend.value_bytes_max())?;
+                let expires_at = expiry_from_ttl(state, is_delete, self.fields().ttl()?)?;
                 Ok(if is_delete { Change::Delete } else { Change::Put { value, expires_at, preserved_time: None } })
             }
         }
@@ -394,8 +449,15 @@ impl Operation<'_> {
     }
 
     const fn fields(&self) -> &OperationFields<'_> {
-        let (Self::Get(fields) | Self::Put(fields) | Self::Delete(fields) | Self::Add(fields) | Self::Resolve(fields)) =
-            self;
+        let (Self::Get(fields)
+        | Self::Put(fields)
+        | Self::Delete(fields)
+        | Self::Add(fields)
+        | Self::Resolve(fields)
+        | Self::Touch(fields)
+        | Self::PutRecord(fields)
+        | Self::UpdateRecord(fields)
+        | Self::PutCell(fields)) = self;
         fields
     }
 }
@@ -404,9 +466,9 @@ impl OperationFields<'_> {
     fn to_get(&self, address: Address) -> Result<GetRequest, ApiError> {
         let has_write_fields =
             self.value.is_some() || self.context.is_some() || self.write_id.is_some() || self.sibling.is_some();
-        if has_write_fields || self.w.is_some() || self.ttl_ms.is_some() {
+        if has_write_fields || self.w.is_some() || self.ttl_ms.is_some() || self.expires_at.is_some() {
             return Err(bad_input(
-                "value, context, write_id, sibling, ttl_ms and w apply only to writes; a get accepts r and quorum",
+                "value, context, write_id, sibling, an expiry and w apply only to writes; a get accepts r and quorum",
             ));
         }
         let r = self.r.map_or(Ok(0), |r| parse_quorum(RequestKind::Read, &r.to_string()))?;
@@ -427,19 +489,20 @@ impl OperationFields<'_> {
 
     fn to_put(
         &self,
+        state: &AppState,
         address: Address,
         is_delete: bool,
         write_id: WriteId,
-        value_bytes_max: usize,
     ) -> Result<PutRequest, ApiError> {
         if self.r.is_some() {
             return Err(bad_input("r applies only to gets; use w for a write"));
         }
-        let (value, token) = (self.value(is_delete, value_bytes_max)?, self.token()?);
+        let value = self.value(is_delete, state.backend.value_bytes_max())?;
+        let token = self.token()?;
         let mode = write_mode(is_delete, token.is_empty(), self.sibling.unwrap_or(false))?;
-        let w = self.w.map_or(Ok(0), |w| parse_quorum(RequestKind::Write, &w.to_string()))?;
+        let w = self.write_quorum()?;
         let strictness = self.strictness()?;
-        let expires_at = expiry_from_ttl(is_delete, self.ttl_ms.map(Duration::from_millis))?;
+        let expires_at = expiry_from_ttl(state, is_delete, self.ttl()?)?;
         let checksum = checksum(&address, write_id, is_delete, &value);
         Ok(PutRequest {
             address,
@@ -452,6 +515,18 @@ impl OperationFields<'_> {
             expires_at,
             preserved_time: None,
         })
+    }
+
+    fn write_quorum(&self) -> Result<u8, ApiError> {
+        self.w.map_or(Ok(0), |w| parse_quorum(RequestKind::Write, &w.to_string()))
+    }
+
+    fn ttl(&self) -> Result<Option<Ttl>, ApiError> {
+        let mut ttl = self.ttl_ms.map(|millis| Ttl::For(Duration::from_millis(millis)));
+        if let Some(text) = &self.expires_at {
+            set_expiry(&mut ttl, "expires_at", text)?;
+        }
+        Ok(ttl)
     }
 
     fn write_id(&self) -> Result<Option<WriteId>, ApiError> {

@@ -82,7 +82,7 @@ pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
 }
 
 async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
-    let table = path::parse_table(parts.uri.path())?;
+    let table = path::parse_table(Route::Keys, parts.uri.path())?;
     let (mut limit, mut after, mut timeout) = (KEYS_DEFAULT, None, state.request_timeout);
     for (name, value) in parameter_names::KEYS.parse(parts.uri.query())? {
         let value = decode(value)?;

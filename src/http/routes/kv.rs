@@ -5,6 +5,7 @@
 //!            otherwise                         WriteMode::Replace         replaces what a quorum read finds
 //!   DELETE   with a context                    WriteMode::Delete
 //!            otherwise                         WriteMode::DeleteCurrent   deletes what a quorum read finds
+//!   PATCH                                      WriteMode::Touch           see `touch`
 //!   GET      GetRequest; HEAD is the same without the response body
 //! ```
 //!
@@ -14,7 +15,6 @@
 //! Requests for the items of linearizable tables continue in [`register`].
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::http::header::CONTENT_RANGE;
@@ -23,12 +23,13 @@ use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use quorate_frontend::body::BufferedBody;
 use quorate_frontend::system::random;
+use quorate_model::expiry::{Ttl, request_expiry};
 use quorate_model::item_store::Attempt;
 use quorate_protocol::types::{Address, Expiry, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, GetReply, GetRequest, PutRequest, WriteMode};
 
-use super::{Route, register};
+use super::{Route, register, touch};
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::parameters::{QueryParams, RequestKind, attempt_header, context_header, wants_json, write_id_header};
@@ -42,6 +43,7 @@ pub(crate) async fn serve(state: Arc<AppState>, parts: Parts, body: Body) -> Res
         Method::GET | Method::HEAD => read(&state, &parts).await,
         Method::PUT | Method::DELETE => write(&state, &parts, body).await,
         Method::POST => Box::pin(register::post(&state, &parts, body)).await,
+        Method::PATCH => Box::pin(touch::serve(&state, &parts, body)).await,
         _ => Err(ApiError::no_such_method(Route::Items, "an item")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
@@ -91,7 +93,7 @@ async fn write_with_id(
     let parameters = QueryParams::parse(parts.uri.query(), kind, state.request_timeout)?;
     let token = context_header(&parts.headers)?;
     let mode = write_mode(is_delete, token.is_empty(), parameters.sibling)?;
-    let expires_at = expiry_from_ttl(is_delete, parameters.ttl)?;
+    let expires_at = expiry_from_ttl(state, is_delete, parameters.ttl)?;
     let client = client_identity(parts)?;
     let buffered = read_value(state, parts, body).await?;
     let request = PutRequest {
@@ -118,19 +120,17 @@ pub(super) async fn read_value(state: &AppState, parts: &Parts, body: Body) -> R
         Method::PUT => state.backend.value_bytes_max(),
         _ if body.size_hint().lower() == 0 => 0,
         Method::DELETE => return Err(bad_input("a delete cannot have a body; use PUT to write a value")),
-        _ => return Err(bad_input("a POST to an item cannot have a body; use PUT to write a value")),
+        _ => return Err(bad_input("a POST or PATCH of an item cannot have a body; use PUT to write a value")),
     };
     read_body(state, parts, body, limit).await
 }
 
-/// Converts the `ttl_ms` parameter into a write's expiry. The expiry is a duration instead of an absolute time, because
-/// this node's clock may be wrong.
-pub(crate) fn expiry_from_ttl(is_delete: bool, ttl: Option<Duration>) -> Result<Expiry, ApiError> {
-    match ttl {
-        None => Ok(Expiry::NEVER),
-        Some(_) if is_delete => Err(bad_input("a delete cannot have a TTL; omit ttl_ms")),
-        Some(ttl) => Ok(Expiry::relative(ttl)?),
+/// Converts the requested TTL into a write's expiry. A duration stays one, because this node's clock may be wrong.
+pub(crate) fn expiry_from_ttl(state: &AppState, is_delete: bool, ttl: Option<Ttl>) -> Result<Expiry, ApiError> {
+    if is_delete && ttl.is_some() {
+        return Err(bad_input("a delete cannot have a TTL; omit ttl_ms and expires_at"));
     }
+    Ok(request_expiry(ttl, || state.backend.now())?)
 }
 
 /// Determines from the HTTP request which existing versions a put or delete replaces. Rejects the `sibling` parameter

@@ -1,6 +1,7 @@
 //! The route table, shared by the router, the per-route stats and the `OpenAPI` document.
 
 pub(crate) mod batch;
+pub(crate) mod bulk;
 pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod range;
@@ -9,6 +10,8 @@ pub(crate) mod register;
 pub(crate) mod row;
 pub(crate) mod set;
 pub(crate) mod status;
+pub(crate) mod tables;
+pub(crate) mod touch;
 
 /// An endpoint of the HTTP API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +24,8 @@ pub(crate) enum Route {
     Row,
     Cell,
     Batch,
+    Tables,
+    Table,
     Status,
     OpenApi,
     Health,
@@ -29,7 +34,7 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 15] = [
         Self::Items,
         Self::Range,
         Self::Keys,
@@ -38,6 +43,8 @@ impl Route {
         Self::Row,
         Self::Cell,
         Self::Batch,
+        Self::Tables,
+        Self::Table,
         Self::Status,
         Self::OpenApi,
         Self::Health,
@@ -56,6 +63,8 @@ impl Route {
             Self::Row => &["/v1/row/{table}/{key}", "/v1/row/{table}/{key}/{family}"],
             Self::Cell => &["/v1/cell/{table}/{key}/{family}/{column}"],
             Self::Batch => &["/v1/batch"],
+            Self::Tables => &["/v1/tables"],
+            Self::Table => &["/v1/tables/{table}"],
             Self::Status => &["/v1/cluster/status"],
             Self::OpenApi => &["/v1/openapi.json"],
             Self::Health => &["/healthz"],
@@ -67,13 +76,14 @@ impl Route {
     /// Returns the methods that the route supports, in the format of the `Allow` header.
     pub(crate) const fn methods(self) -> &'static str {
         match self {
-            Self::Items => "GET, HEAD, PUT, DELETE, POST",
+            Self::Items => "GET, HEAD, PUT, DELETE, POST, PATCH",
             Self::Cell => "GET, HEAD, PUT, DELETE",
             Self::Record => "GET, HEAD, PUT, PATCH",
-            Self::Row => "GET, HEAD, DELETE",
+            Self::Table => "GET, HEAD, PUT, PATCH, DELETE",
+            Self::Row | Self::Range => "GET, HEAD, DELETE",
             Self::Values => "GET, HEAD, POST",
             Self::Batch => "POST",
-            Self::Range
+            Self::Tables
             | Self::Keys
             | Self::Status
             | Self::OpenApi
@@ -89,9 +99,14 @@ impl Route {
         path.split_once("/{").map_or(path, |(name, _)| name)
     }
 
-    /// Returns whether the route reads or writes items.
+    /// Returns whether the route reads or writes items or tables.
     pub(crate) const fn is_data(self) -> bool {
         !matches!(self, Self::Status | Self::OpenApi | Self::Health | Self::Readiness | Self::Metrics)
+    }
+
+    /// Returns whether the route's paths contain a key.
+    pub(crate) const fn has_key(self) -> bool {
+        matches!(self, Self::Items | Self::Range | Self::Values | Self::Record | Self::Row | Self::Cell)
     }
 
     fn has_params(self) -> bool {

@@ -8,6 +8,8 @@
 //!
 //! [`crate::parameter_names`] lists the query parameters. A page can be empty even if more follow; only a null `next`
 //! marks the end. A sort key that is not valid UTF-8 is returned as `sort_base64`.
+//!
+//! `DELETE` deletes all items of the key; see [`super::bulk`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ use quorate_protocol::wire::{Cursor, FailureCode, GetReply, RANGE_ITEMS_MAX, Ran
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::Route;
+use super::{Route, bulk};
 use crate::access::client_identity;
 use crate::error::ApiError;
 use crate::parameter_names::decode;
@@ -55,10 +57,11 @@ struct ItemJson {
     versions: VersionsJson,
 }
 
-/// Handles HTTP requests to `/v1/range/..`, which reads the items of one key in sort-key order.
+/// Handles HTTP requests to `/v1/range/..`, which reads or deletes the items of one key.
 pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
     let result = match parts.method {
         Method::GET | Method::HEAD => read(&state, &parts).await,
+        Method::DELETE => bulk::delete_key(&state, &parts).await,
         _ => Err(ApiError::no_such_method(Route::Range, "a range")),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))

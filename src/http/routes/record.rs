@@ -3,14 +3,14 @@
 //! ```text
 //!   GET, HEAD                                           returns {"attributes": {"bread": 2, "note": null}},
 //!                                                       plus "expires_at" if the record has a TTL
-//!   PATCH   {"set": {"bread": 2}, "remove": ["milk"]}   keeps all other attributes
+//!   PATCH   {"set": {"bread": 2}, "remove": ["milk"]}   keeps all other attributes and the expiry
 //!   PUT     {"bread": 2}                                replaces all attributes
 //! ```
 //!
 //! A record is deleted through `/v1/kv`, like any item. [`quorate_model::records`] describes the encoding and how
 //! concurrent updates are merged.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -109,7 +109,7 @@ async fn write_with_id(state: &AppState, parts: &Parts, body: Body, write_id: Wr
 }
 
 /// The members of a JSON object, with unparsed values so that numbers are not rounded.
-type RawObject<'a> = BTreeMap<String, &'a RawValue>;
+pub(super) type RawObject<'a> = BTreeMap<String, &'a RawValue>;
 
 /// Parses the body of a `PUT`, which is an object of attributes.
 fn parse_put(body: &[u8]) -> Result<RecordUpdate, ApiError> {
@@ -117,7 +117,12 @@ fn parse_put(body: &[u8]) -> Result<RecordUpdate, ApiError> {
         let error = error.to_string();
         bad_input(format!("the body is not a JSON object of attributes ({error:.200}); send {{\"name\": \"value\"}}"))
     })?;
-    let mut changes = set_all(&attributes)?;
+    replacement(&attributes)
+}
+
+/// Returns an update that replaces all attributes of a record.
+pub(super) fn replacement(attributes: &RawObject<'_>) -> Result<RecordUpdate, ApiError> {
+    let mut changes = set_all(attributes)?;
     changes.replace = true;
     Ok(changes)
 }
@@ -129,7 +134,7 @@ fn parse_patch(body: &[u8]) -> Result<RecordUpdate, ApiError> {
     struct Patch<'a> {
         #[serde(borrow)]
         set: RawObject<'a>,
-        remove: BTreeSet<String>,
+        remove: Vec<String>,
     }
 
     let invalid = |reason: &str| {
@@ -140,10 +145,15 @@ fn parse_patch(body: &[u8]) -> Result<RecordUpdate, ApiError> {
         return Err(invalid("not a JSON object"));
     }
     let Patch { set, remove } = serde_json::from_slice(body).map_err(|error| invalid(&error.to_string()))?;
-    let mut changes = set_all(&set)?;
+    partial_update(&set, &remove)
+}
+
+/// Returns an update that sets and removes some attributes, and keeps the others.
+pub(super) fn partial_update(set: &RawObject<'_>, remove: &[String]) -> Result<RecordUpdate, ApiError> {
+    let mut changes = set_all(set)?;
     for name in remove {
-        if set.contains_key(&name) {
-            return Err(bad_input(format!("cannot both set and remove the attribute {:?}", truncate(&name))));
+        if set.contains_key(name) {
+            return Err(bad_input(format!("cannot both set and remove the attribute {:?}", truncate(name))));
         }
         changes.remove(name);
     }

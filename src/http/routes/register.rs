@@ -20,7 +20,7 @@ use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::{Attempt, ItemStore as _};
 use quorate_model::registers::{self, RegisterStore as _, outcome_name};
 use quorate_protocol::register::{Change, Condition, Outcome, Revision};
-use quorate_protocol::types::{Address, Consistency, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, WriteId};
 use quorate_protocol::wire::{Decision, FailureCode, GetReply, GetRequest, UpdateReply, UpdateRequest};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -94,7 +94,7 @@ pub(super) async fn write(state: &AppState, parts: &Parts, address: Address, bod
     let is_delete = parts.method == Method::DELETE;
     let kind = if is_delete { RequestKind::Delete } else { RequestKind::Write };
     let QueryParams { ttl, timeout, .. } = parse_query(state, parts, &address, kind)?;
-    let expires_at = expiry_from_ttl(is_delete, ttl)?;
+    let expires_at = expiry_from_ttl(state, is_delete, ttl)?;
     let buffered = read_value(state, parts, body).await?;
     let change = match is_delete {
         true => Change::Delete,
@@ -220,7 +220,7 @@ pub(super) fn addition(
     ttl: Option<Duration>,
 ) -> Result<Change, ApiError> {
     let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);
-    Ok(Change::Add { delta, bounds, expires_at: expiry_from_ttl(false, ttl)? })
+    Ok(Change::Add { delta, bounds, expires_at: ttl.map_or(Ok(Expiry::NEVER), Expiry::relative)? })
 }
 
 fn decision_response(state: &AppState, parts: &Parts, decision: &Decision) -> Result<Response, ApiError> {

@@ -19,12 +19,13 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_frontend::NodeItemStore;
-use quorate_model::item_store::QuorumOptions;
+use quorate_model::expiry::Ttl;
+use quorate_model::item_store::{Attempt, QuorumOptions};
 use quorate_model::row::{
     Cell, CellSelection, CellWrite, Column, ColumnFamily, NewerCell, RowBuilder, RowStore, Timestamp,
 };
-use quorate_protocol::types::{Address, Strictness, WriteId};
-use quorate_protocol::wire::{Cursor, FailureCode, RANGE_ITEMS_MAX};
+use quorate_protocol::types::{Address, Strictness, TableName, WriteId};
+use quorate_protocol::wire::{Cursor, FailureCode, PutReply, RANGE_ITEMS_MAX};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -34,7 +35,7 @@ use super::kv::write_id_or_new;
 use crate::access::{client_identity, read_body};
 use crate::error::ApiError;
 use crate::parameter_names::{decode, truncate};
-use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, parse_ttl, supplied_id};
+use crate::parameters::{RequestKind, parse_quorum, parse_strictness, parse_timeout, set_expiry, supplied_id};
 use crate::state::AppState;
 use crate::{parameter_names, path, reply, response};
 
@@ -67,7 +68,7 @@ struct RowParams {
     selection: CellSelection,
     versions: Option<u16>,
     time: Option<Timestamp>,
-    ttl: Option<Duration>,
+    ttl: Option<Ttl>,
     limit: u16,
     after: Option<Cursor>,
     options: QuorumOptions,
@@ -122,25 +123,40 @@ async fn write_with_id(
     let CellSelection::Column(Column { family, name }) = &params.selection else {
         return Err(bad_input("writing a cell requires a column; use /v1/cell/{table}/{key}/{family}/{column}"));
     };
-    let versions = match params.versions {
-        Some(versions) => versions,
-        None => state.backend.view().and_then(|view| view.settings(params.row.table()).versions).unwrap_or(1),
-    };
-    let family = ColumnFamily::new(family, versions)?;
-    let family = if let Some(ttl) = params.ttl { family.with_ttl(ttl) } else { family };
+    let family = column_family(state, params.row.table(), family, params.versions, params.ttl)?;
     let buffered = read_body(state, parts, body, state.backend.value_bytes_max()).await?;
     let cell = CellWrite { family: &family, column: name.clone(), time: params.time, value: buffered.value.clone() };
     let row = params.cells(state.store(client, params.timeout));
-    let reply = match supplied_id(&parts.headers)? {
-        None => row.put(cell, write_id).await?,
-        Some((write_id, attempt)) => {
-            row.put_attempt(cell, write_id, attempt).await?.map_err(|NewerCell { time, next_write_id }| {
-                let reason = format!("the time in the write ID must exceed that of the newest cell, {time}");
-                ApiError::write_id_out_of_range(&reason, next_write_id)
-            })?
-        }
-    };
+    let reply = put_cell(&row, cell, write_id, supplied_id(&parts.headers)?.map(|(_, attempt)| attempt)).await?;
     Ok(reply::write_response(&reply, state.backend.view().as_deref()))
+}
+
+/// Returns the family of a cell write. `versions` defaults to the table's setting.
+pub(super) fn column_family(
+    state: &AppState,
+    table: &TableName,
+    name: &str,
+    versions: Option<u16>,
+    ttl: Option<Ttl>,
+) -> Result<ColumnFamily, ApiError> {
+    let versions = versions.or_else(|| state.backend.view()?.settings(table).versions);
+    let family = ColumnFamily::new(name, versions.unwrap_or(1))?;
+    Ok(if let Some(ttl) = ttl { family.with_ttl(ttl) } else { family })
+}
+
+/// Writes a cell. If the client has supplied `write_id`, `supplied` is the kind of this attempt. Otherwise the write
+/// may change its ID.
+pub(super) async fn put_cell(
+    row: &RowStore<NodeItemStore>,
+    cell: CellWrite<'_>,
+    write_id: &mut WriteId,
+    supplied: Option<Attempt>,
+) -> Result<PutReply, ApiError> {
+    let Some(attempt) = supplied else { return Ok(row.put(cell, write_id).await?) };
+    row.put_attempt(cell, *write_id, attempt).await?.map_err(|NewerCell { time, next_write_id }| {
+        let reason = format!("the time in the write ID must exceed that of the newest cell, {time}");
+        ApiError::write_id_out_of_range(&reason, next_write_id)
+    })
 }
 
 async fn delete(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
@@ -171,7 +187,7 @@ impl RowParams {
                 "columns" => columns = Some(path::decode(value, "columns")?),
                 "versions" => params.versions = Some(parse_count(name, &decode(value)?)?),
                 "time" => params.time = Some(decode(value)?.parse()?),
-                "ttl_ms" => params.ttl = Some(parse_ttl(&decode(value)?)?),
+                "ttl_ms" | "expires_at" => set_expiry(&mut params.ttl, name, &decode(value)?)?,
                 "limit" => params.limit = parse_count(name, &decode(value)?)?,
                 "after" => {
                     params.after = Some(decode(value)?.parse()?);

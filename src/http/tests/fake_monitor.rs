@@ -6,10 +6,11 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_frontend::fake_node::node;
-use quorate_protocol::ring::ClusterMetadata;
+use quorate_pki::Role;
+use quorate_protocol::ring::{ClusterMetadata, Tables};
 use quorate_protocol::types::{BootGeneration, HostPort, NodeId};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Frame, NodeStatus, PeerStatus};
+use quorate_protocol::wire::{Failure, FailureCode, Frame, NodeStatus, PeerStatus, TableChange};
 
 use crate::{MemberQuery, Monitor};
 
@@ -61,6 +62,10 @@ impl Monitor for FakeMonitor {
     fn query_member(&self, _: NodeId, _: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
         self.member_queries.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { Err("timed out".to_owned()) })
+    }
+
+    fn change_table<'a>(&'a self, _: &'a Role, _: String, _: TableChange) -> BoxFuture<'a, Result<Tables, Failure>> {
+        Box::pin(async { Err(Failure::new(FailureCode::Unsupported, "this node has no control thread")) })
     }
 
     fn readiness(&self) -> Result<(), String> {

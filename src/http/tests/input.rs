@@ -157,10 +157,10 @@ fn malformed_unexpected_or_partial_body_is_rejected() {
 #[test]
 fn unsupported_method_returns_405() {
     let server = TestServer::open();
-    for method in ["PATCH", "OPTIONS", "BREW"] {
+    for method in ["OPTIONS", "BREW"] {
         let reply = server.send(&call(method, "/v1/kv/t/k"));
         reply.assert_error(405, "no_such_method", &["PUT"]);
-        assert_eq!(reply.header("allow"), Some("GET, HEAD, PUT, DELETE, POST"));
+        assert_eq!(reply.header("allow"), Some("GET, HEAD, PUT, DELETE, POST, PATCH"));
         assert_eq!(reply.header("access-control-allow-origin"), None);
     }
     for location in ["/healthz", "/readyz", "/metrics", "/v1/cluster/status"] {

@@ -15,6 +15,7 @@ mod limits;
 mod openapi;
 mod records;
 mod registers;
+mod targets;
 mod tls;
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -107,19 +107,27 @@ fn invalid_body_or_plain_item_is_rejected_without_a_write() {
 }
 
 #[test]
-fn record_ttl_comes_from_its_latest_update() {
+fn record_update_keeps_the_expiry_unless_it_gives_one() {
     let server = TestServer::open();
     let ends = || {
         let read = server.send(&get(CART)).assert_status(200).json()["expires_at"].as_str().map(str::to_owned);
         let of_item =
             server.send(&get("/v1/kv/carts/ann")).assert_status(200).header("quorate-expires").map(str::to_owned);
         assert_eq!(read, of_item);
-        read.is_some()
+        read
     };
     server.send(&call("PATCH", format!("{CART}?ttl_ms=3600000")).body("{}")).assert_status(200);
-    assert!(ends());
+    let first = ends();
+    assert!(first.is_some());
     server.send(&patch(&json!({"set": {"bread": "3"}}))).assert_status(200);
-    assert!(!ends(), "an update without a TTL must clear the expiry");
+    assert_eq!(ends(), first);
+    server.send(&call("PUT", CART).body("{}")).assert_status(200);
+    assert_eq!(ends(), None, "a replacement inherits no expiry");
+    let end = first.unwrap();
+    server.send(&call("PATCH", format!("{CART}?expires_at={end}")).body("{}")).assert_status(200);
+    assert_eq!(ends(), Some(end));
+    let both = call("PATCH", format!("{CART}?expires_at=never&ttl_ms=1")).body("{}");
+    server.send(&both).assert_error(400, "bad_input", &["omit one of them"]);
     server.send(&call("PATCH", format!("{CART}?ttl_ms=0")).body("{}")).assert_error(
         400,
         "bad_input",

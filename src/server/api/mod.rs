@@ -8,4 +8,5 @@
 
 mod backend;
 mod monitor;
+mod tables;
 pub(crate) mod thread;

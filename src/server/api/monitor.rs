@@ -12,17 +12,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_http::{MemberQuery, Monitor};
-use quorate_pki::ReloadableCredentials;
+use quorate_pki::{ReloadableCredentials, Role};
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::epoch::Verification;
-use quorate_protocol::ring::ClusterMetadata;
+use quorate_protocol::ring::{ClusterMetadata, Tables};
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::view::View;
-use quorate_protocol::wire::{Frame, NodeStatus};
+use quorate_protocol::wire::{Failure, Frame, NodeStatus, TableChange};
 use quorate_s3::S3Shared;
 use quorate_transport::{QuicStats, TransportStats};
+use tokio::sync::mpsc;
 
 use crate::cluster::membership::Gossip;
+use crate::cluster::rpc::ControlCommand;
 use crate::metrics::{NodeStats, render};
 use crate::state::{NodeShared, role_name};
 
@@ -33,6 +35,7 @@ pub(crate) struct NodeMonitor {
     s3: Arc<S3Shared>,
     stats: Arc<TransportStats>,
     credentials: ReloadableCredentials,
+    commands: mpsc::Sender<ControlCommand>,
     status: TtlCache<NodeStatus>,
     metrics_page: TtlCache<Bytes>,
     /// The time that it took to render the latest metrics page.
@@ -82,12 +85,14 @@ impl NodeMonitor {
         s3: Arc<S3Shared>,
         stats: Arc<TransportStats>,
         credentials: ReloadableCredentials,
+        commands: mpsc::Sender<ControlCommand>,
     ) -> Self {
         Self {
             shared,
             s3,
             stats,
             credentials,
+            commands,
             status: TtlCache::default(),
             metrics_page: TtlCache::default(),
             last_scrape: Mutex::default(),
@@ -175,6 +180,15 @@ impl Monitor for NodeMonitor {
 
     fn query_member(&self, node: NodeId, query: MemberQuery) -> BoxFuture<'_, Result<Frame, String>> {
         Box::pin(crate::cluster::member_queries::send(&self.shared, node, query))
+    }
+
+    fn change_table<'a>(
+        &'a self,
+        principal: &'a Role,
+        source: String,
+        change: TableChange,
+    ) -> BoxFuture<'a, Result<Tables, Failure>> {
+        Box::pin(super::tables::change(&self.shared, &self.commands, principal, source, change))
     }
 
     fn readiness(&self) -> Result<(), String> {

@@ -44,7 +44,8 @@ impl HttpThread {
         let config = &shared.config;
         let s3 = S3Shared::new(shared.clone(), config.s3.clone());
         let stats = cx.accept_policy.stats.clone();
-        let monitor = Arc::new(NodeMonitor::new(shared.clone(), s3.clone(), stats, cx.credentials.clone()));
+        let monitor =
+            Arc::new(NodeMonitor::new(shared.clone(), s3.clone(), stats, cx.credentials.clone(), cx.commands.clone()));
 
         let mut http = ListenerConfig::from_config(&config.http, config.request_timeout, &http_tls(&cx.credentials)?);
         http.default_principal = default_principal;

@@ -179,7 +179,7 @@ fn member(Member { name, address, zone, weight, .. }: &Member) -> String {
     format!("{name}={address}{zone} weight={weight}")
 }
 
-fn table(name: &str, settings: Option<TableSettings>) -> Action {
+pub(crate) fn table(name: &str, settings: Option<TableSettings>) -> Action {
     let Some(settings) = settings else { return Action::new("table.drop", name) };
     let ttl = settings.ttl().map(|ttl| format!(" ttl={}", humantime::format_duration(ttl))).unwrap_or_default();
     let versions = settings.versions.map(|versions| format!(" versions={versions}")).unwrap_or_default();

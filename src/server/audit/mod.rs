@@ -31,6 +31,7 @@ pub(crate) mod frames;
 mod tests;
 pub(crate) mod writer;
 
+pub(crate) use describe::table as table_action;
 pub(crate) use quorate_frontend::audit::{Action, PendingActions};
 pub use quorate_report::audit::{AuditEntry, AuditEvent, AuditOutcome, AuditRole};
 

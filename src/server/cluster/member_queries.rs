@@ -1,4 +1,4 @@
-//! Read-only requests to any member, for the web console, findings and quotas. They use the control links.
+//! Read-only requests to any member, for the HTTP API, findings and quotas. They use the control links.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -74,6 +74,10 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Details => frame(Kind::DetailsReply, 0, encode_control(&shared.details())),
             MemberQuery::Findings => frame(Kind::FindingsReply, 0, shared.findings.reply().map_err(|it| it.message)?),
             MemberQuery::Quotas => frame(Kind::QuotaUsageReply, 0, encode_control(&shared.quotas.status())),
+            MemberQuery::Tables => {
+                let tables = shared.require_view().map_err(|it| it.message)?.tables().to_record();
+                frame(Kind::TablesReply, 0, tables)
+            }
             MemberQuery::Inspect(request) => inspect(shared, node, request.to_body()).await.map_err(|it| it.message)?,
         }
     } else {
@@ -84,6 +88,7 @@ pub(crate) async fn send(shared: &NodeShared, node: NodeId, query: MemberQuery) 
             MemberQuery::Details => (Kind::Details, Bytes::new()),
             MemberQuery::Findings => (Kind::Findings, Bytes::new()),
             MemberQuery::Quotas => (Kind::QuotaUsage, Bytes::new()),
+            MemberQuery::Tables => (Kind::Tables, Bytes::new()),
             MemberQuery::Inspect(request) => (Kind::Inspect, request.to_body()),
         };
         let link = shared.links().get(&node).cloned().ok_or("there is no connection")?;

@@ -1,0 +1,298 @@
+//! Operations on all items of a key or a table, which can take longer than any timeout.
+//!
+//! A request starts new steps for half of its timeout, and then returns status 202 with a cursor. The node keeps no
+//! state, so any node can continue, and a request that fails can be repeated. Each request takes at least one step.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures_util::future::join_all;
+use quorate_frontend::ClientIdentity;
+use quorate_model::item_store::QuorumOptions;
+use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition};
+use quorate_protocol::replica::{Listing, ListingStep};
+use quorate_protocol::types::{Address, Strictness, TableName};
+use quorate_protocol::wire::{Failure, FailureCode};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::Route;
+use crate::access::client_identity;
+use crate::error::ApiError;
+use crate::parameter_names::{KEY_DELETE, QuerySpec, decode};
+use crate::parameters::{RequestKind, check_table_options, parse_bool, parse_quorum, parse_strictness, parse_timeout};
+use crate::state::AppState;
+use crate::{path, response};
+
+/// The number of keys whose first pages are processed concurrently.
+const KEY_CONCURRENCY: usize = 32;
+/// The number of items in the first page of a key. Most keys have only one, and a step stays as large as a batch.
+const FIRST_PAGE_ITEMS: u16 = 4;
+/// The number of items in each later page, which is one step.
+const PAGE_ITEMS: u16 = 128;
+
+/// The position at which an operation continues.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum BulkCursor {
+    /// The start of a partition, identified by the number of partitions from there to the end.
+    Partition(u32),
+    /// A page of a key.
+    Key(KeyPosition),
+}
+
+/// The kind of an encoded [`BulkCursor::Partition`]. A key has its `after_first` flag in this place.
+const PARTITION_CURSOR: u8 = 2;
+
+impl fmt::Display for BulkCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = Vec::new();
+        match self {
+            Self::Partition(left) => {
+                out.put_u8(PARTITION_CURSOR);
+                out.put_u32(*left);
+            }
+            Self::Key(KeyPosition { first, after_first }) => {
+                out.put_u8(u8::from(*after_first));
+                for part in [first.table().as_bytes(), first.key(), first.sort()] {
+                    out.put_u16(u16::try_from(part.len()).expect("the parts of an address are short"));
+                    out.put_slice(part);
+                }
+            }
+        }
+        f.write_str(&URL_SAFE_NO_PAD.encode(out))
+    }
+}
+
+impl FromStr for BulkCursor {
+    type Err = ApiError;
+
+    fn from_str(text: &str) -> Result<Self, ApiError> {
+        let part = |bytes: &mut Bytes| {
+            let len = usize::from(bytes.try_get_u16().ok()?);
+            (len <= bytes.len()).then(|| bytes.split_to(len))
+        };
+        let parse = |mut bytes: Bytes| {
+            let cursor = match bytes.try_get_u8().ok()? {
+                PARTITION_CURSOR => Self::Partition(bytes.try_get_u32().ok()?),
+                kind @ (0 | 1) => {
+                    let first = Address::new(part(&mut bytes)?, part(&mut bytes)?, part(&mut bytes)?).ok()?;
+                    Self::Key(KeyPosition { first, after_first: kind == 1 })
+                }
+                _ => return None,
+            };
+            bytes.is_empty().then_some(cursor)
+        };
+        URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from).and_then(parse).ok_or_else(invalid_cursor)
+    }
+}
+
+fn invalid_cursor() -> ApiError {
+    ApiError::failed(FailureCode::BadInput, "invalid cursor; pass `next` from the previous response to this request")
+}
+
+/// The query parameters of a request for a table or a whole key.
+pub(super) struct BulkParams {
+    pub(super) after: Option<BulkCursor>,
+    pub(super) discard_siblings: bool,
+    pub(super) timeout: Duration,
+    quorum: QuorumOptions,
+}
+
+impl BulkParams {
+    pub(super) fn parse(state: &AppState, parts: &Parts, spec: &QuerySpec) -> Result<Self, ApiError> {
+        let quorum = QuorumOptions { r: 0, w: 0, strictness: Strictness::Sloppy };
+        let mut params = Self { after: None, discard_siblings: false, timeout: state.request_timeout, quorum };
+        for (name, value) in spec.parse(parts.uri.query())? {
+            let value = decode(value)?;
+            match name {
+                "after" => params.after = Some(value.parse()?),
+                "discard_siblings" => params.discard_siblings = parse_bool(name, &value)?,
+                "w" => params.quorum.w = parse_quorum(RequestKind::Delete, &value)?,
+                "quorum" => params.quorum.strictness = parse_strictness(&value)?,
+                "timeout_ms" => params.timeout = parse_timeout(&value)?,
+                unknown => return Err(spec.unknown_param(unknown)),
+            }
+        }
+        Ok(params)
+    }
+}
+
+/// The part of an operation that one request executes.
+pub(super) struct BulkRun<'a> {
+    state: &'a AppState,
+    client: &'a ClientIdentity,
+    params: &'a BulkParams,
+    action: ItemAction,
+    stop_at: Instant,
+    pub(super) counts: ItemCounts,
+}
+
+impl<'a> BulkRun<'a> {
+    pub(super) fn new(
+        state: &'a AppState,
+        client: &'a ClientIdentity,
+        params: &'a BulkParams,
+        action: ItemAction,
+    ) -> Self {
+        let stop_at = Instant::now() + params.timeout / 2;
+        Self { state, client, params, action, stop_at, counts: ItemCounts::default() }
+    }
+
+    /// Processes the items of `table`. Returns the cursor, or `None` at the end.
+    pub(super) async fn table(&mut self, table: &TableName) -> Result<Option<BulkCursor>, ApiError> {
+        let mut listing =
+            Listing::new(&self.state.backend.view().ok_or_else(Failure::uninitialized)?.layout, Some(table));
+        let mut is_started = false;
+        match &self.params.after {
+            None => {}
+            Some(BulkCursor::Partition(left)) if (1..=listing.partitions_left()).contains(&(*left as usize)) => {
+                (*left as usize..listing.partitions_left()).for_each(|_| listing.skip_partition());
+            }
+            Some(BulkCursor::Key(position)) if position.first.table() == table => {
+                listing.skip_key(&position.first);
+                if let Some(next) = self.key(position.clone()).await? {
+                    return Ok(Some(BulkCursor::Key(next)));
+                }
+                is_started = true;
+            }
+            Some(_) => return Err(invalid_cursor()),
+        }
+        let mut keys = Vec::new();
+        loop {
+            let step = listing.take_next();
+            if !matches!(step, ListingStep::Item(_)) || keys.len() == KEY_CONCURRENCY {
+                is_started |= !keys.is_empty();
+                if let Some(next) = self.keys(std::mem::take(&mut keys)).await? {
+                    return Ok(Some(BulkCursor::Key(next)));
+                }
+            }
+            let stops = is_started && keys.is_empty() && self.should_stop();
+            match step {
+                ListingStep::End => return Ok(None),
+                ListingStep::Item(entry) if stops => {
+                    return Ok(Some(BulkCursor::Key(KeyPosition::start(&entry.address))));
+                }
+                ListingStep::Item(entry) => {
+                    listing.skip_key(&entry.address);
+                    keys.push(KeyPosition::start(&entry.address));
+                }
+                ListingStep::Fetch(request) if request.after.is_empty() && stops => {
+                    let left = u32::try_from(listing.partitions_left()).expect("the number of partitions is a u32");
+                    return Ok(Some(BulkCursor::Partition(left)));
+                }
+                ListingStep::Fetch(request) => {
+                    let page = self.state.shards.scan(self.client, &request, self.step_timeout()).await?;
+                    // A page with items is progress only once one of its keys is done.
+                    is_started |= page.items.is_empty();
+                    listing.add_page(page);
+                }
+            }
+        }
+    }
+
+    /// Processes consecutive keys of a listing. Returns the first page that is left, if any.
+    async fn keys(&mut self, keys: Vec<KeyPosition>) -> Result<Option<KeyPosition>, ApiError> {
+        let pages = join_all(keys.into_iter().map(|position| self.page(position, FIRST_PAGE_ITEMS))).await;
+        let mut unfinished = Vec::new();
+        for page in pages {
+            let (counts, next) = page?;
+            self.counts.add(counts);
+            unfinished.extend(next);
+        }
+        for position in unfinished {
+            let next = if self.should_stop() { Some(position) } else { self.key(position).await? };
+            if next.is_some() {
+                return Ok(next);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Processes at least one page of a key. Returns the next page, or `None` at the end of the key.
+    async fn key(&mut self, mut position: KeyPosition) -> Result<Option<KeyPosition>, ApiError> {
+        loop {
+            let (counts, next) = self.page(position, PAGE_ITEMS).await?;
+            self.counts.add(counts);
+            match next {
+                Some(next) if !self.should_stop() => position = next,
+                next => return Ok(next),
+            }
+        }
+    }
+
+    async fn page(&self, position: KeyPosition, limit: u16) -> Result<(ItemCounts, Option<KeyPosition>), ApiError> {
+        let store = self.state.store(self.client, self.step_timeout());
+        let mut counts = ItemCounts::default();
+        let next = self.action.apply_to_page(&store, self.params.quorum, position, limit, &mut counts).await?;
+        Ok((counts, next))
+    }
+
+    /// Returns the time limit of each request to a shard. A shorter one could keep an operation from ever advancing.
+    fn step_timeout(&self) -> Duration {
+        self.params.timeout.max(self.state.request_timeout)
+    }
+
+    /// Returns whether the time is up, or a search for siblings has found one.
+    fn should_stop(&self) -> bool {
+        Instant::now() >= self.stop_at || !self.counts.with_siblings.is_empty()
+    }
+}
+
+/// The progress of deleting a key or dropping a table.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "DeleteProgress")]
+pub(crate) struct DeleteProgressJson {
+    /// The number of items that this request has deleted.
+    deleted: u64,
+    /// The number of items that remain because they were written concurrently.
+    kept: u64,
+    /// The cursor to pass as `after` in the next request, or null if the operation is finished.
+    next: Option<String>,
+}
+
+pub(super) fn delete_response(counts: &ItemCounts, next: Option<&BulkCursor>) -> Response {
+    let body = DeleteProgressJson { deleted: counts.items, kept: counts.kept, next: next.map(ToString::to_string) };
+    response::json(progress_status(next), &body)
+}
+
+pub(super) const fn progress_status(next: Option<&BulkCursor>) -> StatusCode {
+    if next.is_some() { StatusCode::ACCEPTED } else { StatusCode::OK }
+}
+
+/// Handles `DELETE /v1/range/{table}/{key}`.
+pub(super) async fn delete_key(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
+    let key = path::parse_key(Route::Range.name(), parts.uri.path())?;
+    check_table_options(key.table(), &KEY_DELETE, parts.uri.query())?;
+    let params = BulkParams::parse(state, parts, &KEY_DELETE)?;
+    let start = KeyPosition::start(&key);
+    let position = match &params.after {
+        None => start,
+        Some(BulkCursor::Key(position)) if KeyPosition::start(&position.first) == start => position.clone(),
+        Some(_) => return Err(invalid_cursor()),
+    };
+    let mut run = BulkRun::new(state, client_identity(parts)?, &params, ItemAction::Delete);
+    let next = run.key(position).await?.map(BulkCursor::Key);
+    Ok(delete_response(&run.counts, next.as_ref()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_round_trips_and_rejects_truncated_text() {
+        let first = Address::new("t".into(), Bytes::from_static(b"\0\xff"), "sort".into()).unwrap();
+        for cursor in [BulkCursor::Partition(7), BulkCursor::Key(KeyPosition { first, after_first: true })] {
+            let text = cursor.to_string();
+            assert_eq!(text.parse(), Ok(cursor));
+            assert!((0..text.len()).all(|len| text[..len].parse::<BulkCursor>().is_err()), "{text}");
+        }
+    }
+}
