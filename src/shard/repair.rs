@@ -42,7 +42,7 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
     if corrupt.loses_votes(cx.env()) {
         cx.handle_lost_votes(partition);
     }
-    cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().view.write_quorum);
+    cx.env_mut().counters.lossy_repairs += u64::from(corrupt.missing_copies() >= cx.env().lowest_write_quorum());
     cx.env_mut().counters.corrupt_items_repaired += 1;
     cx.quarantine_item(partition, key, corrupt.record);
     if !corrupt.merged.is_empty() {

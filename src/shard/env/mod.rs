@@ -557,6 +557,12 @@ impl ShardEnv {
         self.view.layout.parameters().replicas / 2 + 1
     }
 
+    /// Returns the number of copies whose loss can lose an acknowledged write. A W above a majority does not count,
+    /// because objects, and the writes from before W was raised, had only a majority.
+    pub(crate) fn lowest_write_quorum(&self) -> u8 {
+        self.view.write_quorum.min(self.majority())
+    }
+
     /// Returns whether all members report lost votes, and this node may store its vote states.
     pub(crate) fn tracks_lost_votes(&self) -> bool {
         self.view.formats.prepared() >= FormatLevel::V2

@@ -201,7 +201,7 @@ impl ShardContext<'_> {
             return None;
         };
         // The repair is abandoned at its deadline. Until then, no new one starts.
-        if corrupt.unavailable > 0 && corrupt.missing_copies() >= self.env.view.write_quorum {
+        if corrupt.unavailable > 0 && corrupt.missing_copies() >= self.env.lowest_write_quorum() {
             return None;
         }
         // I17 (votes are durable): an unreadable copy may be that of the coordinator that has this node's vote.

@@ -225,10 +225,11 @@ fn i5_repair_waits_while_an_owner_is_down_or_unverified() {
     assert_converged(&cluster, &[k]);
 }
 
-/// The repair is reported as lossy if the corrupt copies may have been the only ones of an acknowledged write.
+/// The repair is reported as lossy if the corrupt copies may have been the only ones of an acknowledged write. That
+/// includes writes to a majority if the default W is higher.
 #[test]
 fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
-    for (nodes, write_quorum) in [(3, 2), (5, 3)] {
+    for (nodes, write_quorum) in [(3, 2), (3, 3), (5, 3)] {
         let mut cluster = TestCluster::new(nodes.into(), nodes, Durability::Os);
         for at in 0..usize::from(nodes) {
             cluster.crash(at);
@@ -243,7 +244,7 @@ fn two_corrupt_copies_are_repaired_from_the_remaining_owners() {
         run_exchanges(&mut cluster);
         let counters = [0, 1].map(|at| shard(&cluster, at).counters());
         assert_eq!(counters.map(|it| it.corrupt_items_repaired), [1, 1]);
-        assert_eq!(counters.iter().any(|it| it.lossy_repairs > 0), write_quorum == 2);
+        assert_eq!(counters.iter().any(|it| it.lossy_repairs > 0), nodes == 3);
         assert_eq!(values(&cluster.get(0, &k, nodes).unwrap_get()), ["v"]);
         assert_converged(&cluster, &[k]);
         cluster.purge();
