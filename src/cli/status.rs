@@ -14,7 +14,9 @@ use quorate_report::condition::NodeCondition;
 use quorate_report::findings::{Finding, Observation, Placement, Severity, expiring_credentials, findings, groups};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
-use quorate_report::status_lines::{backup_lines, cluster_formats, format_line, horizon_line, is_member, last_backups};
+use quorate_report::status_lines::{
+    backup_lines, cluster_formats, format_line, horizon_line, is_member, last_backups, ports_line,
+};
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
@@ -237,7 +239,11 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
         let text = format!("hidden columns: {}; widen the terminal or use --json", omitted.join(", ").to_lowercase());
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(TextStyle::Dim, line)));
     }
-    let summary = format_line(members).into_iter().chain(horizon_line(members)).chain(backup_lines(members));
+    let summary = format_line(members)
+        .into_iter()
+        .chain(horizon_line(members))
+        .chain(backup_lines(members))
+        .chain(ports_line(members));
     for (style, text) in summary {
         lines.extend(wrap(&text, width).iter().map(|line| colors.paint(style, line)));
     }

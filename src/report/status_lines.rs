@@ -3,7 +3,7 @@
 //! A line in the style `Warn` is also a finding. Commands are in backticks.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
@@ -110,6 +110,23 @@ pub fn backup_lines(members: &[MemberStatus]) -> Vec<(TextStyle, String)> {
         Some([]) => vec![line(TextStyle::Dim, "none; see `quorate backup --help`")],
         Some(backups) => backups.iter().map(describe).collect(),
     }
+}
+
+/// Returns the UDP ports that the responding nodes need: the control port, and one for each shard.
+#[must_use]
+pub fn ports_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
+    let mut nodes = BTreeMap::<_, Vec<_>>::new();
+    for member in members {
+        let Ok(status) = &member.status else { continue };
+        let first = member.address.port();
+        nodes.entry((first, first.saturating_add(status.shards))).or_default().push(member.label());
+    }
+    let ranges = nodes.iter().map(|((first, last), names)| match nodes.len() {
+        1 => format!("UDP ports {first} to {last}"),
+        _ => format!("UDP ports {first} to {last} on {}", names.join(", ")),
+    });
+    (!nodes.is_empty())
+        .then(|| (TextStyle::Dim, format!("must be reachable: {}", ranges.collect::<Vec<_>>().join("; "))))
 }
 
 #[cfg(test)]

@@ -224,8 +224,7 @@ impl InitialSettings {
     pub(super) fn placement<'a>(&self, layout: &'a Layout, existing: Option<&ClusterMetadata>) -> Placement<'a> {
         let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
         let effective = stored.effective(layout.parameters().replicas, &self.values);
-        let quorum = |setting| u8::try_from(effective.get(setting)).unwrap_or(u8::MAX);
-        Placement { layout, read_quorum: quorum(Setting::ReadQuorum), write_quorum: quorum(Setting::WriteQuorum) }
+        Placement { layout, read_quorum: effective.read_quorum(), write_quorum: effective.write_quorum() }
     }
 
     /// Stores the settings on all members. Returns a line for the user, or an empty string if there are none.

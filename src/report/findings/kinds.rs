@@ -62,6 +62,12 @@ kinds! {
             "unless it is restarting, read `journalctl -u quorate -n 100` on it and start it; it catches up by itself",
             "if it is running, check its certificate, and that its UDP ports can be reached",
         ];
+    QuorumsDoNotOverlap = "quorums_do_not_overlap", Critical,
+        "strict reads can miss acknowledged writes, and return deleted values",
+        [
+            "run `quorate cluster set read_quorum=default write_quorum=default`",
+            "below format level 2, upgrade each node, and remove read_quorum and write_quorum from its configuration",
+        ];
     NodeNotAdmitted = "node_not_admitted", Critical,
         "the node rejects requests until it reaches a member that kept its disk, or all members",
         ["start the members that are down"];
@@ -101,6 +107,12 @@ kinds! {
     MetadataMismatch = "metadata_mismatch", Warning,
         "the nodes may route requests or enforce access differently",
         ["wait, since a change spreads within seconds", "read `journalctl -u quorate -p warning` on both nodes"];
+    SettingsDiffer = "settings_differ", Warning,
+        "guarantees or limits depend on the nodes that handle a request",
+        [
+            "for quorums, value_bytes_max and purge_after, store one value with `quorate cluster set NAME=VALUE`",
+            "otherwise make the configurations agree, and restart one node at a time",
+        ];
     ResolveFailure = "resolve_failure", Warning,
         "the node may not find the other members, or be found by them, after an address changes",
         ["correct the DNS record, or the `advertise` or `seeds` setting"];
@@ -137,6 +149,9 @@ kinds! {
     NoBackup = "no_backup", Info,
         "replication does not protect against a mistaken delete or the loss of a site",
         ["schedule `quorate backup create`"];
+    SettingIgnored = "setting_ignored", Info,
+        "the value in the configuration has no effect, because this is now a cluster setting",
+        ["remove the key from the configuration; to change the value, run `quorate cluster set NAME=VALUE`"];
     StaleProfile = "stale_profile", Info,
         "clients with this profile may connect more slowly",
         ["remove the address from the profile"];

@@ -25,6 +25,7 @@ mod kinds;
 mod maintenance;
 mod nodes;
 mod partitions;
+mod settings;
 
 pub use kinds::FindingKind;
 pub use maintenance::{BACKUP_LATE_AGE, expiring_credentials};
@@ -191,6 +192,7 @@ pub fn findings(observation: &Observation<'_>) -> Vec<Finding> {
     partitions::check(observation, &mut found);
     nodes::check(observation, &mut found);
     maintenance::check(observation, &mut found);
+    settings::check(observation, &mut found);
     found.sort_by_cached_key(|finding| (Reverse(finding.severity), finding.kind, finding.node.clone()));
     found
 }

@@ -2,6 +2,7 @@
 
 use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::{Member, RingParameters};
+use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting, SettingValues};
 use quorate_protocol::types::WallTime;
 use quorate_protocol::wire::{NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
 
@@ -209,6 +210,26 @@ fn disagreeing_peer_is_reported_and_broken_links_are_bounded() {
     let links = sample.findings(FindingKind::LinkDown);
     assert!((19..=19 * 4).contains(&links.len()), "{}", links.len());
     assert_eq!(groups(&links).iter().map(|group| group.summaries.len()).collect::<Vec<_>>(), [9]);
+}
+
+#[test]
+fn quorums_that_do_not_overlap_are_critical_unless_they_were_chosen() {
+    let mut sample = Sample::new("-----", 5);
+    let severity = |sample: &Sample| sample.findings(FindingKind::QuorumsDoNotOverlap).first().map(|it| it.severity);
+    assert_eq!(severity(&sample), Some(Severity::Warning), "the sample nodes report like release 0.2");
+    let settings = |stored: &ClusterSettings, configured: SettingValues| {
+        let effective = Some(stored.effective(5, &configured));
+        Some(NodeSettings { effective, configured, compared: Vec::new(), control_port: 1 })
+    };
+    let none = ClusterSettings::default();
+    (1..=5).for_each(|node| sample.status(node).settings = settings(&none, [].into()));
+    assert_eq!(severity(&sample), None);
+    // Each node's own quorums overlap.
+    sample.status(1).settings = settings(&none, [(Setting::ReadQuorum, 2), (Setting::WriteQuorum, 4)].into());
+    assert_eq!(severity(&sample), Some(Severity::Critical));
+    let stored = none.change(&[(Setting::ReadQuorum, 1)].into(), WallTime::default()).unwrap();
+    (1..=5).for_each(|node| sample.status(node).settings = settings(&stored, [].into()));
+    assert_eq!(severity(&sample), Some(Severity::Warning));
 }
 
 #[test]

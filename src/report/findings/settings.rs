@@ -1,0 +1,66 @@
+//! Findings about settings: quorums that do not overlap, and values that differ between nodes.
+
+use quorate_protocol::wire::NodeStatus;
+
+use super::{Finding, FindingKind, Observation, Placement, Severity};
+use crate::member_status::MemberStatus;
+use crate::settings::{ComparedSetting, compare};
+
+/// The default R and W of release 0.2, for any replication factor.
+const OLD_DEFAULT_QUORUM: u8 = 2;
+
+pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
+    let is_planned =
+        |status: &NodeStatus| observation.planned.is_some_and(|it| it.layout.nodes().contains(&status.node));
+    let is_member = |member| !observation.is_outsider(member) && observation.serving(member).is_some();
+    let nodes = observation.responding().filter(|&(member, status)| is_member(member) || is_planned(status));
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by_key(|(_, status)| &status.name);
+    let placement = observation.planned.or(observation.cluster.map(|(_, placement)| placement));
+    found.extend(placement.and_then(|placement| overlap(placement, &nodes)));
+    let compared = compare(nodes.iter().map(|&(member, status)| (name(member, status), status)));
+    for setting in compared.into_iter().filter(ComparedSetting::differs) {
+        found.push(Finding::new(FindingKind::SettingsDiffer, format!("{} is {setting}", setting.name)));
+    }
+    for (member, status) in nodes {
+        let Some(settings) = &status.settings else { continue };
+        for (&setting, &configured) in &settings.configured {
+            if let Some(effective) = settings.effective.map(|it| it.get(setting)).filter(|it| *it != configured) {
+                let [configured, effective] = [configured, effective].map(|value| setting.format(value));
+                let node = name(member, status);
+                let summary = format!("{node} is configured with {setting} {configured}, but uses {effective}");
+                found.push(Finding::new(FindingKind::SettingIgnored, summary).about(member));
+            }
+        }
+    }
+}
+
+fn name<'a>(member: &'a MemberStatus, status: &'a NodeStatus) -> &'a str {
+    member.name.as_deref().unwrap_or(&status.name)
+}
+
+/// Checks the lowest R against the lowest W, because a read and a write can have different coordinators.
+fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> Option<Finding> {
+    let replicas = placement.layout.parameters().replicas;
+    let settings = || nodes.iter().filter_map(|(_, status)| status.settings.as_ref());
+    let effective = || settings().filter_map(|it| it.effective);
+    let r = effective().map(|it| it.read_quorum()).fold(placement.read_quorum, u8::min);
+    let w = effective().map(|it| it.write_quorum()).fold(placement.write_quorum, u8::min);
+    let old = nodes.iter().filter(|(_, status)| status.settings.is_none());
+    let old: Vec<_> = old.map(|(member, status)| name(member, status)).collect();
+    let (summary, severity) = if r.saturating_add(w) <= replicas {
+        // Only an administrator's flag, or a configuration that has since been removed, can store such quorums.
+        let is_chosen = old.is_empty() && settings().all(|it| it.configured.keys().all(|key| !key.is_quorum()));
+        let summary = format!("the default quorums do not overlap: R = {r} and W = {w}, with {replicas} replicas");
+        (summary, if is_chosen { Severity::Warning } else { Severity::Critical })
+    } else if !old.is_empty() && replicas >= 2 * OLD_DEFAULT_QUORUM {
+        let summary = format!(
+            "with {replicas} replicas, the default quorums of quorate 0.2 on {} overlap only if they are configured",
+            old.join(", ")
+        );
+        (summary, Severity::Warning)
+    } else {
+        return None;
+    };
+    Some(Finding { severity, ..Finding::new(FindingKind::QuorumsDoNotOverlap, summary) })
+}
