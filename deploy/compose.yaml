@@ -20,7 +20,7 @@ x-node: &node
   <<: *quorate
   restart: unless-stopped
   stop_grace_period: 1m
-  # A node sizes its caches from this limit.
+  # A node sizes its caches from this limit, which also allows at most two shards.
   mem_limit: 1g
   healthcheck:
     test: [CMD, quorate, probe]

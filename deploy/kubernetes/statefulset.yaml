@@ -61,6 +61,9 @@ spec:
             - { name: DOMAIN, value: "quorate.$(NAMESPACE).svc" }
             - { name: QUORATE_DATA_DIR, value: /var/lib/quorate/data }
             - { name: QUORATE_LISTEN, value: "0.0.0.0:7400" }
+            # Without a CPU limit, a node would count all cores of the machine. Shard i uses UDP port 7401 + i.
+            - name: QUORATE_SHARDS
+              valueFrom: { resourceFieldRef: { resource: requests.cpu } }
             - { name: QUORATE_ADVERTISE, value: "$(QUORATE_NAME).$(DOMAIN):7400" }
             - name: QUORATE_SEEDS
               value: quorate-0.$(DOMAIN):7400,quorate-1.$(DOMAIN):7400,quorate-2.$(DOMAIN):7400

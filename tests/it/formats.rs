@@ -69,7 +69,11 @@ fn roster(cluster: &TestCluster, members: usize) -> Roster {
 
 /// Starts the first `members` of three nodes as a cluster at level 1.
 fn start_at_level_1(members: usize) -> TestCluster {
-    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    launch_at_level_1(TestCluster::prepare(ClusterOptions::SMALL), members)
+}
+
+/// Starts the first `members` nodes of a prepared cluster at level 1.
+pub(crate) fn launch_at_level_1(mut cluster: TestCluster, members: usize) -> TestCluster {
     let parameters = RingParameters { partitions: 2, replicas: 3, hash_seed: 1 };
     let id = cluster.credentials("ops").cluster();
     let spec = ClusterSpec::initial(id, roster(&cluster, members), parameters, [7; 16]).expect("the spec is valid");

@@ -236,12 +236,14 @@ class Kubelet:
             return re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], text)
 
         fields = {"metadata.name": pod, "metadata.namespace": self.namespace}
+        fields["requests.cpu"] = container["resources"].get("requests", {}).get("cpu")
         for source in container.get("envFrom", []):
             secret = self.secrets[source["secretRef"]["name"]]
             env |= {name: base64.b64decode(text).decode() for name, text in secret.items()}
         for variable in container["env"]:
-            source = variable.get("valueFrom")
-            env[variable["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else expand(variable["value"])
+            source = variable.get("valueFrom", {})
+            field = source.get("fieldRef", {}).get("fieldPath") or source.get("resourceFieldRef", {}).get("resource")
+            env[variable["name"]] = fields[field] if source else expand(variable["value"])
         secrets, group, mounts = {each["name"]: each["secret"] for each in spec["volumes"]}, security["fsGroup"], []
         for mount in container["volumeMounts"]:
             if source := secrets.get(mount["name"]):

@@ -140,6 +140,7 @@ mod revocation;
 mod s3;
 mod sd_notify;
 mod sets;
+mod settings;
 mod sim_command;
 mod slow_peer;
 mod startup_errors;

@@ -153,7 +153,10 @@ fn released_data_directories_open_and_accept_writes() {
     for fixture in Fixture::all() {
         let mut cluster = prepare_cluster();
         fixture.copy("data", &cluster.path(""));
+        let unset = fs::read_to_string(cluster.path("n1.toml")).unwrap().replace("shards = 1\n", "");
+        fs::write(cluster.path("n1.toml"), unset).unwrap();
         (0..2).for_each(|node| cluster.start_node(node));
+        assert_eq!(cluster.status(0)["node"]["shards"], 1, "an existing node keeps its shard count");
         wait_for_hints(&cluster, |hints| hints > 0);
         cluster.start_node(2);
         cluster.wait_all_ready();
