@@ -34,6 +34,27 @@ groups:
           description: "A client creates siblings without merging them. At 64 versions, writes that add another are rejected."
           runbook: "Find the affected items, read each with `quorate get`, and write the merged value with `--context`. See deploy/README.md#too-many-siblings."
 
+  # The kinds that are left out have alerts of their own below, which also name the node.
+  - name: quorate-findings
+    rules:
+      - alert: QuorateCriticalFinding
+        expr: >-
+          max by (cluster, kind) (quorate_findings{severity="critical",
+          kind!~"node_down|majority_loss|clock_skew|backup_.*|ca_expiring|node_certificate_expiring"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations: &finding
+          summary: "{{ $labels.cluster }}: quorate status reports {{ $labels.kind }}"
+          description: "The finding states its effect on users, and its remedies with the safest first."
+          runbook: "Run `quorate status`, or open the web console. See deploy/README.md#findings."
+      - alert: QuorateWarningFinding
+        expr: >-
+          max by (cluster, kind) (quorate_findings{severity="warning",
+          kind!~"node_unverified|metadata_mismatch|purge_stalled|ca_expiring|.*certificate.*"}) > 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations: *finding
+
   - name: quorate-nodes
     rules:
       - alert: QuorateNodeDown
@@ -67,7 +88,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: a majority lost data in {{ $value }} partitions of {{ $labels.node }}"
           description: "All tables may lack acknowledged writes. Items in .cas tables and S3 objects are unavailable until the loss is accepted."
-          runbook: "Run `quorate status`, and then `quorate cluster accept-loss`. See deploy/README.md#majority-loss."
+          runbook: "Run `quorate status`, and put back any original disk that still exists before you accept the loss. See deploy/README.md#majority-loss."
       - alert: QuorateNodeCannotVote
         expr: quorate_cas_partitions_without_vote > 0 and on (cluster) sum by (cluster) (quorate_cas_operations_total) > 0
         for: 5m
@@ -101,7 +122,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: rebalancing is waiting for {{ $labels.peer }} (partitions: {{ $value }})"
           description: "No data has been transferred for 15 minutes. The previous owners keep their copies in the meantime."
-          runbook: "Run `quorate cluster progress`. Restart {{ $labels.peer }}, or remove it with `--dead` if it is permanently lost. See deploy/README.md#stalled-rebalance."
+          runbook: "Run `quorate cluster progress`. Restart {{ $labels.peer }} if it is down. See deploy/README.md#stalled-rebalance."
       - alert: QuorateClockSkew
         expr: abs(quorate_clock_skew_seconds) > 60
         for: 5m
@@ -195,7 +216,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: tombstones are not being purged"
           description: "The purge horizon is more than three times as old as purge_after. Nothing is lost, but deleted items use disk space and slow down range reads."
-          runbook: "Run `quorate status`, which names the cause. Restart an unreachable member, or remove it with `--dead`. See deploy/README.md#stalled-purge-horizon."
+          runbook: "Run `quorate status`, which names the cause. Restart an unreachable member. See deploy/README.md#stalled-purge-horizon."
       - alert: QuorateLossyRepair
         expr: increase(quorate_lossy_repairs_total[1h]) > 0
         for: 0m

@@ -305,7 +305,8 @@ tests:
       exp_annotations:
         summary: 'c: a majority lost data in 8 partitions of n1'
         description: All tables may lack acknowledged writes. Items in .cas tables and S3 objects are unavailable until the loss is accepted.
-        runbook: Run `quorate status`, and then `quorate cluster accept-loss`. See deploy/README.md#majority-loss.
+        runbook: Run `quorate status`, and put back any original disk that still exists before you accept the
+          loss. See deploy/README.md#majority-loss.
 - name: a node without a vote fires only in a cluster that uses .cas tables
   interval: 1m
   input_series:
@@ -911,8 +912,7 @@ tests:
         summary: 'c: rebalancing is waiting for n3 (partitions: 2)'
         description: No data has been transferred for 15 minutes. The previous owners keep their copies
           in the meantime.
-        runbook: Run `quorate cluster progress`. Restart n3, or remove it with `--dead` if it is permanently
-          lost. See deploy/README.md#stalled-rebalance.
+        runbook: Run `quorate cluster progress`. Restart n3 if it is down. See deploy/README.md#stalled-rebalance.
 - name: repeated object GC failures fire
   interval: 1m
   input_series:
@@ -956,8 +956,7 @@ tests:
         summary: 'c: tombstones are not being purged'
         description: The purge horizon is more than three times as old as purge_after. Nothing is lost,
           but deleted items use disk space and slow down range reads.
-        runbook: Run `quorate status`, which names the cause. Restart an unreachable member, or remove
-          it with `--dead`. See deploy/README.md#stalled-purge-horizon.
+        runbook: Run `quorate status`, which names the cause. Restart an unreachable member. See deploy/README.md#stalled-purge-horizon.
 - name: a lossy repair fires
   interval: 1m
   input_series:
@@ -1073,3 +1072,41 @@ tests:
         description: Some of its requests are refused, and its clients have to retry them.
         runbook: Run `quorate quota list`, then slow the client down or raise the quota. See
           deploy/README.md#quota-exceeded.
+- name: a finding fires once for the cluster, unless it has an alert of its own
+  interval: 1m
+  input_series:
+  - series: quorate_findings{cluster="c", node="n1", kind="no_quorum", severity="critical"}
+    values: '1x70'
+  - series: quorate_findings{cluster="c", node="n2", kind="no_quorum", severity="critical"}
+    values: '1x70'
+  - series: quorate_findings{cluster="c", node="n1", kind="node_down", severity="critical"}
+    values: '1x70'
+  - series: quorate_findings{cluster="c", node="n1", kind="zone_failure_not_survived", severity="warning"}
+    values: '1x70'
+  - series: quorate_findings{cluster="c", node="n1", kind="purge_stalled", severity="warning"}
+    values: '1x70'
+  - series: quorate_findings{cluster="c", node="n1", kind="failure_tolerance", severity="info"}
+    values: '1x70'
+  alert_rule_test:
+  - eval_time: 2m
+    alertname: QuorateCriticalFinding
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        kind: no_quorum
+        severity: page
+      exp_annotations:
+        summary: 'c: quorate status reports no_quorum'
+        description: The finding states its effect on users, and its remedies with the safest first.
+        runbook: Run `quorate status`, or open the web console. See deploy/README.md#findings.
+  - eval_time: 65m
+    alertname: QuorateWarningFinding
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        kind: zone_failure_not_survived
+        severity: ticket
+      exp_annotations:
+        summary: 'c: quorate status reports zone_failure_not_survived'
+        description: The finding states its effect on users, and its remedies with the safest first.
+        runbook: Run `quorate status`, or open the web console. See deploy/README.md#findings.

@@ -225,7 +225,7 @@ fn pages_render_without_a_quorum() {
         }
         wait_for_text(&http, "/console/item?table=carts&key=alice", &[">milk<", "a single replica", "no response"]);
         wait_for_text(&http, "/console/item?table=carts&key=absent", &["a single replica", "no response"]);
-        wait_for_text(&http, "/console", &["1 of 3", "no majority", "n2 is not responding"]);
+        wait_for_text(&http, "/console", &["1 of 3", "no majority", "n2 (", "is not responding"]);
         wait_for_text(&http, "/console/node?name=n3", &["is not responding"]);
     });
 }
@@ -271,7 +271,7 @@ fn no_request_leaves_the_origin() {
     let run = |line: &str| cluster.quorate().args(line.split_whitespace()).run().expect_code(0).text();
     run(&format!("{change} --commit {}", run(&change).split("--commit ").nth(1).unwrap()));
     let http = cluster.http(0);
-    wait_for_text(&http, "/console", &["Replicas moved", "<code>quorate cluster change --remove n3 --dead</code>"]);
+    wait_for_text(&http, "/console", &["Replicas moved", "n3 is not responding"]);
     let pages = DATA_PAGES.map(|(name, path, _)| format!("'{name}={path}'")).join(" ");
     let open = "cluster=/console 'node=/console/node?name=n2' 'node-down=/console/node?name=n3'";
     run_browser(&http, TOKEN, &format!("{open} {pages}"), &cluster.path(""));

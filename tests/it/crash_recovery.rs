@@ -285,7 +285,7 @@ fn node_with_a_lost_disk_is_restored_without_hiding_writes() {
     cluster.start_node(2);
     assert_eq!(cluster.status(2)["node"]["role"], "waiting");
     cluster.http(2).get("/readyz").expect_error(503, "not_ready", &["quorate cluster create"]);
-    cluster.http(2).get(&item_path(TABLE, "key 0")).expect_error(503, "uninitialized", &["quorate cluster create"]);
+    cluster.http(2).get(&item_path(TABLE, "key 0")).expect_error(503, "uninitialized", &["/readyz"]);
 
     // Repeating `cluster create` makes n3 a member again, with the same layout.
     let layout = cluster.status(0)["layout"].clone();

@@ -68,7 +68,7 @@ fn roster(cluster: &TestCluster, members: usize) -> Roster {
 }
 
 /// Starts the first `members` of three nodes as a cluster at level 1.
-fn start_at_level_1(members: usize) -> TestCluster {
+pub(crate) fn start_at_level_1(members: usize) -> TestCluster {
     launch_at_level_1(TestCluster::prepare(ClusterOptions::SMALL), members)
 }
 

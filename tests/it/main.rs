@@ -66,6 +66,8 @@
 //! | `console` | The web console, also in headless Chromium |
 //! | `dev_command` | `quorate dev` |
 //! | `status_output` | `status`, `top`, `key inspect` and the log, also on a terminal |
+//! | `findings` | The findings in `status`, the console, the metrics, the log and the plans |
+//! | `unknown_outcome` | Administrative changes that a node does not answer |
 //! | `bench_run`, `bench_report` | Measurements and reports of `quorate bench` |
 //! | `dashboards`, `prometheus` | The files in `grafana/`, checked statically and with a real Prometheus |
 //! | `sd_notify`, `systemd_units` | Notifications to systemd, and validation of the unit files |
@@ -109,6 +111,7 @@ mod deletes;
 mod dev_command;
 mod disk_restore;
 mod file_permissions;
+mod findings;
 mod formats;
 mod full_disk;
 mod hinted_handoff;
@@ -148,6 +151,7 @@ mod status_output;
 mod systemd_units;
 mod tables;
 mod ttl;
+mod unknown_outcome;
 mod upgrade;
 
 use std::time::{Duration, Instant};

@@ -52,7 +52,7 @@ fn client_behind_a_port_mapping() {
     let progress = admin("cluster progress").text();
     assert!(progress.contains("alive to its peers") && !progress.contains("--dead"), "{progress}");
     let plan = admin("cluster change --remove n3 --dead --accept-loss").expect_code(0).text();
-    assert!(plan.contains("warning: n3 is alive to its peers"), "{plan}");
+    assert!(plan.contains("n3 is alive to its peers"), "{plan}");
 
     // The client moves to its second seed.
     cluster.nodes[0].kill();

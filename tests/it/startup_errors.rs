@@ -189,7 +189,7 @@ fn cluster_create_is_idempotent_and_rejects_a_different_spec() {
     };
     // Before bootstrap, a node accepts only administrators.
     let error = dial("app", 0).err().unwrap_or_default();
-    assert!(error.contains("accepts only administrators") && error.contains("quorate cluster create"), "{error}");
+    assert!(error.contains("accepts only administrators") && error.contains("/readyz"), "{error}");
     // An administrator of another cluster is rejected.
     make_certificates(&cluster.path("other"));
     let admin = ["cluster", "create", "--admin-dir", "other/certs", "--admin", "ops", "--replicas", "1"];

@@ -73,11 +73,9 @@ fn status_shows_node_state_storage_and_unreachable_nodes() {
     };
     assert_eq!(line("NODE")[..7], ["NODE", "STATE", "PARTITIONS", "STORED", "LIVE", "OBSOLETE", "HINTS"], "{text}");
     assert_eq!(line("n1")[..3], ["n1", "alive", "64/64"], "{text}");
-    assert_eq!(line("n3")[..4], ["n3", "unreachable", "-", "-"], "{text}");
+    assert_eq!(line("n3")[..3], ["n3", "unreachable", "for"], "{text}");
     assert!(text.contains("2 of 3 nodes responding"), "{text}");
-    // The link may fail before or after gossip declares n3 unreachable.
-    let noticed = ["n1 cannot reach n3", "n1 reports n3"].iter().any(|needles| text.contains(needles));
-    assert!(noticed && text.contains(") is not responding: "), "{text}");
+    assert!(text.contains("critical (node_down): n3 (") && text.contains(") is not responding"), "{text}");
     assert!(!text.contains('\u{1b}'), "piped output contains escape sequences: {text:?}");
 
     let profile = path_string(&cluster.path("client.toml"));

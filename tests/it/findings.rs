@@ -1,0 +1,269 @@
+//! Provokes the findings, and checks that `quorate status`, the console and the metric `quorate_findings` agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use quorate_protocol::formats::{FormatLevel, FormatPhase};
+use quorate_report::findings::FindingKind::{self, *};
+use serde_json::Value as Json;
+
+use crate::backup_status::record;
+use crate::clock_skew::set_clock;
+use crate::formats::{admin, send_phase, start_at_level_1};
+use crate::readiness::wait_for_readyz;
+use crate::support::cluster::{ClusterOptions, NAMES, TestCluster};
+use crate::support::command::shell;
+use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
+use crate::support::http::HttpClient;
+use crate::support::process::Signal;
+use crate::wait_for_slowly;
+
+const TWO_ZONES: &[FindingKind] = &[FailureTolerance, ZoneFailureNotSurvived, TooFewPartitions, NoBackup];
+const LOST_ZONE: &[FindingKind] = &[NodeDown, NoQuorum, PurgeStalled];
+const NEGLECT: &[FindingKind] = &[
+    CaExpiring,
+    NodeCertificateExpiring,
+    OwnCertificateExpiring,
+    CertificateReloadFailing,
+    CredentialsExpiring,
+    BackupStale,
+    BackupCorrupt,
+    RebalancePaused,
+    S3WithoutTls,
+    ResolveFailure,
+    ClockSkew,
+    DiskFull,
+    SettingsDiffer,
+    SettingIgnored,
+    QuorumsDoNotOverlap,
+    StaleProfile,
+];
+const RESTORED_DISK: &[FindingKind] = &[NodeNotAdmitted, NodeUnverified];
+const EMPTY_DISK: &[FindingKind] = &[NodeWaiting];
+const TWO_EMPTY_DISKS: &[FindingKind] = &[MajorityLoss];
+const BROKEN_LINK: &[FindingKind] = &[LinkDown];
+const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, NodeFailureNotSurvived];
+/// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. A unit test has this kind.
+const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
+/// The kinds that concern the profile of a command, which no node knows.
+const ONLY_IN_STATUS: [FindingKind; 2] = [OwnCertificateExpiring, StaleProfile];
+
+/// The number of findings by kind and severity.
+type Counts = BTreeMap<(String, String), usize>;
+
+fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+    let found = text.split_once(start).and_then(|(_, rest)| rest.split_once(end));
+    found.unwrap_or_else(|| panic!("no {start}...{end} in {text}")).0
+}
+
+fn console_counts(html: &str) -> Counts {
+    let mut counts = Counts::new();
+    for group in html.split("data-kind").skip(1) {
+        let key = (between(group, "=\"", "\"").to_owned(), between(group, "data-severity=\"", "\"").to_owned());
+        *counts.entry(key).or_default() += between(group, ">", "</div>").matches("class=\"summary\"").count();
+    }
+    counts
+}
+
+fn metric_counts(page: &str) -> Counts {
+    let sample = |line: &str| {
+        let key = (between(line, "kind=\"", "\"").to_owned(), between(line, "severity=\"", "\"").to_owned());
+        (key, line.rsplit(' ').next().and_then(|count| count.parse().ok()).expect("a sample ends with its value"))
+    };
+    page.lines().filter(|line| line.starts_with("quorate_findings{")).map(sample).collect()
+}
+
+/// Returns a page as an anonymous client gets it.
+fn page(cluster: &TestCluster, node: usize, path: &str) -> String {
+    HttpClient::new(cluster.ports.http(node)).get(path).expect(200).to_string()
+}
+
+/// Waits until `status` has the `expected` kinds, and the console and the metric of each of the `nodes` have the same
+/// findings as `status`. Returns the text of `status`.
+fn wait_for_agreement(cluster: &TestCluster, profile: &str, nodes: &[usize], expected: &[FindingKind]) -> String {
+    let status =
+        |format: &[&str]| cluster.command(profile).args(["status", "--check", "--timeout", "1s"]).args(format).run();
+    wait_for_slowly(&format!("all agree on {expected:?}"), || {
+        let output = status(&["--json"]);
+        let json = output.json();
+        let findings = json["findings"].as_array().expect("status lists findings");
+        let mut counts = Counts::new();
+        for finding in findings.iter().filter(|it| ONLY_IN_STATUS.iter().all(|kind| it["kind"] != kind.as_str())) {
+            let field = |name: &str| finding[name].as_str().expect("the field is a string").to_owned();
+            *counts.entry((field("kind"), field("severity"))).or_default() += 1;
+        }
+        if let Some(kind) = expected.iter().find(|kind| findings.iter().all(|it| it["kind"] != kind.as_str())) {
+            return Err(format!("no {kind:?} in {findings:#?}"));
+        }
+        for node in nodes {
+            let console = console_counts(&page(cluster, *node, "/console"));
+            let metric = metric_counts(&page(cluster, *node, "/metrics"));
+            if console != counts || metric != counts {
+                return Err(format!("node {node}:\nstatus {counts:?}\nconsole {console:?}\nmetric {metric:?}"));
+            }
+        }
+        let is_critical = |finding: &Json| finding["severity"] == "critical";
+        assert_eq!(output.code, Some(findings.iter().any(is_critical).into()), "{output}");
+        let text = status(&[]).text();
+        let is_shown = expected.iter().all(|kind| text.contains(&format!(" ({}): ", kind.as_str())));
+        if is_shown { Ok(text) } else { Err(text) }
+    })
+}
+
+fn remove_data(cluster: &TestCluster, node: usize) {
+    fs::remove_dir_all(cluster.path(NAMES[node])).expect("failed to remove the data directory");
+}
+
+#[test]
+fn every_kind_is_provoked_and_has_a_runbook_entry() {
+    let provoked =
+        [TWO_ZONES, LOST_ZONE, NEGLECT, RESTORED_DISK, EMPTY_DISK, TWO_EMPTY_DISKS, BROKEN_LINK, HALF_UPGRADED_NODE];
+    let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(NOT_PROVOKED).collect();
+    assert_eq!(covered, FindingKind::ALL.iter().collect());
+    let runbook = include_str!("../../deploy/README.md");
+    for kind in FindingKind::ALL {
+        assert!(runbook.contains(&format!("\n| `{}` |", kind.as_str())), "the runbook lacks {kind:?}");
+    }
+}
+
+/// Regression test: nothing warned of the layout, and `status` did not mention the unavailable partitions.
+#[test]
+fn loss_of_one_of_two_zones_is_predicted_and_reported() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, partitions: 4, ..ClusterOptions::SMALL });
+    cluster.set_purge_after("1s");
+    (0..4).for_each(|node| cluster.start_node(node));
+    let zones = ["--zone=n1=a", "--zone=n2=a", "--zone=n3=b", "--zone=n4=b"];
+    let dry_run = cluster.create_without_grants(4, &[&zones[..], &["--dry-run"]].concat()).expect_code(0).text();
+    assert!(dry_run.contains("the loss of zone a would leave"), "{dry_run}");
+    cluster.http(0).get("/readyz").expect(503);
+    let created = cluster.create_with(&zones).expect_code(0).text();
+    let predicted = between(&created, "the loss of zone a would leave ", " without a quorum");
+    cluster.wait_all_ready();
+    wait_for_agreement(&cluster, "client.toml", &[0, 1, 2, 3], TWO_ZONES);
+    cluster.quorate().args(["status", "--check"]).run().expect_code(0);
+    let plan = admin(&cluster, "cluster change --zone n1=c").run().expect_code(0).text();
+    assert!(plan.contains("any 1 node or any 1 zone") && !plan.contains("the loss of zone"), "{plan}");
+
+    (0..2).for_each(|node| cluster.nodes[node].kill());
+    let status = wait_for_agreement(&cluster, "client.toml", &[2, 3], LOST_ZONE);
+    assert!(status.contains(&format!("data is unavailable in {predicted}: no read quorum, no write")), "{status}");
+    assert!(status.contains("(down for "), "{status}");
+    let console = wait_for_slowly("the suspicion is confirmed", || {
+        let console = page(&cluster, 2, "/console");
+        if console.contains(">unreachable for ") { Ok(console) } else { Err(console) }
+    });
+    for advice in [status, console, admin(&cluster, "cluster progress --timeout 1s").run().text()] {
+        assert!(advice.contains("is not responding") && !advice.contains("--dead"), "{advice}");
+    }
+    cluster.quorate().args(["status", "--timeout", "1s"]).run().expect_code(0);
+    (2..4).for_each(|node| drop(cluster.nodes[node].wait_for_log("data is unavailable in")));
+}
+
+/// Regression test: an outage with a known date, such as the expiry of all certificates, showed only in Prometheus.
+#[test]
+fn expiring_certificates_and_other_neglect_are_reported() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    for line in ["ca --days 20", "node n1 --days 2", "node n2", "node n3", "client app", "admin ops"] {
+        cluster.quorate().arg("cert").args(line.split(' ')).arg("--force").run().expect_code(0);
+    }
+    let s3 = format!("0.0.0.0:{}", cluster.s3_address(0).port());
+    for (name, value) in [("S3_LISTEN", &*s3), ("S3_TLS", "off"), ("DURABILITY", "sync"), ("READ_QUORUM", "2")] {
+        cluster.nodes[0].set_env(format!("QUORATE_{name}"), value);
+    }
+    cluster.launch();
+    record(&cluster, "ops", "/stale", "first", 30).unwrap();
+    record(&cluster, "ops", "/broken", "second (corrupt)", 0).unwrap();
+    for line in
+        ["access token add billing --expires 1d", "cluster pause", "cluster set read_quorum=1 --allow-stale-reads"]
+    {
+        admin(&cluster, line).run().expect_code(0);
+    }
+    cluster.nodes[1].set_env("QUORATE_STORAGE_DISK_RESERVE", "1024 GiB");
+    cluster.nodes[1].set_env("QUORATE_SEEDS", "absent.invalid:7400");
+    set_clock(&mut cluster, 2, 3_600);
+    for node in 1..3 {
+        cluster.nodes[node].signal(Signal::TERM);
+        cluster.nodes[node].wait();
+        cluster.start_node(node);
+    }
+    fs::write(cluster.path("certs/n1.crt"), "not a certificate").unwrap();
+    let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
+    let stale = format!("nodes = [\"{}\", ", cluster.ports.control(3));
+    fs::write(cluster.path("client.toml"), profile.replace("nodes = [", &stale)).unwrap();
+
+    // The largest reserve cannot fill a larger disk.
+    let has_large_disk = cluster.status(0)["node"]["disk_free_bytes"].as_u64().unwrap() >= 1 << 40;
+    let expected: Vec<_> = NEGLECT.iter().copied().filter(|kind| *kind != DiskFull || !has_large_disk).collect();
+    let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], &expected);
+    for line in ["critical (node_certificate_expiring): the certificate of n1", "warning (ca_expiring)"] {
+        assert!(status.contains(line), "{status}");
+    }
+    for node in 0..3 {
+        cluster.nodes[node].wait_for_log("the certificate of n1 expires in 1d");
+        let log = cluster.nodes[node].wait_for_log("the CA certificate expires in 19d");
+        assert_eq!(log.matches("the CA certificate expires").count(), 1, "{log}");
+    }
+    // Only an administrator learns whose credentials expire.
+    assert!(admin(&cluster, "status").run().text().contains(" of billing"));
+    for public in [status, page(&cluster, 0, "/console"), page(&cluster, 0, "/metrics")] {
+        assert!(!public.contains("billing"), "{public}");
+    }
+}
+
+/// Regression test: a node that was waiting for its seeds told operators and clients to run `cluster create`.
+#[test]
+fn lost_disks_are_reported_without_advice_to_create_a_cluster() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let seeds = cluster.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    cluster.nodes.iter_mut().for_each(|node| node.set_env("QUORATE_SEEDS", &seeds));
+    cluster.launch();
+    cluster.http(0).put("/v1/kv/t.cas/k", None, b"v").expect(200);
+    (0..3).for_each(|node| cluster.nodes[node].kill());
+
+    shell("mv n1 original && cp -a original n1", &cluster.path("")).expect_code(0);
+    cluster.start_node(0);
+    wait_for_agreement(&cluster, "client.toml", &[0], RESTORED_DISK);
+
+    cluster.nodes[0].kill();
+    remove_data(&cluster, 0);
+    cluster.start_node(0);
+    let tls = "certificate = \"certs/ops.crt\"\nkey = \"certs/ops.key\"\nca = \"certs/ca.crt\"\n";
+    fs::write(cluster.path("n1-only.toml"), format!("nodes = [\"{}\"]\n{tls}", cluster.address(0))).unwrap();
+    for advice in [
+        wait_for_agreement(&cluster, "n1-only.toml", &[0], EMPTY_DISK),
+        wait_for_readyz(&cluster.http(0), "cannot rejoin through the seeds").to_string(),
+        cluster.http(0).get("/v1/kv/t/k").expect(503).to_string(),
+        cluster.quorate().args(["status", "--timeout", "1s"]).run().text(),
+        page(&cluster, 0, "/console"),
+        cluster.nodes[0].log(),
+    ] {
+        assert!(advice.contains("join") && !advice.contains("cluster create"), "{advice}");
+    }
+
+    remove_data(&cluster, 1);
+    (1..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_ready();
+    wait_for_agreement(&cluster, "client.toml", &[2], TWO_EMPTY_DISKS);
+}
+
+/// The two ends cannot query each other, and must not take that for the failure of a node.
+#[test]
+fn broken_link_is_one_finding_on_every_node() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
+    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
+    let network = FaultProxy::start(&[0, 1, 2].map(ports));
+    cluster.launch();
+    network.cut(&[ProxyPeer::Node(0)], &[ProxyPeer::Node(1)]);
+    let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BROKEN_LINK);
+    assert!(status.matches("(link_down)").count() == 1 && !status.contains("critical"), "{status}");
+}
+
+#[test]
+fn single_node_with_an_interrupted_upgrade_is_reported() {
+    let cluster = start_at_level_1(1);
+    send_phase(&cluster, 0, FormatPhase::Prepare(FormatLevel::V2));
+    let profile = fs::read_to_string(cluster.path("client.toml")).unwrap();
+    let nodes = between(&profile, "nodes = [", "]");
+    fs::write(cluster.path("client.toml"), profile.replace(nodes, &format!("\"{}\"", cluster.address(0)))).unwrap();
+    wait_for_agreement(&cluster, "client.toml", &[0], HALF_UPGRADED_NODE);
+}
