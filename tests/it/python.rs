@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_bench::cluster::PortBlock;
+use tempfile::TempDir;
 
 use crate::dev_command::DevProcess;
 use crate::support::command::shell_with_timeout;
@@ -18,17 +19,41 @@ fn run(line: &str, directory: &Path) -> String {
     shell_with_timeout(line, directory, Duration::from_secs(300)).expect_code(0).text()
 }
 
-#[test]
-fn package_passes_its_tests_and_strict_type_checks() {
+/// Installs the package in a new directory.
+fn install_package() -> TempDir {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let options = "--no-index --no-deps --no-build-isolation --target .";
+    run(&format!("python-client -B -m pip install {options} '{ROOT}/src/python'"), dir.path());
+    dir
+}
+
+/// Runs the test cases whose names match a pytest expression.
+fn run_cases(expression: &str) {
+    let dir = install_package();
     let ports = PortBlock::reserve().expect("failed to reserve ports");
-    let (package, port) = (format!("'{ROOT}/src/python'"), ports.first());
+    let options = format!("-p no:cacheprovider --basetemp=tmp --program='{PROGRAM}' --base-port={}", ports.first());
+    run(&format!("python-client -B -m pytest '{ROOT}/src/python/tests' -k '{expression}' {options}"), dir.path());
+}
+
+#[test]
+fn synchronous_client_passes_its_tests() {
+    run_cases("not asyncio");
+}
+
+#[test]
+fn asyncio_client_passes_its_tests() {
+    run_cases("asyncio");
+}
+
+#[test]
+fn package_is_complete_and_passes_strict_type_checks() {
+    let dir = install_package();
+    let package = format!("'{ROOT}/src/python'");
     for arguments in [
         format!("ruff check --no-cache {package}"),
         format!("ruff format --no-cache --check {package}/quorate {package}/tests"),
-        format!("pip install --no-index --no-deps --no-build-isolation --target . {package}"),
         "mypy --strict --package quorate".to_owned(),
-        format!("pytest {package}/tests -p no:cacheprovider --basetemp=tmp --program='{PROGRAM}' --base-port={port}"),
+        format!("mypy --strict {package}/tests/typed_usage.py"),
     ] {
         run(&format!("python-client -B -m {arguments}"), dir.path());
     }
@@ -52,12 +77,17 @@ fn readme_and_guide_work_as_typed_on_a_dev_cluster() {
     assert!(guide.contains(install));
     symlink(Path::new(ROOT).join("src"), dir.join("src")).expect("failed to create the link");
     let prefix = run("python-client -c 'import sys; print(sys.prefix)'", dir);
-    run(&format!("export PIP_NO_INDEX=1 PIP_FIND_LINKS='{}/wheels'; {install}", prefix.trim()), dir);
+    let offline = format!("export PIP_NO_INDEX=1 PIP_FIND_LINKS='{}/wheels'", prefix.trim());
+    run(&format!("{offline}; {install}"), dir);
 
     let example = readme.split("```").find_map(|block| block.strip_prefix("python\n")).expect("no Python example");
     let (_, expected) = example.rsplit_once("# ").expect("the example does not end with its output");
     fs::write(dir.join("example.py"), example).expect("failed to write the example");
     assert_eq!(run(".venv/bin/python example.py", dir).trim(), expected.trim());
+
+    // The README's example has run without aiohttp.
+    let install = guide.lines().find(|line| line.contains("python[asyncio]")).expect("the guide omits the extra");
+    run(&format!("{offline}; {install}"), dir);
 
     // `doctest` would take a closing fence for expected output.
     fs::write(dir.join("guide.txt"), guide.replace("```", "")).expect("failed to write the guide");

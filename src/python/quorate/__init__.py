@@ -1,7 +1,9 @@
-"""Client for Quorate, a leaderless replicated key-value store. Start with `Client`."""
+"""Client for Quorate, a leaderless replicated key-value store. Start with `Client` or `AsyncClient`."""
 
-from ._batch import Batch, Pending
-from ._client import Client
+from ._batch import AsyncBatch, Pending
+from ._blocking import Batch, Client, Lock, Record, Row, Set, Table
+from ._client import AsyncClient
+from ._endpoint import Listing
 from ._errors import (
     AccessDenied,
     BatchError,
@@ -15,15 +17,16 @@ from ._errors import (
     Siblings,
     Unavailable,
 )
-from ._lock import Lock
-from ._models import Cell, Cursor, Record, Row, Set
-from ._table import Table
-from ._values import Item, Resolution, WriteResult
+from ._lock import AsyncLock
+from ._models import AsyncRecord, AsyncRow, AsyncSet, Cell, Cursor
+from ._table import AsyncTable
+from ._values import NEVER, Deletion, Item, Resolution, TableInfo, TableSettings, WriteResult
 
 __version__ = "0.2.0"
 
 __all__ = [
-    "AccessDenied", "Batch", "BatchError", "Cell", "Client", "ConditionFailed", "Cursor", "Error", "Indeterminate",
-    "Item", "Lock", "LockBusy", "LockLost", "NotApplied", "Pending", "Record", "Rejected", "Resolution", "Row", "Set",
-    "Siblings", "Table", "Unavailable", "WriteResult",
+    "AccessDenied", "AsyncBatch", "AsyncClient", "AsyncLock", "AsyncRecord", "AsyncRow", "AsyncSet", "AsyncTable",
+    "Batch", "BatchError", "Cell", "Client", "ConditionFailed", "Cursor", "Deletion", "Error", "Indeterminate", "Item",
+    "Listing", "Lock", "LockBusy", "LockLost", "NEVER", "NotApplied", "Pending", "Record", "Rejected", "Resolution",
+    "Row", "Set", "Siblings", "Table", "TableInfo", "TableSettings", "Unavailable", "WriteResult",
 ]  # fmt: skip

@@ -1,23 +1,41 @@
 """Batches. Each operation has its own write ID and outcome, and only the failed ones are sent again."""
 
-import json
-from collections.abc import Callable
-from typing import Any, Generic, Self, TypeVar
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Generic, Protocol, Self
 
-from ._errors import BatchError, Error, Indeterminate, Unavailable
-from ._retry import Attempts, Failure, Operation
-from ._table import Table
+from ._attempts import Attempts
+from ._endpoint import JSON, Endpoint
+from ._errors import BatchError, Error, Indeterminate, Rejected, Unavailable
+from ._models import update_fields, validate_names
+from ._request import Request, ResourcePath
+from ._retry import Failure, IdempotentWrite, Operation, Write
+from ._runtime import T
 from ._transport import Transport
-from ._values import Data, Duration, Fields, Item, WriteResult, to_base64, to_millis
+from ._values import Data, Expiry, Fields, Item, WriteResult, expiry_fields, to_base64, to_json
 
-T = TypeVar("T")
+# The limits of one request to `/v1/batch`.
+OPERATIONS_MAX = 100
+BODY_BYTES_MAX = 8 * 1024 * 1024
+# The bytes that an operation needs in addition to its fields: its kind, its write ID and punctuation.
+OPERATION_OVERHEAD = 80
+
+
+class AnyTable(Protocol):
+    """A `Table` or an `AsyncTable`."""
+
+    @property
+    def _endpoint(self) -> Endpoint: ...
 
 
 class Pending(Generic[T]):
     """An operation of a batch, whose result is available after the `with` block."""
 
-    def __init__(self, table: Table, kind: str, fields: Fields, decode: Callable[[Fields], T]) -> None:
-        self._endpoint, self._kind, self._fields, self._decode = table._endpoint, kind, fields, decode
+    def __init__(self, endpoint: Endpoint, kind: str, fields: Fields, decode: Callable[[Fields], T]) -> None:
+        self._endpoint = endpoint
+        self._kind = kind
+        self._fields = to_json({name: it for name, it in fields.items() if it is not None and it is not False})
+        self._decode = decode
         self._result: T | Error | None = None
 
     def result(self) -> T:
@@ -29,18 +47,22 @@ class Pending(Generic[T]):
         return self._result
 
     def _start(self) -> None:
-        self._operation = Operation() if self._kind == "get" else self._endpoint.new_write(None)
+        if self._kind == "get":
+            self._operation = Operation()
+        else:
+            self._operation = IdempotentWrite() if self._kind == "touch" else self._endpoint.new_write(None)
 
-    def _encode(self) -> Fields:
-        endpoint = self._endpoint
-        fields = self._fields | (endpoint.read_options if self._kind == "get" else endpoint.write_options)
-        fields |= {"table": endpoint.table, "write_id": self._operation.write_id}
-        return {self._kind: {name: it for name, it in fields.items() if it is not None and it is not False}}
+    def _encode(self) -> bytes:
+        write_id = f',"write_id":"{self._operation.write_id}"' if self._operation.write_id else ""
+        return b'{"%s":%s%s}}' % (self._kind.encode(), self._fields[:-1], write_id.encode())
 
     def _mark_in_flight(self) -> None:
-        """Sets the result that remains if an exception such as `KeyboardInterrupt` ends the next attempt."""
-        message, write_id = "the batch was interrupted before its reply was handled", self._operation.write_id
-        self._result = Indeterminate(message)._with(write_id=write_id) if write_id else Unavailable(message)
+        """Sets the result that remains if a cancellation or `KeyboardInterrupt` ends the next attempt."""
+        message = "the batch was interrupted before its reply was handled"
+        if isinstance(self._operation, Write):
+            self._result = Indeterminate(message)._with(write_id=self._operation.write_id)
+        else:
+            self._result = Unavailable(message)
 
     def _handle(self, reply: Fields | Failure) -> bool:
         """Records the reply to one attempt, and returns whether to try again."""
@@ -53,57 +75,40 @@ class Pending(Generic[T]):
         return False
 
 
-class Batch:
-    """Up to 100 independent operations, which run concurrently at the end of a `with` block.
-
-    Raises `BatchError` there if any of them fails. Sends nothing if the block raises. Not for use by several threads.
-    """
+class BaseBatch:
+    """The operations of `Batch` and `AsyncBatch`."""
 
     def __init__(self, transport: Transport, timeout: float) -> None:
-        self._transport, self._timeout = transport, timeout
+        self._transport = transport
+        self._timeout = timeout
         self._queue: list[Pending[Any]] | None = None
 
-    def __enter__(self) -> Self:
-        if self._queue is not None:
-            raise RuntimeError("the batch is already open; call Client.batch for another one")
-        self._queue = []
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        queue, self._queue = self._queue, None
-        if kind is not None or not queue:
-            return
-        self._send(queue)
-        if errors := {at: it._result for at, it in enumerate(queue) if isinstance(it._result, Error)}:
-            message = f"{len(errors)} of {len(queue)} operations failed; the first error is: {errors[min(errors)]}"
-            raise BatchError(message)._with(errors=errors)
-
-    def get(self, table: Table, key: Data, *, sort: Data = b"") -> Pending[Item]:
+    def get(self, table: AnyTable, key: Data, *, sort: Data = b"") -> Pending[Item]:
         """Queues a `Table.get`."""
-        return self._append(table, "get", key, sort, {}, Item._decode)
+        return self._append(table, "get", _item(key, sort) | table._endpoint.read_options, Item._decode)
 
     def put(
         self,
-        table: Table,
+        table: AnyTable,
         key: Data,
         value: Data,
         *,
         sort: Data = b"",
         context: str | None = None,
-        ttl: Duration | None = None,
+        ttl: Expiry | None = None,
         sibling: bool = False,
         if_absent: bool = False,
         if_present: bool = False,
         if_revision: int | None = None,
     ) -> Pending[WriteResult]:
         """Queues a `Table.put`."""
-        fields = _conditions(context, if_present, if_revision)
-        fields |= {"value": to_base64(value), "ttl_ms": to_millis(ttl), "sibling": sibling, "if_absent": if_absent}
-        return self._append(table, "put", key, sort, fields, WriteResult._decode)
+        fields = _item(key, sort) | _conditions(context, if_present, if_revision)
+        fields |= {"value": to_base64(value), "sibling": sibling, "if_absent": if_absent}
+        return self._write(table, "put", fields, ttl)
 
     def delete(
         self,
-        table: Table,
+        table: AnyTable,
         key: Data,
         *,
         sort: Data = b"",
@@ -112,54 +117,165 @@ class Batch:
         if_revision: int | None = None,
     ) -> Pending[WriteResult]:
         """Queues a `Table.delete`."""
-        fields = _conditions(context, if_present, if_revision)
-        return self._append(table, "delete", key, sort, fields, WriteResult._decode)
+        return self._write(table, "delete", _item(key, sort) | _conditions(context, if_present, if_revision), None)
 
     def add(
         self,
-        table: Table,
+        table: AnyTable,
         key: Data,
         delta: int = 1,
         *,
         sort: Data = b"",
         min: int | None = None,
         max: int | None = None,
-        ttl: Duration | None = None,
+        ttl: Expiry | None = None,
     ) -> Pending[int]:
         """Queues a `Table.add`."""
-        fields = {"delta": delta, "min": min, "max": max, "ttl_ms": to_millis(ttl)}
-        return self._append(table, "add", key, sort, fields, lambda reply: int(reply["sum"]))
+        fields = _item(key, sort) | {"delta": delta, "min": min, "max": max} | expiry_fields(ttl)
+        return self._append(table, "add", fields | table._endpoint.write_options, lambda reply: int(reply["sum"]))
 
-    def _append(
-        self, table: Table, kind: str, key: Data, sort: Data, fields: Fields, decode: Callable[[Fields], T]
-    ) -> Pending[T]:
+    def touch(self, table: AnyTable, key: Data, ttl: Expiry, *, sort: Data = b"") -> Pending[bool]:
+        """Queues a `Table.touch`."""
+        fields = _item(key, sort) | table._endpoint.touch_options(ttl)
+        return self._append(table, "touch", fields, lambda reply: bool(reply["touched"]))
+
+    def put_record(
+        self,
+        table: AnyTable,
+        key: Data,
+        attributes: Mapping[str, object],
+        *,
+        sort: Data = b"",
+        ttl: Expiry | None = None,
+    ) -> Pending[WriteResult]:
+        """Queues a `Record.put`."""
+        return self._write(table, "put_record", _item(key, sort) | {"attributes": validate_names(attributes)}, ttl)
+
+    def update_record(
+        self,
+        table: AnyTable,
+        key: Data,
+        attributes: Mapping[str, object] | None = None,
+        *,
+        sort: Data = b"",
+        remove: Iterable[str] = (),
+        ttl: Expiry | None = None,
+    ) -> Pending[WriteResult]:
+        """Queues a `Record.update`."""
+        return self._write(table, "update_record", _item(key, sort) | update_fields(attributes, remove), ttl)
+
+    def put_cell(
+        self,
+        table: AnyTable,
+        key: Data,
+        family: str,
+        column: Data,
+        value: Data,
+        *,
+        versions: int | None = None,
+        time_micros: int | None = None,
+        ttl: Expiry | None = None,
+    ) -> Pending[WriteResult]:
+        """Queues a `Row.put`."""
+        fields: Fields = {"key_base64": to_base64(key), "family": family, "column_base64": to_base64(column)}
+        fields |= {"value": to_base64(value), "versions": versions, "time_micros": time_micros}
+        return self._write(table, "put_cell", fields, ttl)
+
+    def _write(self, table: AnyTable, kind: str, fields: Fields, ttl: Expiry | None) -> Pending[WriteResult]:
+        fields |= expiry_fields(ttl) | table._endpoint.write_options
+        return self._append(table, kind, fields, WriteResult._decode)
+
+    def _append(self, table: AnyTable, kind: str, fields: Fields, decode: Callable[[Fields], T]) -> Pending[T]:
         if self._queue is None:
             raise RuntimeError("the batch is not open; queue operations inside `with client.batch() as batch`")
         if table._endpoint.transport is not self._transport:
             raise ValueError(f"{table!r} belongs to another client; use the client that created the batch")
-        pending = Pending(table, kind, fields | {"key_base64": to_base64(key), "sort_base64": to_base64(sort)}, decode)
+        pending = Pending(table._endpoint, kind, fields | {"table": table._endpoint.table}, decode)
         self._queue.append(pending)
         return pending
 
-    def _send(self, queue: list[Pending[Any]]) -> None:
+    def _open(self) -> Self:
+        if self._queue is not None:
+            raise RuntimeError("the batch is already open; call Client.batch for another one")
+        self._queue = []
+        return self
+
+    async def _close(self, exception: type[BaseException] | None) -> None:
+        queue = self._queue
+        self._queue = None
+        if exception is not None or not queue:
+            return
         for pending in queue:
+            pending._result = Unavailable("the operation was not sent, because the batch had failed before")
+        unsent = deque(queue)
+        budget = BODY_BYTES_MAX
+        while unsent:
+            part = _take(unsent, budget)
+            failure = await self._send(part)
+            if failure is not None and failure.retryable:
+                # Each further request would take another timeout.
+                break
+            if failure is not None and failure.status == 413 and len(part) > 1:
+                # A proxy has a lower limit than the nodes. A write that may have applied must keep its ID and error.
+                unsent.extendleft(it for it in reversed(part) if isinstance(it._result, Rejected))
+                budget = sum(map(_size, part)) // 2
+        if errors := {at: it._result for at, it in enumerate(queue) if isinstance(it._result, Error)}:
+            message = f"{len(errors)} of {len(queue)} operations failed; the first error is: {errors[min(errors)]}"
+            raise BatchError(message)._with(errors=errors)
+
+    async def _send(self, part: list[Pending[Any]]) -> Failure | None:
+        """Sends the operations of one request, with retries. Returns the last failure if none of them succeeded."""
+        for pending in part:
             pending._start()
         attempts = Attempts(self._transport, self._timeout)
+        queue = part
         while True:
-            body = json.dumps([pending._encode() for pending in queue]).encode()
+            request = Request(
+                "POST", ResourcePath("batch"), {}, b"[%s]" % b",".join(it._encode() for it in queue), JSON
+            )
             for pending in queue:
                 pending._mark_in_flight()
             # Nodes of version 0.2 ignore the header, but would reject the field `attempt` of an operation.
             headers = self._transport.attempt_header(max(pending._operation.attempt for pending in queue))
-            response = attempts.send("POST", "/v1/batch", "", body, headers | {"Content-Type": "application/json"})
+            response = await attempts.send(request, headers)
             if isinstance(response, Failure):
                 replies = [response] * len(queue)
             else:
                 replies = [Failure.decode(it["error"]) if "error" in it else it for it in response.json()]
             retries = {pending: reply for pending, reply in zip(queue, replies, strict=True) if pending._handle(reply)}
-            if not retries or not attempts.prepare_retry(max(retries.values(), key=lambda it: it.retry_after)):
-                return
+            failure = max(retries.values(), key=lambda it: (it.retryable, it.retry_after), default=None)
+            attempts.record(failure)
+            if failure is None or not await attempts.prepare_retry(failure):
+                has_failed = all(isinstance(pending._result, Error) for pending in part)
+                return (response if isinstance(response, Failure) else failure) if has_failed else None
             queue = list(retries)
+
+
+class AsyncBatch(BaseBatch):
+    """Independent operations, which are sent at the end of an `async with` block. See `Batch`."""
+
+    async def __aenter__(self) -> Self:
+        return self._open()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        await self._close(kind)
+
+
+def _size(pending: Pending[Any]) -> int:
+    return len(pending._fields) + OPERATION_OVERHEAD
+
+
+def _take(unsent: deque[Pending[Any]], budget: int) -> list[Pending[Any]]:
+    """Removes the operations for one request. One that exceeds `budget` is sent alone, and so fails alone."""
+    part = [unsent.popleft()]
+    budget -= _size(part[0])
+    while unsent and len(part) < OPERATIONS_MAX and (budget := budget - _size(unsent[0])) >= 0:
+        part.append(unsent.popleft())
+    return part
+
+
+def _item(key: Data, sort: Data) -> Fields:
+    return {"key_base64": to_base64(key), "sort_base64": to_base64(sort)}
 
 
 def _conditions(context: str | None, if_present: bool, revision: int | None) -> Fields:

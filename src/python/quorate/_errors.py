@@ -28,8 +28,16 @@ class Indeterminate(Error):
     """
 
     write_id: str | None = None
-    """The ID of the write. Only `Row.delete` has none."""
+    """The ID of the write. A touch, a change of a table, and the deletion of a row or an entire key have none."""
     _update: PreparedUpdate | None = None
+
+    @classmethod
+    def find(cls, error: BaseException | None) -> Self | None:
+        """Returns the write that a `CancelledError`, `TimeoutError` or `KeyboardInterrupt` has left undecided."""
+        while error is not None and not isinstance(error, cls):
+            # Before Python 3.11.3, `asyncio.timeout` does not name the cancellation as its cause.
+            error = error.__cause__ or (error.__context__ if isinstance(error, TimeoutError) else None)
+        return error
 
 
 class NotApplied(Error):

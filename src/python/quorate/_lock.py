@@ -20,13 +20,13 @@ from datetime import timedelta
 from itertools import takewhile
 from typing import TYPE_CHECKING, Self
 
+from ._credentials import LOG
 from ._errors import ConditionFailed, Error, Indeterminate, LockBusy, LockLost, NotApplied, Rejected, Unavailable
-from ._retry import LOG
-from ._transport import RANDOM
+from ._runtime import RANDOM
 from ._values import Duration, Item, to_seconds
 
 if TYPE_CHECKING:
-    from ._table import Table
+    from ._table import AsyncTable
 
 # These limits and times, in seconds, equal those of the Rust client, which explains them.
 ENTRIES_MAX = 256
@@ -40,27 +40,30 @@ SETBACKS_MAX = 32
 QUEUE_TTL = timedelta(days=3650)
 
 
-class Lock:
-    """One acquisition of a lock, as returned by `Table.lock`. A thread renews the lease during the `with` block.
+class AsyncLock:
+    """One acquisition of a lock, as returned by `AsyncTable.lock`. A task renews the lease during the block.
 
     Leaving the block raises `LockLost` if the lease has ended before. The lock is not reentrant. A forked child
-    neither holds nor releases it.
+    neither holds nor releases it. A task that is canceled leaves the queue, whether it waits or holds.
     """
 
     token: int
     """The fencing token, which is higher than that of every earlier holder that conflicts with this one."""
 
-    def __init__(self, table: Table, key: bytes, *, shared: bool, lease: Duration, wait: Duration | None) -> None:
+    def __init__(self, table: AsyncTable, key: bytes, *, shared: bool, lease: Duration, wait: Duration | None) -> None:
         if not LEASE_MIN <= to_seconds(lease) <= LEASE_MAX:
             raise ValueError(f"invalid lease {lease!r}; use {LEASE_MIN} to {LEASE_MAX} seconds")
-        self._table, self._key, self._lease_ms = table, key, round(to_seconds(lease) * 1000)
+        self._table = table
+        self._runtime = table._endpoint.transport.runtime
+        self._key = key
+        self._lease_ms = round(to_seconds(lease) * 1000)
         self._mode = "shared" if shared else "exclusive"
         self._wait = math.inf if wait is None else to_seconds(wait)
         self._pid: int | None = None
         self._expiry = -math.inf
         # Keeps a late renewal from reviving a lease that was seen to have ended.
         self._mutex = threading.Lock()
-        self._released = threading.Event()
+        self._released = self._runtime.event()
 
     @property
     def remaining(self) -> float:
@@ -76,23 +79,22 @@ class Lock:
         if not self.remaining:
             raise LockLost(f"this process has no lease on the lock {self._key!r}; stop the work that it protects")
 
-    def __enter__(self) -> Self:
+    async def __aenter__(self) -> Self:
         if self._pid is not None:
             raise RuntimeError("cannot enter a Lock twice; call Table.lock for each acquisition")
         self._pid = os.getpid()
         entry = Entry(RANDOM.getrandbits(128), self._mode, self._lease_ms, 0)
         self._contender = Contender(self._table, self._key, entry)
         try:
-            self.token = self._contender.wait(time.monotonic() + self._wait)
+            self.token = await self._contender.wait(time.monotonic() + self._wait)
         except BaseException:
-            self._contender.leave()
+            await self._runtime.shield(self._contender.leave())
             raise
         self._expiry = self._contender.expiry
-        self._thread = threading.Thread(target=self._renew, name="quorate-lock", daemon=True)
-        self._thread.start()
+        self._renewal = self._runtime.spawn(self._renew(), "quorate-lock")
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if self._pid != os.getpid():
             return
         try:
@@ -101,14 +103,17 @@ class Lock:
         finally:
             self._set_expiry(-math.inf)
             self._released.set()
-            self._thread.join()
-            self._contender.leave()
+            await self._runtime.shield(self._release())
 
-    def _renew(self) -> None:
+    async def _release(self) -> None:
+        await self._renewal.join()
+        await self._contender.leave()
+
+    async def _renew(self) -> None:
         delay = self._contender.renewal_time - time.monotonic()
-        while not self._released.wait(delay) and self.remaining:
+        while not await self._released.wait(delay) and self.remaining:
             try:
-                self._contender.send_heartbeat()
+                await self._contender.send_heartbeat()
                 delay = self._contender.renewal_time - time.monotonic()
             except Error as error:
                 LOG.warning("failed to renew the lock %r: %s", self._key, error)
@@ -158,11 +163,14 @@ class ObservedEntry:
 
 
 class Contender:
-    """The protocol state of one acquisition. Only one thread uses it at a time."""
+    """The protocol state of one acquisition. Only one thread or task uses it at a time."""
 
-    def __init__(self, table: Table, key: bytes, entry: Entry) -> None:
+    def __init__(self, table: AsyncTable, key: bytes, entry: Entry) -> None:
         # A renewal starts after a third of the lease, and can use the rest.
-        self._table, self._key, self._entry = table._with_timeout(entry.lease * 2 / 3), key, entry
+        self._table = table._with_timeout(entry.lease * 2 / 3)
+        self._runtime = table._endpoint.transport.runtime
+        self._key = key
+        self._entry = entry
         self._queue: dict[int, ObservedEntry] = {}
         self._context = ""
         self._token: int | None = None
@@ -177,34 +185,37 @@ class Contender:
     def renewal_time(self) -> float:
         return self._renewed_at + self._entry.lease / 3
 
-    def wait(self, deadline: float) -> int:
+    async def wait(self, deadline: float) -> int:
         """Waits until the lock is granted, and returns the fencing token."""
         while True:
             try:
-                self._read()
+                await self._read()
                 # A stream of short acquisitions could otherwise outrun every renewal of a more distant holder.
                 if any(it.entry.lease / 2 <= it.entry.age < it.entry.lease for it in self._queue.values()):
-                    time.sleep(LATE_RENEWAL_PAUSE)
-                    self._read()
-                return self._poll(deadline)
+                    await self._runtime.sleep(LATE_RENEWAL_PAUSE)
+                    await self._read()
+                token = await self._poll(deadline)
+                # Renewals must not queue behind the client's other requests.
+                self._table = type(self._table)(replace(self._table._endpoint, is_urgent=True))
+                return token
             except (Unavailable, Indeterminate) as error:
                 delay = max(RETRY_DELAY, error.retry_after)
                 if time.monotonic() + delay >= deadline:
                     raise Unavailable(f"failed to acquire the lock: {error}")._with(code=error.code) from error
-                time.sleep(delay)
+                await self._runtime.sleep(delay)
 
-    def send_heartbeat(self) -> bool:
+    async def send_heartbeat(self) -> bool:
         """Renews the entry, or appends it if it has no token. Returns whether the write applied."""
         self._entry = replace(self._entry, heartbeat=max(time.time_ns() // 1_000_000, self._entry.heartbeat + 1))
         sent, queue = time.monotonic(), self._unexpired()
         if self._token is None:
             queue.pop(self._entry.id, None)
-        revision = self._write(queue | {self._entry.id: self._entry})
+        revision = await self._write(queue | {self._entry.id: self._entry})
         if revision is not None:
             self._token, self._renewed_at = self._token or revision, sent
         return revision is not None
 
-    def leave(self) -> None:
+    async def leave(self) -> None:
         """Removes the entry. Writes even if it is not in the queue, so that a delayed write cannot add it."""
         deadline = time.monotonic() + min(self._entry.lease, LEAVE_TIMEOUT)
         try:
@@ -213,12 +224,12 @@ class Contender:
                     raise LockBusy("other contenders kept changing the queue")
                 self._table, queue = self._table._with_timeout(remaining), self._unexpired()
                 queue.pop(self._entry.id, None)
-                if self._write(queue) is not None:
+                if await self._write(queue) is not None:
                     return
         except Error as error:
             LOG.warning("failed to release the lock %r, so waiters must outlast its lease: %s", self._key, error)
 
-    def _poll(self, deadline: float) -> int:
+    async def _poll(self, deadline: float) -> int:
         lease, advanced_at, ahead, setbacks = self._entry.lease, time.monotonic(), 0, 0
         while True:
             now, blockers = time.monotonic(), self._blockers()
@@ -241,14 +252,14 @@ class Contender:
                 write_at = now + POLL_MAX
             if now < write_at:
                 wake_at = min(write_at, deadline) if now < deadline else write_at
-                time.sleep(min(max((now - advanced_at) / 8, POLL_MIN), POLL_MAX, wake_at - now))
+                await self._runtime.sleep(min(max((now - advanced_at) / 8, POLL_MIN), POLL_MAX, wake_at - now))
             else:
                 setbacks = min(setbacks + 1, SETBACKS_MAX)
-                if self.send_heartbeat():
+                if await self.send_heartbeat():
                     continue
                 # Waiters back off and holders do not, so that waiters cannot crowd out a renewal.
-                time.sleep(RANDOM.random() * min((time.monotonic() - now) * 2 * setbacks, lease / 10))
-            self._read()
+                await self._runtime.sleep(RANDOM.random() * min((time.monotonic() - now) * 2 * setbacks, lease / 10))
+            await self._read()
 
     def _blockers(self) -> list[ObservedEntry]:
         ahead = takewhile(lambda it: it.entry.id != self._entry.id, self._queue.values())
@@ -259,15 +270,15 @@ class Contender:
         now = time.monotonic()
         return {id: it.entry for id, it in self._queue.items() if id == self._entry.id or now < it.removable_at}
 
-    def _write(self, queue: dict[int, Entry]) -> int | None:
+    async def _write(self, queue: dict[int, Entry]) -> int | None:
         """Writes `queue` and returns the new revision, or learns the current queue if the item has changed."""
         had_written, self._has_written = self._has_written, True
         try:
             if queue:
                 value = json.dumps({"queue": [asdict(it) for it in queue.values()]}, separators=(",", ":"))
-                result = self._table.put(self._key, value, context=self._context, ttl=QUEUE_TTL)
+                result = await self._table.put(self._key, value, context=self._context, ttl=QUEUE_TTL)
             else:
-                result = self._table.delete(self._key, context=self._context)
+                result = await self._table.delete(self._key, context=self._context)
         except NotApplied as error:
             self._has_written = had_written
             if not isinstance(error, ConditionFailed):
@@ -277,8 +288,8 @@ class Contender:
         self._observe(list(queue.values()), result.context)
         return result.revision
 
-    def _read(self) -> None:
-        self._decode(self._table.get(self._key))
+    async def _read(self) -> None:
+        self._decode(await self._table.get(self._key))
 
     def _decode(self, item: Item) -> None:
         try:

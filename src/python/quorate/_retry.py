@@ -1,43 +1,30 @@
-"""Retries. `Attempts` decides when and where a request is sent, and `Operation` decides what its failures mean."""
+"""The meaning of failures: whether an operation is sent again, under which ID, and with which error it ends."""
 
-import logging
 import os
 import re
-import ssl
 import time
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from typing import Self
 
-from urllib3 import BaseHTTPResponse
-
 from ._errors import AccessDenied, ConditionFailed, Error, Indeterminate, Rejected, Unavailable
-from ._transport import RANDOM, Node, NoResponse, Transport
+from ._runtime import Response
+from ._transport import Transport
 from ._values import Fields, Item
-
-LOG = logging.getLogger("quorate")
-
-# The share of the timeout that one attempt gets, so that a request outlasts two hung nodes.
-ATTEMPT_SHARE = 1 / 3
-# The share that must remain for a retry. A hopeless attempt could only make the outcome unknown.
-RETRY_SHARE_MIN = 1 / 10
-# The share of an attempt's time that the node gets, so that its own error arrives in time.
-NODE_SHARE = 0.8
-# The limit of the HTTP API's `timeout_ms`.
-NODE_TIMEOUT_MS_MAX = 60_000
-# The bounds of the pause after all nodes have failed, in seconds.
-BACKOFF_MIN, BACKOFF_MAX = 0.02, 1.0
 
 # The code with which a node asks for a first attempt to start again, under an ID that it provides.
 OUT_OF_RANGE = "write_id_out_of_range"
 
 DENIED = {"not_authenticated", "not_allowed"}
+# The codes that may be due to one node's access policy, configuration, version or proxy.
+NODE_SPECIFIC = DENIED | {"no_such_method", "no_such_path", "target_rewritten", "unsupported"}
+# The message of a `bad_input` for a request that a newer node may understand.
+UNKNOWN_NAME = re.compile(r"unknown (query parameter|variant|field)")
+# The retryable codes that show that a node has not refused the request.
+ACCEPTED = {"disk_full", "not_applied", "outcome_unknown", "overloaded", "quorum_not_met", "timed_out"}
 # The codes that rule out a write to any table. `overloaded` and the like do not in an ordinary table, because the node
 # may have forwarded the write to another owner first.
-NEVER_EXECUTED = DENIED | {
-    "bad_input", "body_timed_out", "conflict", "headers_too_large", "no_such_method", "no_such_path", "too_large",
-    "unsupported",
-}  # fmt: skip
+NEVER_EXECUTED = NODE_SPECIFIC | {"bad_input", "body_timed_out", "conflict", "headers_too_large", "too_large"}
 NEVER_PROPOSED = NEVER_EXECUTED | {"disk_full", "not_applied", "overloaded", "uninitialized"}
 
 
@@ -51,6 +38,29 @@ class Failure:
     no_effect: bool = False
     retry_after: float = 0
     details: Fields = field(default_factory=dict)
+    status: int | None = None
+    date: str = ""
+    is_outdated: bool = False
+
+    @property
+    def is_rejection(self) -> bool:
+        """Whether this node would fail the request again, but another might not."""
+        if self.retryable:
+            return False
+        if self.code == "bad_input":
+            return UNKNOWN_NAME.search(self.message) is not None
+        return self.code is None or self.code in NODE_SPECIFIC
+
+    @property
+    def is_overload(self) -> bool:
+        return self.code == "overloaded" or self.status == 429
+
+    @property
+    def relevance(self) -> int:
+        """The precedence of this failure in an error: a node's answer, then its own state, then a lack of answers."""
+        if self.is_outdated:
+            return 0
+        return 2 if not self.retryable or self.code in ACCEPTED else int(self.code is not None)
 
     @classmethod
     def decode(cls, error: Fields) -> Self:
@@ -58,7 +68,7 @@ class Failure:
         return cls(error["message"], error["code"], error["retryable"], error.get("no_effect", False), delay, error)
 
     @classmethod
-    def from_response(cls, url: str, response: BaseHTTPResponse) -> Self:
+    def from_response(cls, url: str, response: Response) -> Self:
         status = response.status
         try:
             failure = cls.decode(response.json()["error"])
@@ -69,7 +79,9 @@ class Failure:
                 retryable=status >= 500 or status in (408, 429),
                 no_effect=400 <= status < 500,
             )
-        failure.retry_after = failure.retry_after or _parse_retry_after(response.headers.get("Retry-After", "0"))
+        failure.retry_after = failure.retry_after or _parse_retry_after(response.headers.get("retry-after", "0"))
+        failure.status = status
+        failure.date = response.headers.get("date", "")
         return failure
 
 
@@ -92,14 +104,19 @@ class Operation:
 
     def record_failure(self, failure: Failure) -> bool:
         """Records a failed attempt, and returns whether to try again."""
-        # A node's explanation is more useful than a later connection error.
-        if failure.code or not self._failure.code:
+        if failure.relevance >= self._failure.relevance:
             self._failure = failure
-        return failure.retryable
+        return failure.retryable or failure.is_rejection
 
     def error(self) -> Error:
         """Returns the exception with which to give up."""
         return self._classify(self._failure)._with(code=self._failure.code, retry_after=self._failure.retry_after)
+
+    def record_interruption(self, interruption: BaseException, *, is_in_flight: bool) -> None:
+        """Makes `Indeterminate` the cause of a cancellation if the operation may take effect."""
+        self.record_failure(Failure("the call was interrupted", no_effect=not is_in_flight))
+        if isinstance(error := self.error(), Indeterminate):
+            interruption.__cause__ = error
 
     def _classify(self, failure: Failure) -> Error:
         if failure.code in DENIED:
@@ -122,7 +139,8 @@ class Write(Operation):
 
     def record_failure(self, failure: Failure) -> bool:
         if failure.code == OUT_OF_RANGE and self.attempt == 1:
-            self.write_id, self.attempt = failure.details["next_write_id"], 2
+            self.write_id = failure.details["next_write_id"]
+            self.attempt = 2
             failure.retryable = True
         elif not (failure.no_effect or failure.code in self._RULED_OUT):
             # An attempt without effect does not count. Nothing resets this, because a failure says nothing about
@@ -141,14 +159,40 @@ class Write(Operation):
         return Indeterminate(f"an attempt may have taken effect: {failure.message}")._with(write_id=self.write_id)
 
 
-class UnrepeatableWrite(Write):
+class IdempotentWrite(Write):
+    """A write without an ID, which has the same effect if it is repeated."""
+
+    def __init__(self) -> None:
+        super().__init__(None)
+
+    def record_failure(self, failure: Failure) -> bool:
+        failure.retryable |= failure.code == "outcome_unknown"
+        return super().record_failure(failure)
+
+    def _new_id(self) -> None:
+        return None
+
+
+class UnrepeatableWrite(IdempotentWrite):
     """A write without an ID, which is retried only while no attempt can have taken effect."""
 
     def record_failure(self, failure: Failure) -> bool:
         return super().record_failure(failure) and not self._may_apply
 
-    def _new_id(self) -> None:
-        return None
+
+class LongWrite(IdempotentWrite):
+    """A change of many items or of a table, in several requests without an ID.
+
+    It is not retried after a lost reply. A hung node could run that attempt after the call has reported success, and
+    delete newer items.
+    """
+
+    def record_success(self) -> None:
+        self._may_apply = True
+        self._failure = Failure("the request was not sent")
+
+    def record_failure(self, failure: Failure) -> bool:
+        return super().record_failure(failure) and (failure.code is not None or failure.no_effect)
 
 
 class CasWrite(Write):
@@ -157,7 +201,8 @@ class CasWrite(Write):
     _RULED_OUT = NEVER_PROPOSED
 
     def __init__(self, write_id: str | None, transport: Transport) -> None:
-        self._transport, self._owns_id = transport, write_id is None
+        self._transport = transport
+        self._owns_id = write_id is None
         super().__init__(write_id)
 
     def record_success(self) -> None:
@@ -191,60 +236,6 @@ class Resolve(CasWrite):
 
     def headers(self, transport: Transport) -> dict[str, str]:
         return {}
-
-
-class Attempts:
-    """The attempts of one request, which go from node to node until the timeout."""
-
-    def __init__(self, transport: Transport, timeout: float) -> None:
-        self._transport, self._timeout = transport, timeout
-        self._deadline = time.monotonic() + timeout
-        self._node = transport.current()
-        self._failures = 0
-        self._untrusted: set[Node] = set()
-        self._backoff = BACKOFF_MIN
-
-    def send(
-        self, method: str, path: str, query: str, body: bytes | None, headers: dict[str, str]
-    ) -> BaseHTTPResponse | Failure:
-        """Makes one attempt. Each parameter in `query` starts with an ampersand."""
-        now = time.monotonic()
-        limit = min(self._timeout * ATTEMPT_SHARE, self._deadline - now)
-        timeout_ms = max(1, min(int(limit * NODE_SHARE * 1000), NODE_TIMEOUT_MS_MAX))
-        target = f"{path}?timeout_ms={timeout_ms}{query}"
-        try:
-            response = self._node.send(method, target, body, self._transport.headers | headers, now + limit)
-        except NoResponse as error:
-            # Another node may have a valid certificate, but waiting does not help.
-            if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-                self._untrusted.add(self._node)
-            return Failure(
-                str(error),
-                retryable=not self._untrusted.issuperset(self._transport.nodes),
-                no_effect=not error.was_sent,
-            )
-        # Siblings (300) and an absent item (404) are results.
-        if response.status == 200 or response.status in (300, 404) and "Quorate-Context" in response.headers:
-            return response
-        return Failure.from_response(self._node.url, response)
-
-    def prepare_retry(self, failure: Failure) -> bool:
-        """Changes nodes and waits until the next attempt is due. Returns false at once if that would be too late."""
-        LOG.debug("an attempt at %s failed: %s", self._node.url, failure.message)
-        spare = self._deadline - time.monotonic() - self._timeout * RETRY_SHARE_MIN
-        if failure.code == OUT_OF_RANGE:
-            # The node is healthy, and this happens only once per write.
-            return spare > 0
-        self._node = self._transport.skip(self._node)
-        self._failures += 1
-        if failure.retry_after >= spare:
-            return False
-        delay = failure.retry_after * RANDOM.uniform(1, 1.2)
-        if self._failures % len(self._transport.nodes) == 0:
-            delay = max(delay, self._backoff * RANDOM.uniform(0.5, 1))
-            self._backoff = min(2 * self._backoff, BACKOFF_MAX)
-        time.sleep(min(delay, spare))
-        return True
 
 
 def _parse_retry_after(text: str) -> float:

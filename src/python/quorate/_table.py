@@ -1,65 +1,81 @@
 """Tables and their items."""
 
+import inspect
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from operator import index
 
-from ._endpoint import Endpoint
+from ._attempts import BACKOFF_MAX, RETRY_SHARE_MIN
+from ._endpoint import JSON, Endpoint, Listing
 from ._errors import ConditionFailed, Indeterminate, Unavailable
-from ._lock import Lock
-from ._models import Record, Row, Set
-from ._retry import BACKOFF_MAX, RETRY_SHARE_MIN, Resolve
-from ._transport import RANDOM
+from ._lock import AsyncLock
+from ._models import AsyncRecord, AsyncRow, AsyncSet
+from ._request import Request
+from ._retry import Resolve
+from ._runtime import RANDOM
 from ._values import (
+    NEVER,
+    Conflicts,
     Data,
+    Deletion,
     Duration,
+    Expiry,
     Fields,
     Item,
+    KeptExpiry,
     PreparedUpdate,
     Resolution,
+    TableSettings,
     WriteResult,
     decode_key,
+    expiry_fields,
+    format_time,
     parse_revision,
+    parse_time,
     to_bytes,
+    to_json,
     to_millis,
 )
 
 
-class Table:
-    """A table, as returned by `Client.table`.
+class AsyncTable:
+    """A table, as returned by a client's `table`.
 
-    An item is addressed by `key` and the optional sort key `sort`. Strings are encoded as UTF-8. Pass `write_id` only
-    to repeat a write that raised `Indeterminate`, and keep its other arguments unchanged.
+    An item is addressed by `key` and the optional sort key `sort`. Strings are encoded as UTF-8. `ttl` is a duration,
+    the `datetime` at which the value expires, or `NEVER`. Pass `write_id` only to repeat a write that raised
+    `Indeterminate`, and keep its other arguments unchanged.
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
 
     def __repr__(self) -> str:
-        return f"<quorate.Table {self.name!r}>"
+        return f"<quorate.AsyncTable {self.name!r}>"
 
     @property
     def name(self) -> str:
         """The table's name."""
         return self._endpoint.table
 
-    def get(self, key: Data, *, sort: Data = b"") -> Item:
+    async def get(self, key: Data, *, sort: Data = b"") -> Item:
         """Reads an item. One that does not exist has a context but no values."""
-        response = self._endpoint.read(self._endpoint.path("kv", key, sort))
+        response = await self._endpoint.read(self._endpoint.item_path("kv", key, sort))
         if response.status == 300:
             return Item._decode(response.json())
-        values = [response.data or b""] if response.status == 200 else []
-        return Item(values, response.headers["Quorate-Context"], parse_revision(response.headers.get("ETag")))
+        values = [response.data] if response.status == 200 else []
+        headers = response.headers
+        revision = parse_revision(headers.get("etag"))
+        return Item(values, headers["quorate-context"], revision, parse_time(headers.get("quorate-expires")))
 
-    def put(
+    async def put(
         self,
         key: Data,
         value: Data,
         *,
         sort: Data = b"",
         context: str | None = None,
-        ttl: Duration | None = None,
+        ttl: Expiry | None = None,
         sibling: bool = False,
         if_absent: bool = False,
         if_present: bool = False,
@@ -68,15 +84,15 @@ class Table:
     ) -> WriteResult:
         """Writes a value. It replaces the values of `context`, none with `sibling`, and otherwise all current ones.
 
-        In a `.cas` table, `context` and the `if_` arguments are conditions, which can raise `ConditionFailed`.
+        Without `ttl`, the value gets the table's TTL, and never the expiry of the values that it replaces. In a `.cas`
+        table, `context` and the `if_` arguments are conditions, which can raise `ConditionFailed`.
         """
-        path, headers = self._endpoint.path("kv", key, sort), _conditions(context, if_absent, if_present, if_revision)
-        reply = self._endpoint.write(
-            "PUT", path, write_id, to_bytes(value), headers, ttl_ms=to_millis(ttl), sibling=sibling or None
-        )
-        return WriteResult._decode(reply)
+        path = self._endpoint.item_path("kv", key, sort)
+        headers = _conditions(context, if_absent, if_present, if_revision)
+        query = {"sibling": sibling or None} | expiry_fields(ttl)
+        return WriteResult._decode(await self._endpoint.write("PUT", path, write_id, to_bytes(value), headers, **query))
 
-    def delete(
+    async def delete(
         self,
         key: Data,
         *,
@@ -87,36 +103,52 @@ class Table:
         write_id: str | None = None,
     ) -> WriteResult:
         """Deletes the values of `context`, or all current ones. Conditions work as in `put`."""
-        path, headers = self._endpoint.path("kv", key, sort), _conditions(context, False, if_present, if_revision)
-        return WriteResult._decode(self._endpoint.write("DELETE", path, write_id, None, headers))
+        path = self._endpoint.item_path("kv", key, sort)
+        headers = _conditions(context, False, if_present, if_revision)
+        return WriteResult._decode(await self._endpoint.write("DELETE", path, write_id, None, headers))
 
-    def update(
+    async def delete_key(self, key: Data) -> Deletion:
+        """Deletes the items of a key under all sort keys, and so also its set or row.
+
+        This is not atomic, and may take several requests, each with the timeout. After `Indeterminate`, call it again.
+        """
+        request = Request("DELETE", self._endpoint.path("range", key), self._endpoint.write_options)
+        return await self._delete_many(request)
+
+    async def touch(self, key: Data, ttl: Expiry, *, sort: Data = b"") -> bool:
+        """Changes only the expiry of an item, and returns whether the item exists."""
+        return await self._endpoint.touch(key, sort, ttl)
+
+    async def update(
         self,
         key: Data,
-        function: Callable[[list[bytes]], Data | None],
+        function: Callable[[list[bytes]], Data | None | Awaitable[Data | None]],
         *,
         sort: Data = b"",
-        ttl: Duration | None = None,
+        ttl: Expiry | None = None,
         resume: Indeterminate | None = None,
     ) -> bytes | None:
         """Replaces an item's values with `function(values)`, and returns that result. `None` deletes the item.
 
         In an ordinary table, a concurrent write becomes a sibling. In a `.cas` table the update is atomic: `function`
-        runs again if another writer came first. The timeout covers all rounds, including `function`. The item's
-        previous TTL is not kept.
+        runs again if another writer came first. The timeout covers all rounds, including `function`. Only an
+        `AsyncClient` accepts a coroutine function. Without `ttl`, an existing item keeps its expiry time.
 
         After `Indeterminate`, repeat the call with that error as `resume`. This sends the same write again, and calls
         `function` only if that write can never apply. Resume each error only once.
         """
-        path = self._endpoint.path("kv", key, sort)
-        update, write_id = (None, None) if resume is None else (resume._update, resume.write_id)
-        if resume is not None and (update is None or update.path != path):
+        path = self._endpoint.item_path("kv", key, sort)
+        address = self.name, to_bytes(key), to_bytes(sort)
+        expiry = expiry_fields(ttl)
+        update = None if resume is None else resume._update
+        write_id = None if resume is None else resume.write_id
+        if resume is not None and (update is None or update.address != address):
             raise ValueError("cannot resume another write; pass the error of an update of this item")
         timeout = self._endpoint.timeout
         deadline = time.monotonic() + timeout
         conflicts = 0
 
-        def within_deadline() -> Table:
+        def within_deadline() -> AsyncTable:
             remaining = deadline - time.monotonic()
             if remaining < timeout * RETRY_SHARE_MIN:
                 raise Unavailable(f"the update timed out after {conflicts} conflicts; use a timeout above {timeout} s")
@@ -125,27 +157,32 @@ class Table:
         while True:
             started = time.monotonic()
             if update is None:
-                item = within_deadline().get(key, sort=sort)
-                value = function(item.values)
-                update = PreparedUpdate(path, item.context, None if value is None else to_bytes(value))
+                item = await within_deadline().get(key, sort=sort)
+                result = function(item.values)
+                value = await result if inspect.isawaitable(result) else result
+                if value is None:
+                    update = PreparedUpdate(address, item.context, None, {})
+                else:
+                    update = PreparedUpdate(address, item.context, to_bytes(value), expiry or _kept_expiry(item))
             # A resumed write may have taken effect, so it must not end in `Unavailable`.
             table = self if write_id else within_deadline()
+            method = "DELETE" if update.value is None else "PUT"
+            headers = {"Quorate-Context": update.context}
             try:
-                if update.value is None:
-                    table.delete(key, sort=sort, context=update.context, write_id=write_id)
-                else:
-                    table.put(key, update.value, sort=sort, context=update.context, ttl=ttl, write_id=write_id)
+                await table._endpoint.write(method, path, write_id, update.value, headers, **update.expiry)
                 return update.value
-            except Indeterminate as error:
-                error._update = update
-                raise
             except ConditionFailed:
                 update = write_id = None
                 conflicts += 1
                 now = time.monotonic()
-                time.sleep(RANDOM.random() * max(0, min((now - started) * conflicts, BACKOFF_MAX, deadline - now)))
+                pause = max(0, min((now - started) * conflicts, BACKOFF_MAX, deadline - now))
+                await self._endpoint.transport.runtime.sleep(RANDOM.random() * pause)
+            except BaseException as error:
+                if undecided := Indeterminate.find(error):
+                    undecided._update = update
+                raise
 
-    def add(
+    async def add(
         self,
         key: Data,
         delta: int = 1,
@@ -153,7 +190,7 @@ class Table:
         sort: Data = b"",
         min: int | None = None,
         max: int | None = None,
-        ttl: Duration | None = None,
+        ttl: Expiry | None = None,
         write_id: str | None = None,
     ) -> int:
         """Adds to a counter in a `.cas` table, and returns the sum. An absent counter starts at 0 and gets `ttl`.
@@ -161,15 +198,15 @@ class Table:
         Raises `ConditionFailed` if the sum would be below `min` or above `max`, or if the value is not a number.
         """
         self._require_cas("keep a counter")
-        path = self._endpoint.path("kv", key, sort)
-        reply = self._endpoint.write("POST", path, write_id, add=index(delta), min=min, max=max, ttl_ms=to_millis(ttl))
-        return int(reply["sum"])
+        path = self._endpoint.item_path("kv", key, sort)
+        query: Fields = {"add": index(delta), "min": min, "max": max} | expiry_fields(ttl)
+        return int((await self._endpoint.write("POST", path, write_id, **query))["sum"])
 
-    def resolve(self, key: Data, write_id: str, *, sort: Data = b"") -> Resolution:
+    async def resolve(self, key: Data, write_id: str, *, sort: Data = b"") -> Resolution:
         """Returns the outcome of a recent write to a `.cas` table. Cancels the write if it has no outcome yet."""
         self._require_cas("resolve a write")
-        write, path = Resolve(write_id, self._endpoint.transport), self._endpoint.path("kv", key, sort)
-        reply = self._endpoint.request(write, "POST", path, {"resolve": write_id}).json()
+        request = Request("POST", self._endpoint.item_path("kv", key, sort), {"resolve": write_id})
+        reply = (await self._endpoint.send(Resolve(write_id, self._endpoint.transport), request)).json()
         return Resolution(reply["outcome"] == "applied", int(reply["revision"]), reply.get("sum"))
 
     def range(
@@ -181,34 +218,33 @@ class Table:
         stop: Data | None = None,
         reverse: bool = False,
         limit: int | None = None,
-    ) -> Iterator[tuple[bytes, Item]]:
+    ) -> Listing[tuple[bytes, Item]]:
         """Yields the sort keys and items under `key` in order: those with `prefix`, or `start <= sort < stop`."""
         prefix, start, stop = (None if it is None else to_bytes(it) for it in (prefix, start, stop))
         # A node takes an empty upper bound for none.
         if stop == b"":
-            return
+            limit = 0
         query = self._endpoint.read_options | {"prefix": prefix, "from": start, "until": stop, "reverse": reverse}
-        for entry in self._endpoint.iterate(self._endpoint.path("range", key), "items", query, limit):
-            yield decode_key(entry, "sort"), Item._decode(entry)
+        path = self._endpoint.path("range", key)
+        return Listing(self._endpoint, path, "items", query, _decode_entry, limit)
 
-    def keys(self) -> Iterator[bytes]:
+    def keys(self) -> Listing[bytes]:
         """Yields all keys of the table in hash order. `r` and `strict` do not apply."""
-        for entry in self._endpoint.iterate(self._endpoint.path("keys"), "keys", {}):
-            yield decode_key(entry, "key")
+        return Listing(self._endpoint, self._endpoint.path("keys"), "keys", {}, lambda it: decode_key(it, "key"))
 
-    def set(self, key: Data) -> Set:
+    def set(self, key: Data) -> AsyncSet:
         """Returns a handle for the set under `key`."""
-        return Set(self._endpoint, key)
+        return AsyncSet(self._endpoint, key)
 
-    def record(self, key: Data, *, sort: Data = b"") -> Record:
+    def record(self, key: Data, *, sort: Data = b"") -> AsyncRecord:
         """Returns a handle for a record."""
-        return Record(self._endpoint, key, sort)
+        return AsyncRecord(self._endpoint, key, sort)
 
-    def row(self, key: Data) -> Row:
+    def row(self, key: Data) -> AsyncRow:
         """Returns a handle for the row under `key`."""
-        return Row(self._endpoint, key)
+        return AsyncRow(self._endpoint, key)
 
-    def lock(self, key: Data, *, shared: bool = False, lease: Duration = 15, wait: Duration | None = None) -> Lock:
+    def lock(self, key: Data, *, shared: bool = False, lease: Duration = 15, wait: Duration | None = None) -> AsyncLock:
         """Returns a context manager that holds a lock in a `.cas` table. Nothing else may write that item.
 
         Entering raises `LockBusy` after `wait`, which may be zero; by default it outlasts any holder and any outage.
@@ -216,14 +252,70 @@ class Table:
         outage it raises `Unavailable`, and `wait` does not shorten the timeout of a request.
         """
         self._require_cas("keep a lock")
-        return Lock(self, to_bytes(key), shared=shared, lease=lease, wait=wait)
+        return AsyncLock(self, to_bytes(key), shared=shared, lease=lease, wait=wait)
+
+    async def create(
+        self, *, conflicts: Conflicts | None = None, ttl: Duration | None = None, versions: int | None = None
+    ) -> TableSettings:
+        """Gives the table its first settings, or raises `Rejected` if it has different ones. Needs an `admin` grant.
+
+        A table can be used without this. `ttl` and `versions` are the defaults of later writes.
+        """
+        return await self._change_settings("PUT", _settings(conflicts, ttl, versions), {})
+
+    async def configure(
+        self,
+        *,
+        conflicts: Conflicts | None = None,
+        ttl: Duration | None = None,
+        versions: int | None = None,
+        discard_siblings: bool = False,
+    ) -> TableSettings:
+        """Changes the given settings of a created table, and keeps the others. Needs an `admin` grant.
+
+        `ttl=NEVER` removes the default TTL. A change to `lww` fails if an item has siblings, unless `discard_siblings`
+        allows it to keep only the latest value.
+        """
+        query = {"discard_siblings": discard_siblings or None}
+        return await self._change_settings("PATCH", _settings(conflicts, ttl, versions), query)
+
+    async def settings(self) -> TableSettings:
+        """Returns the table's settings, which are the defaults if it was not created."""
+        return TableSettings._decode((await self._endpoint.read(self._endpoint.path("tables"), {})).json())
+
+    async def drop(self) -> Deletion:
+        """Deletes all items and the settings, in the way of `delete_key`. Needs an `admin` grant."""
+        return await self._delete_many(Request("DELETE", self._endpoint.path("tables"), {}))
+
+    async def _change_settings(self, method: str, settings: Fields, query: Fields) -> TableSettings:
+        request = Request(method, self._endpoint.path("tables"), query, to_json(settings), JSON)
+        return TableSettings._decode((await self._endpoint.long_write(request))["table"])
+
+    async def _delete_many(self, request: Request) -> Deletion:
+        reply = await self._endpoint.long_write(request, "deleted", "kept")
+        return Deletion(reply["deleted"], reply["kept"])
 
     def _require_cas(self, action: str) -> None:
         if not self.name.endswith(".cas"):
             raise ValueError(f"cannot {action} in {self.name!r}; use a table whose name ends in .cas")
 
-    def _with_timeout(self, limit: float) -> "Table":
-        return Table(replace(self._endpoint, timeout=min(limit, self._endpoint.timeout)))
+    def _with_timeout(self, limit: float) -> "AsyncTable":
+        return AsyncTable(replace(self._endpoint, timeout=min(limit, self._endpoint.timeout)))
+
+
+def _decode_entry(entry: Fields) -> tuple[bytes, Item]:
+    return decode_key(entry, "sort"), Item._decode(entry)
+
+
+def _kept_expiry(item: Item) -> Fields:
+    if not item:
+        return {}
+    return {"expires_at": KeptExpiry("never" if item.expires_at is None else format_time(item.expires_at))}
+
+
+def _settings(conflicts: Conflicts | None, ttl: Duration | None, versions: int | None) -> Fields:
+    settings: Fields = {name: it for name, it in [("conflicts", conflicts), ("versions", versions)] if it is not None}
+    return settings if ttl is None else settings | {"ttl_ms": None if ttl == NEVER else to_millis(ttl)}
 
 
 def _conditions(context: str | None, if_absent: bool, if_present: bool, if_revision: int | None) -> Fields:

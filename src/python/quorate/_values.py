@@ -1,17 +1,23 @@
 """The results of requests, and conversions between Python values and those of the HTTP API."""
 
+import json
 import math
 from base64 import b64decode, b64encode
 from dataclasses import dataclass, field
-from datetime import timedelta
-from typing import Any, Self, TypeAlias
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, Self, TypeAlias
 from urllib.parse import quote_from_bytes
 
 from ._errors import Siblings
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
 Duration: TypeAlias = float | timedelta
+Expiry: TypeAlias = Duration | datetime
 Fields: TypeAlias = dict[str, Any]
+Conflicts: TypeAlias = Literal["siblings", "lww"]
+
+NEVER: Final = math.inf
+"""The `ttl` of a permanent value. It overrides the table's TTL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +30,8 @@ class Item:
     """The token with which a write replaces exactly these values."""
     revision: int | None = None
     """The revision of a present or absent item in a `.cas` table."""
+    expires_at: datetime | None = None
+    """The time at which the last of the values expires, or `None` if one is permanent or the item does not exist."""
 
     @property
     def value(self) -> bytes | None:
@@ -39,7 +47,9 @@ class Item:
     @classmethod
     def _decode(cls, reply: Fields) -> Self:
         values = [b64decode(version["value"]) for version in reply["versions"]]
-        return cls(values, reply["context"], parse_revision(reply.get("revision")))
+        times = [version.get("expires_at") for version in reply["versions"]]
+        expires_at = max(map(datetime.fromisoformat, times)) if times and all(times) else None
+        return cls(values, reply["context"], parse_revision(reply.get("revision")), expires_at)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,17 +79,70 @@ class Resolution:
     """The result of an applied addition."""
 
 
+@dataclass(frozen=True, slots=True)
+class Deletion:
+    """The result of deleting a key or dropping a table."""
+
+    deleted: int
+    """The number of deleted items. It omits those of a request that failed and was sent again."""
+    kept: int
+    """The number of items that were written concurrently and remain."""
+
+
+@dataclass(frozen=True, slots=True)
+class TableSettings:
+    """The settings of a table."""
+
+    conflicts: str
+    """`siblings`, `lww` (last writer wins), or `linearizable` for a `.cas` table."""
+    ttl: timedelta | None
+    """The default time to live of new values."""
+    versions: int | None
+    """The default number of versions per column of a row."""
+    changed_at: datetime | None
+    changed_by: str | None
+
+    @classmethod
+    def _decode(cls, reply: Fields) -> Self:
+        ttl = timedelta(milliseconds=reply["ttl_ms"]) if reply["ttl_ms"] else None
+        return cls(reply["conflicts"], ttl, reply["versions"], parse_time(reply["changed_at"]), reply["changed_by"])
+
+
+@dataclass(frozen=True, slots=True)
+class TableInfo:
+    """A table's settings and size. The numbers can lag behind recent writes."""
+
+    settings: TableSettings
+    items: int
+    bytes: int
+
+
+class KeptExpiry(str):
+    """An `expires_at` that an update has read, as opposed to one that the caller has chosen."""
+
+
 @dataclass(frozen=True, slots=True, repr=False)
 class PreparedUpdate:
     """The write of one round of `Table.update`. A repeat under the same write ID must not differ from it."""
 
-    path: str
+    address: tuple[str, bytes, bytes]
     context: str
     value: bytes | None
+    expiry: Fields
 
 
 def parse_revision(text: str | None) -> int | None:
     return None if text is None else int(text.strip('"'))
+
+
+def parse_time(text: str | None) -> datetime | None:
+    return None if text is None else datetime.fromisoformat(text)
+
+
+def format_time(time: datetime) -> str:
+    if time.utcoffset() is None:
+        raise ValueError(f"the time {time} has no time zone; use one such as datetime.UTC")
+    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def to_bytes(data: Data) -> bytes:
@@ -110,5 +173,18 @@ def to_seconds(duration: Duration) -> float:
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
-def to_millis(duration: Duration | None) -> int | None:
-    return None if duration is None else math.ceil(to_seconds(duration) * 1000)
+def to_millis(duration: Duration) -> int:
+    return math.ceil(to_seconds(duration) * 1000)
+
+
+def expiry_fields(ttl: Expiry | None) -> Fields:
+    """Returns the query parameters, or the fields of a batch operation, for the argument `ttl`."""
+    if ttl is None:
+        return {}
+    if isinstance(ttl, datetime):
+        return {"expires_at": format_time(ttl)}
+    return {"expires_at": "never"} if ttl == NEVER else {"ttl_ms": to_millis(ttl)}
+
+
+def to_json(value: object) -> bytes:
+    return json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()

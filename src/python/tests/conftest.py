@@ -1,10 +1,10 @@
 """Fixtures. `tests/it/python.rs` installs the package and passes the options."""
 
 import uuid
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
-from support import Cluster, FaultProxy
+from support import Bridge, Cluster, FaultProxy
 
 import quorate
 
@@ -22,11 +22,22 @@ def cluster(pytestconfig, tmp_path_factory):
         yield cluster
 
 
+@pytest.fixture(params=[quorate.Client, quorate.AsyncClient], ids=["blocking", "asyncio"])
+def connect(request):
+    """Returns a function that creates a client of either kind, from URLs or from a `profile`."""
+
+    def connect(*urls, profile=None, **options):
+        client = request.param.from_profile(profile) if profile else request.param(*urls, **options)
+        return clients.enter_context(client if request.param is quorate.Client else Bridge(client))
+
+    with ExitStack() as clients:
+        yield connect
+
+
 @pytest.fixture
-def db(cluster):
+def db(cluster, connect):
     cluster.recover()
-    with quorate.Client(cluster.urls, token=cluster.token) as client:
-        yield client
+    return connect(cluster.urls, token=cluster.token)
 
 
 @pytest.fixture
@@ -40,6 +51,6 @@ def cas(db):
 
 
 @pytest.fixture
-def proxy(cluster, db):
-    with closing(FaultProxy(cluster)) as proxy:
+def proxy(cluster, connect, db):
+    with closing(FaultProxy(cluster, connect)) as proxy:
         yield proxy

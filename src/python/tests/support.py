@@ -1,9 +1,13 @@
-"""A cluster of three server processes, and a proxy that injects faults."""
+"""A cluster of three server processes, a proxy that injects faults, and a blocking view of the asyncio client."""
 
+import asyncio
+import functools
+import inspect
 import itertools
 import json
 import os
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -42,6 +46,60 @@ def fork(function):
     return join
 
 
+@functools.cache
+def event_loop(pid):
+    """Returns the event loop of a process, which runs on a thread of its own."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return loop
+
+
+class Bridge:
+    """Gives an object of the asyncio API the synchronous one, so that the same tests cover both."""
+
+    WRAPPED = tuple(getattr(quorate, name) for name in quorate.__all__ if name.startswith(("Async", "Listing")))
+
+    def __init__(self, target):
+        self.target = target
+
+    def __getattr__(self, name):
+        value = getattr(self.target, name)
+        return (lambda *args, **options: self._finish(value(*args, **options))) if callable(value) else value
+
+    def __repr__(self):
+        return repr(self.target)
+
+    def __reduce__(self):
+        return Bridge, (self.target,)
+
+    def __enter__(self):
+        return self.__aenter__()
+
+    def __exit__(self, *details):
+        return self.__aexit__(*details)
+
+    def __iter__(self):
+        return self.__aiter__()
+
+    def __next__(self):
+        try:
+            return self.__anext__()
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def __contains__(self, value):
+        return self.contains(value)
+
+    def _finish(self, value):
+        if inspect.iscoroutine(value):
+            future = asyncio.run_coroutine_threadsafe(value, event_loop(os.getpid()))
+            try:
+                return self._finish(future.result())
+            finally:
+                future.cancel()
+        return Bridge(value) if isinstance(value, self.WRAPPED) else value
+
+
 class Cluster:
     """Three nodes with plain and TLS listeners. They log to the output of the running test."""
 
@@ -56,7 +114,7 @@ class Cluster:
         for arguments in "ca", "client app", "admin ops":
             self.run(f"cert --dir certs {arguments}")
         for node, address in enumerate(self.addresses):
-            self.run(f"cert --dir certs node n{node} --host 127.0.0.1")
+            self.run(f"cert --dir certs node n{node} --host 127.0.0.1 --host kv.test")
             (self.directory / f"n{node}.toml").write_text(f"""
                 name = "n{node}"
                 data_dir = "n{node}"
@@ -64,7 +122,9 @@ class Cluster:
                 shards = 1
                 durability = "os"
                 tls = {{ certificate = "certs/n{node}.crt", key = "certs/n{node}.key", ca = "certs/ca.crt" }}
-                http = {{ listen = "{self.urls[node].removeprefix("http://")}", data = {{ listen = "{address}" }} }}
+                http.listen = "{self.urls[node].removeprefix("http://")}"
+                http.data.listen = "{address}"
+                http.hosts = ["kv.test"]
                 [storage]
                 block_cache = "32 MiB"
                 item_cache = "64 MiB"
@@ -86,7 +146,10 @@ class Cluster:
         members = " ".join(f"n{node}={address}" for node, address in enumerate(self.addresses))
         self.run(f"cluster create --admin-dir certs --admin ops --timeout 30s --partitions 16 {members}")
         self.run("access grant app admin table:* --admin ops")
-        self.token = json.loads(self.run("access token add app --admin ops --json"))["token"]
+        self.token = self.add_token("app")
+
+    def add_token(self, principal):
+        return json.loads(self.run(f"access token add {principal} --admin ops --json"))["token"]
 
     def spawn(self, line, **options):
         return subprocess.Popen([self.program, *line.split()], cwd=self.directory, env=self.environment, **options)
@@ -98,8 +161,8 @@ class Cluster:
         return output
 
     def node_of(self, client):
-        """Returns the node that gets the client's next request."""
-        return self.urls.index(client._transport.current().url)
+        """Returns the node that got the client's last request."""
+        return self.urls.index(client._transport.balancer._current.host.url)
 
     def kill(self, node):
         self.processes[node].kill()
@@ -139,15 +202,18 @@ class FaultProxy(ThreadingHTTPServer):
     """A proxy that sends each request to another node. `db` is its client.
 
     A request takes the next function of `faults`, or else `default`. That gets a function that forwards the request,
-    and returns the response, or `None` to close the connection.
+    and returns the response, or `None` to close the connection. `rewrite` changes the target of each request.
     """
 
-    def __init__(self, cluster):
-        super().__init__(("127.0.0.1", 0), ProxyHandler)
+    def __init__(self, cluster, connect, ip="127.0.0.1", port=0):
+        self.address_family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        super().__init__((ip, port), ProxyHandler)
         self.urls, self.bodies, self.faults = itertools.cycle(cluster.urls), [], deque()
         self.attempts = []
         self.default = lambda forward: forward()
-        self.db = quorate.Client(f"http://127.0.0.1:{self.server_port}", token=cluster.token)
+        self.rewrite = lambda target: target
+        self.url = f"http://localhost:{self.server_port}" if port else f"http://{ip}:{self.server_port}"
+        self.db = connect(self.url, token=cluster.token)
         threading.Thread(target=self.serve_forever, args=[0.01]).start()
 
     def close(self):
@@ -158,11 +224,15 @@ class FaultProxy(ThreadingHTTPServer):
 class ProxyHandler(BaseHTTPRequestHandler):
     def do_GET(self):
         proxy, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        proxy.bodies.append(body)
-        proxy.attempts.append(self.headers.get("Quorate-Attempt"))
-        fault, url = proxy.faults.popleft() if proxy.faults else proxy.default, next(proxy.urls) + self.path
+        if self.path != "/readyz":
+            proxy.bodies.append(body)
+            proxy.attempts.append(self.headers.get("Quorate-Attempt"))
+        fault = proxy.faults.popleft() if proxy.faults else proxy.default
+        url = next(proxy.urls) + proxy.rewrite(self.path)
         response = fault(lambda: urllib3.request(self.command, url, body=body, headers=dict(self.headers)))
-        if response is not None:
+        if response is None:
+            self.close_connection = True
+        else:
             self.send_response_only(response.status)
             for name, value in response.headers.items():
                 self.send_header(name, value)
@@ -189,4 +259,5 @@ def error_body(code, retryable, **details):
 def respond(status, body, headers=None):
     """Returns a fault that responds without forwarding the request."""
     data = json.dumps(body).encode()
-    return lambda _: urllib3.HTTPResponse(data, {"Content-Length": str(len(data)), **(headers or {})}, status)
+    headers = {"Content-Length": str(len(data)), "Content-Type": "application/json", **(headers or {})}
+    return lambda _: urllib3.HTTPResponse(data, headers, status)

@@ -117,6 +117,7 @@ def test_errors_carry_the_message_of_the_server(table):
         (lambda t: t.record("k").update({None: "a"}), TypeError),
         (lambda t: t.resolve("k", "0" * 32), ValueError),
         (lambda t: t.add("k"), ValueError),
+        (lambda t: t.put("k", "v", context="AA\r\nX-Injected: 1"), ValueError),
     ],
 )
 def test_invalid_arguments_are_rejected_by_the_client(table, call, kind):
@@ -124,30 +125,30 @@ def test_invalid_arguments_are_rejected_by_the_client(table, call, kind):
         call(table)
 
 
-def test_tls_verifies_the_node_and_accepts_a_token_or_certificate(cluster, table):
+def test_tls_verifies_the_node_and_accepts_a_token_or_certificate(connect, cluster, table):
     ca = cluster.directory / "certs/ca.crt"
-    quorate.Client(cluster.tls_urls, ca=ca, token=cluster.token).table(table.name).put("k", "v")
-    assert quorate.Client.from_profile(cluster.directory / "client.toml").table(table.name).get("k").value == b"v"
+    connect(cluster.tls_urls, ca=ca, token=cluster.token).table(table.name).put("k", "v")
+    assert connect(profile=cluster.directory / "client.toml").table(table.name).get("k").value == b"v"
     with pytest.raises(quorate.AccessDenied):
-        quorate.Client(cluster.tls_urls, ca=ca).table(table.name).put("k", "v")
+        connect(cluster.tls_urls, ca=ca).table(table.name).put("k", "v")
     for url, trusted in (cluster.tls_urls[0], None), (cluster.tls_urls[0].replace("127.0.0.1", "localhost"), ca):
         with pytest.raises(quorate.Rejected, match="certificate verify failed"):
-            quorate.Client(url, ca=trusted, token=cluster.token).table(table.name).put("k", "v")
+            connect(url, ca=trusted, token=cluster.token).table(table.name).put("k", "v")
 
 
-def test_tls_arguments_are_refused_with_an_unencrypted_url(cluster):
+def test_tls_arguments_are_refused_with_an_unencrypted_url(connect, cluster):
     with pytest.raises(ValueError, match="unencrypted; use https"):
-        quorate.Client([*cluster.tls_urls, cluster.urls[0]], ca=cluster.directory / "certs/ca.crt")
+        connect([*cluster.tls_urls, cluster.urls[0]], ca=cluster.directory / "certs/ca.crt")
 
 
-def test_token_appears_in_no_repr_error_or_pickle(cluster, db, table):
+def test_token_appears_in_no_repr_error_or_pickle(connect, cluster, db, table):
     token = cluster.token
     assert token not in repr([db, vars(db), table, vars(table)])
     for kind, call in [
-        (quorate.AccessDenied, lambda: quorate.Client(cluster.urls, token=token + "0").table("t").get("k")),
-        (ValueError, lambda: quorate.Client(cluster.urls, token=token + "\n").table("t").get("k")),
-        (ValueError, lambda: quorate.Client(f"https://app:{token}@n1")),
-        (ValueError, lambda: quorate.Client("http://n1", token=token)),
+        (quorate.AccessDenied, lambda: connect(cluster.urls, token=token + "0").table("t").get("k")),
+        (ValueError, lambda: connect(cluster.urls, token=token + "\n").table("t").get("k")),
+        (ValueError, lambda: connect(f"https://app:{token}@n1")),
+        (ValueError, lambda: connect("http://n1", token=token)),
         (TypeError, lambda: pickle.dumps(table)),
     ]:
         with pytest.raises(kind) as caught:
@@ -161,9 +162,9 @@ def test_concurrent_updates_of_a_cas_item_are_all_applied(cas):
     assert cas.get("k").value == b"x" * 40
 
 
-def test_works_after_fork(cluster, table, cas):
+def test_works_after_fork(connect, cluster, table, cas):
     """Parent and children must share neither TLS sessions nor write IDs, even if a thread is busy at the fork."""
-    db = quorate.Client(cluster.tls_urls[0], ca=cluster.directory / "certs/ca.crt", token=cluster.token)
+    db = connect(cluster.tls_urls[0], ca=cluster.directory / "certs/ca.crt", token=cluster.token)
 
     def work():
         for _ in range(10):

@@ -88,6 +88,6 @@ def test_forked_child_neither_holds_nor_releases_the_lock(cas):
             pass
 
     with cas.lock("k") as lock:
-        with lock._mutex:
+        with (getattr(lock, "_inner", None) or lock)._mutex:
             join = fork(child)
         join()

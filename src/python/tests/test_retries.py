@@ -11,7 +11,7 @@ from itertools import takewhile
 
 import pytest
 import urllib3
-from support import error_body, lose_reply, respond, wait_for
+from support import Bridge, error_body, lose_reply, respond, wait_for
 
 import quorate
 
@@ -64,14 +64,21 @@ def test_only_a_write_that_may_have_been_sent_is_marked_as_a_retry(proxy, table)
     assert b"attempt" not in proxy.bodies[-1], "a node of version 0.2 would reject the batch"
 
 
-def test_unmarked_write_that_a_proxy_sends_again_does_not_undo_a_delete(cluster, proxy, table):
+def test_reused_connection_that_breaks_does_not_repeat_the_first_attempt(monkeypatch, proxy, table):
+    monkeypatch.setattr(proxy.RequestHandlerClass, "protocol_version", "HTTP/1.1")
+    proxy.faults += [proxy.default, lose_reply()]
+    proxy.db.table(table.name).update("k", lambda _: "v")
+    assert proxy.attempts == [None, "1", "2"]
+
+
+def test_unmarked_write_that_a_proxy_sends_again_does_not_undo_a_delete(connect, cluster, proxy, table):
     def resend(forward):
         forward()
         table.delete("k")
         return forward()
 
     proxy.faults.append(resend)
-    with quorate.Client(f"http://127.0.0.1:{proxy.server_port}", token=cluster.token, mark_attempts=False) as db:
+    with connect(proxy.url, token=cluster.token, mark_attempts=False) as db:
         db.table(table.name, strict=True).put("k", "v", sibling=True)
     assert (proxy.attempts, table.get("k").values) == ([None], [])
 
@@ -214,21 +221,22 @@ def test_retry_after_is_honored_within_the_timeout(proxy, cas):
         assert caught.value.retry_after == pytest.approx(3600, abs=60)
 
 
-def test_empty_page_does_not_end_an_iteration(proxy, table):
+def test_empty_page_does_not_end_an_iteration(cluster, proxy, table):
     table.set("k").add("a")
     table.set("k").add("b")
-    _, after = table._endpoint.page(f"/v1/values/{table.name}/k", "values", {"limit": 1})
+    url = f"{cluster.urls[0]}/v1/values/{table.name}/k?limit=1"
+    after = urllib3.request("GET", url, headers={"Authorization": f"Bearer {cluster.token}"}).json()["next"]
     proxy.faults.append(respond(200, {"values": [], "next": after}))
     assert proxy.db.table(table.name).set("k").first_match().value == b"b"
 
 
-def test_hung_node_is_skipped_and_its_late_attempt_has_no_effect(cluster, db, cas):
+def test_hung_node_is_skipped_and_its_late_attempt_has_no_effect(connect, cluster, db, cas):
     cas.add("k")
     cluster.suspend(node := cluster.node_of(db))
     assert db.table(cas.name, timeout=4).add("k") == 2 and cluster.node_of(db) != node
     timeout, started = 1, time.monotonic()
     with pytest.raises(quorate.Indeterminate):
-        quorate.Client([cluster.urls[node]] * 9, token=cluster.token, timeout=timeout).table("t").put("k", "v")
+        connect(cluster.urls[node], token=cluster.token, timeout=timeout).table("t").put("k", "v")
     assert time.monotonic() - started < 2 * timeout
     cluster.recover()
     assert cas.add("k") == 3
@@ -236,19 +244,19 @@ def test_hung_node_is_skipped_and_its_late_attempt_has_no_effect(cluster, db, ca
 
 def test_node_killed_while_paging(cluster, db, table):
     """Runs the textbook getFirstMatch/getNextMatch loop, with a range iterator in progress as well."""
-    expected = [b"%05d" % number for number in range(10_000)]
-    for start in range(0, len(expected), 100):
-        with db.batch() as batch:
-            for value in expected[start : start + 100]:
-                # This is how a set stores a value, and is faster than 10,000 requests.
-                batch.put(table, "k", b"", sort=b"v" + value)
+    # The bridge changes threads for every value.
+    expected = [b"%05d" % number for number in range(2_500 if isinstance(db, Bridge) else 10_000)]
+    with db.batch() as batch:
+        for value in expected:
+            # This is how a set stores a value, and is faster than 10,000 requests.
+            batch.put(table, "k", b"", sort=b"v" + value)
     values, items, found = table.set("k"), table.range("k"), []
 
     cursor = values.first_match()
     while cursor is not None:
         found.append(cursor.value)
         assert next(items)[0] == b"v" + cursor.value
-        if len(found) == 4_500:
+        if len(found) == 1_500:
             cluster.kill(cluster.node_of(db))
         cursor = values.next_match(cursor)
 
@@ -277,12 +285,12 @@ def test_threads_count_exactly_once_while_their_node_is_killed(cluster, db, cas)
     assert sorted(sums) == list(range(1, int(cas.get("k").value) + 1))
 
 
-def test_failures_without_a_quorum_say_whether_the_write_may_apply(cluster, table, cas):
+def test_failures_without_a_quorum_say_whether_the_write_may_apply(connect, cluster, table, cas):
     cluster.kill(1)
     cluster.kill(2)
     with pytest.raises(quorate.Unavailable, match="refused"):
-        quorate.Client(cluster.urls[1:], timeout=0.2).table(table.name).put("k", "v")
-    db = quorate.Client(cluster.urls, token=cluster.token, timeout=1)
+        connect(cluster.urls[1:], timeout=0.2).table(table.name).put("k", "v")
+    db = connect(cluster.urls, token=cluster.token, timeout=1)
     with pytest.raises(quorate.Indeterminate):
         db.table(table.name).put("k", "v")
 

@@ -22,7 +22,7 @@ def retrying_table(name):
     """Returns a sloppy table whose next request goes to the frozen node first."""
     while True:
         candidate = quorate.Client([FROZEN, HEALTHY[0]], token=TOKEN, timeout=8)
-        if candidate._transport.current().url == FROZEN:
+        if candidate._transport.balancer.select().host.url == FROZEN:
             return candidate.table(name)
 
 

@@ -1,0 +1,204 @@
+"""Expiry, table settings, deletion of keys, large batches, proxies that rewrite paths, and older nodes."""
+
+import json
+import posixpath
+from datetime import UTC, datetime, timedelta
+from urllib.parse import quote, unquote
+
+import pytest
+from support import error_body, lose_reply, respond, wait_for
+
+import quorate
+
+HOUR = timedelta(hours=1)
+
+
+def wait_for_ttl(connect, cluster, table, ttl):
+    for url in cluster.urls:
+        remote = connect(url, token=cluster.token).table(table.name)
+        wait_for(lambda remote=remote: remote.settings().ttl == ttl)
+
+
+@pytest.mark.parametrize("suffix", ["", ".cas"])
+def test_update_keeps_the_expiry_unless_it_has_a_ttl(cluster, connect, db, table, suffix):
+    def update(**options):
+        table.update("k", lambda values: b"".join(values) + b"x", **options)
+        return table.get("k").expires_at
+
+    table = db.table(table.name + suffix, strict=True)
+    table.create(ttl=100 * HOUR)
+    wait_for_ttl(connect, cluster, table, 100 * HOUR)
+    default = update()
+    assert update() == default > datetime.now(UTC) + 99 * HOUR
+    time = update(ttl=HOUR)
+    assert update() == time < default
+    assert update(ttl=quorate.NEVER) is None and update() is None
+    assert update(ttl=time + HOUR) == time + HOUR
+    table.put("k", "plain")
+    assert table.get("k").expires_at >= default
+
+
+def test_siblings_expire_with_the_last_of_them(table):
+    table.put("k", "a", ttl=2 * HOUR)
+    time = table.get("k").expires_at
+    table.put("k", "b", ttl=HOUR, sibling=True)
+    table.update("k", max)
+    assert table.get("k").expires_at == time
+    table.put("k", "c", sibling=True)
+    assert table.get("k").expires_at is None
+
+
+def test_touch_changes_only_the_expiry(proxy, table, cas):
+    time = datetime.now(UTC).replace(microsecond=0) + HOUR
+    for direct in table, cas:
+        remote = proxy.db.table(direct.name)
+        assert not remote.touch("k", HOUR)
+        direct.put("k", "v", sort="s")
+        proxy.faults.append(lose_reply())
+        assert remote.touch("k", time, sort="s")
+        assert [(item.value, item.expires_at) for _, item in direct.range("k")] == [(b"v", time)]
+        with proxy.db.batch() as batch:
+            touched = [batch.touch(remote, "k", quorate.NEVER, sort=sort) for sort in "st"]
+        assert [it.result() for it in touched] == [True, False] and direct.get("k", sort="s").expires_at is None
+    with pytest.raises(ValueError, match="time zone"):
+        table.touch("k", datetime.now())
+
+
+def test_records_keep_their_expiry_and_cells_report_it(table):
+    time = datetime.now(UTC).replace(microsecond=0) + HOUR
+    record = table.record("k")
+    assert record.expires_at() is None and not record.touch(HOUR)
+    record.put({"a": 1}, ttl=time)
+    record.update({"b": 2})
+    assert record.expires_at() == time
+    assert record.touch(quorate.NEVER) and record.expires_at() is None and record.get() == {"a": 1, "b": 2}
+    table.row("r").put("f", "c", "v", ttl=time)
+    assert table.row("r").get("f", "c")[0].expires_at == time
+
+
+def test_table_is_created_configured_listed_and_dropped(cluster, connect, table):
+    db = connect(cluster.urls[0], token=cluster.token)
+    table = db.table(table.name, strict=True, w=3)
+    for value in "ab":
+        table.put("k", value, sibling=True)
+    created = table.create(ttl=HOUR, versions=3)
+    assert (created.conflicts, created.ttl, created.versions) == ("siblings", HOUR, 3) and "app" in created.changed_by
+    for change in table.create, table.configure:
+        with pytest.raises(quorate.Rejected) as caught:
+            change(conflicts="lww")
+        assert caught.value.code == "conflict"
+    changed = table.configure(conflicts="lww", ttl=quorate.NEVER, discard_siblings=True)
+    assert (changed.conflicts, changed.ttl, changed.versions) == ("lww", None, 3) and table.settings() == changed
+    assert table.get("k").value == b"b"
+    wait_for(lambda: db.tables()[table.name].items == 1)
+    assert db.tables()[table.name].settings == changed
+    assert table.drop() == quorate.Deletion(deleted=1, kept=0)
+    assert not table.get("k") and table.settings().conflicts == "siblings"
+
+
+def test_key_is_deleted_with_all_sort_keys(db, table):
+    with db.batch() as batch:
+        batch.put(table, "other", "v")
+        for number in range(1_100):
+            batch.put(table, "k", "v", sort=str(number))
+    assert table.delete_key("k") == quorate.Deletion(deleted=1_100, kept=0)
+    assert list(table.keys()) == [b"other"]
+
+
+def test_deletion_that_stops_midway_is_indeterminate(proxy, table):
+    for fault in respond(403, error_body("not_allowed", False)), lose_reply():
+        proxy.faults += [respond(202, {"deleted": 1, "kept": 0, "next": "AA"}), fault]
+        with pytest.raises(quorate.Indeterminate):
+            proxy.db.table(table.name).delete_key("k")
+    assert len(proxy.bodies) == 4
+
+
+def test_batch_writes_cells_and_records_once(proxy, table):
+    remote = proxy.db.table(table.name, strict=True)
+    table.record("changed").put({"a": 1, "b": 2}, ttl=HOUR)
+    time = table.record("changed").expires_at()
+    attributes = {"a": None, "b": False}
+    proxy.faults.append(lose_reply())
+    with proxy.db.batch() as batch:
+        batch.put_record(remote, "new", attributes, sort="s")
+        attributes.clear()
+        batch.update_record(remote, "changed", {"c": 3}, remove=["a"])
+        batch.put_cell(remote, "row", "f", b"\xff", "v", versions=3, ttl=time)
+    assert table.record("new", sort="s").get() == {"a": None, "b": False}
+    assert table.record("changed").get() == {"b": 2, "c": 3} and table.record("changed").expires_at() == time
+    assert [(it.column, it.value, it.expires_at) for it in table.row("row").cells(versions=3)] == [
+        (b"\xff", b"v", time)
+    ]
+
+
+def test_batch_is_split_by_count_and_by_size(proxy, table):
+    remote = proxy.db.table(table.name)
+    with pytest.raises(quorate.BatchError) as caught, proxy.db.batch() as batch:
+        for number in range(101):
+            batch.get(remote, str(number))
+        # The last three fail at little cost, but only if their request is accepted.
+        for size in 7 << 20, 3 << 20, 3 << 20, 0:
+            batch.put(remote, "", bytes(size))
+    assert [len(json.loads(body)) for body in proxy.bodies] == [100, 1, 1, 1, 2]
+    codes = {at: error.code for at, error in caught.value.errors.items()}
+    assert codes == {101: "too_large", 102: "bad_input", 103: "bad_input", 104: "bad_input"}
+
+
+def test_batch_is_split_further_for_a_proxy_with_a_lower_limit(proxy, cas):
+    proxy.default = lambda forward: respond(413, "")(forward) if len(proxy.bodies[-1]) > 500 else forward()
+    with proxy.db.batch() as batch:
+        sums = [batch.add(proxy.db.table(cas.name), "k") for _ in range(10)]
+    assert sorted(it.result() for it in sums) == list(range(1, 11))
+
+
+def test_rest_of_a_batch_is_not_sent_during_an_outage(proxy, cas):
+    proxy.default = respond(429, error_body("overloaded", True), {"Retry-After": "3600"})
+    with pytest.raises(quorate.BatchError, match="250 of 250") as caught, proxy.db.batch() as batch:
+        for _ in range(250):
+            batch.add(proxy.db.table(cas.name), "k")
+    assert set(map(type, caught.value.errors.values())) == {quorate.Unavailable} and len(proxy.bodies) == 1
+
+
+def normalize(target):
+    """Decodes and normalizes a path, as nginx does."""
+    path, _, query = target.partition("?")
+    return f"{quote(posixpath.normpath(unquote(path)))}?{query}"
+
+
+def test_key_reaches_its_item_through_a_normalizing_proxy(proxy, table):
+    keys = ["ann/", "x/../bob", "../roles/eve", ".", "..", "a%2Fb", "~2F", "~2F/", "a\\b;c"]
+    remote = proxy.db.table(table.name, strict=True)
+    proxy.rewrite = normalize
+    for key in keys:
+        remote.put(key, key, sort=key)
+        assert [(sort, item.value) for sort, item in table.range(key)] == [(key.encode(), key.encode())]
+    for write in lambda: remote.put("", "v", sort="ann"), lambda: remote.row("ann").delete(""):
+        with pytest.raises(quorate.Rejected, match="empty"):
+            write()
+    proxy.rewrite = str.lower
+    with pytest.raises(quorate.Rejected) as caught:
+        remote.put("Ann", "v")
+    assert caught.value.code == "target_rewritten"
+    assert sorted(table.keys()) == sorted(key.encode() for key in keys)
+
+
+def test_requests_are_adapted_to_a_node_of_version_0_2(proxy, table):
+    def unknown(name):
+        return respond(400, error_body("bad_input", False, message=f'unknown query parameter "{name}"; ...'))
+
+    remote = proxy.db.table(table.name, strict=True)
+    proxy.faults.append(unknown("escaped"))
+    remote.put("a/b", "v", ttl=HOUR)
+    table.put("k", "v", ttl=HOUR)
+    time = table.get("k").expires_at
+    proxy.faults += [proxy.default, unknown("expires_at")]
+    remote.update("k", max)
+    assert table.get("a/b") and abs(table.get("k").expires_at - time) < HOUR / 60
+
+    proxy.faults.append(unknown("expires_at"))
+    with pytest.raises(quorate.Rejected, match="unknown query parameter"):
+        remote.put("k", "v", ttl=quorate.NEVER)
+    echo = f'the path "/v1/keys/{table.name}/a/b" has too many segments'
+    proxy.faults += [unknown("escaped"), respond(400, error_body("bad_input", False, message=echo))]
+    with pytest.raises(quorate.Rejected, match="a proxy rewrites"):
+        remote.put("a/b", "v")
