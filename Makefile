@@ -48,7 +48,7 @@ LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examp
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release \
-	deps-run deps-previous
+	deps-run deps-previous fuzz deps-fuzz
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -87,7 +87,7 @@ deps: ## install missing compilers and compile the vendored RocksDB, once per ma
 	@.ci/deps build
 
 deps-compilers deps-run deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release \
-deps-previous:
+deps-previous deps-fuzz:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -174,6 +174,25 @@ soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites again
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"
 	export PATH="$$S3_CLIENTS/bin:$$PATH"
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture s3::$(ARGS)
+
+FUZZ_TARGETS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
+FUZZ_SECONDS ?= 300
+# An input may take 5 seconds, and may be as long as a value. The targets limit their own allocations.
+FUZZ_LIMITS := -timeout=5 -rss_limit_mb=1024 -max_len=1048576
+
+# libFuzzer adds new inputs to the first of its directories, so the corpus in the checkout stays unchanged.
+fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS selects some, and ARGS go to libFuzzer
+	@out="$$(realpath -m "$(or $(CARGO_TARGET_DIR),target)")/fuzz"
+	cd tests/fuzz
+	host="$$(rustc --print host-tuple)"
+	cargo fuzz build --fuzz-dir . --target "$$host" --target-dir "$$out" --sanitizer none --features libfuzzer fuzzer
+	for target in $(FUZZ_TARGETS); do
+	  echo "fuzz: $$target"
+	  mkdir -p "$$out/corpus/$$target" "$$out/failures"
+	  QUORATE_FUZZ_TARGET=$$target "$$out/$$host/release/fuzzer" $(FUZZ_LIMITS) -max_total_time=$(FUZZ_SECONDS) \
+	    -entropic_scale_per_exec_time=1 -artifact_prefix="$$out/failures/$$target-" $(ARGS) \
+	    "$$out/corpus/$$target" "corpus/$$target"
+	done
 
 bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)

@@ -34,6 +34,8 @@ pub use error::{BackupError, Defect, Defects, FileDefect};
 pub use manifest::{BackupManifest, ItemCounts};
 pub use progress::Progress;
 pub use prune::{PrunePlan, Retention, SweepStats};
+#[doc(hidden)]
+pub use repository::fuzzing;
 pub use repository::{BackupId, BackupKey, Location, MarkerGuard, Repository};
 pub use restore::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection};
 pub use verify::{VerifyDepth, verify};

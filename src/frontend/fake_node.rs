@@ -279,11 +279,15 @@ impl FakeBackend {
 /// Lists a whole range in one page, and leaves each item to a separate get.
 fn range(state: &State, request: &RangeRequest) -> EncodedPage {
     let RangeRequest { first, until, .. } = request;
-    assert!(!request.reverse && !request.after_first && request.grouping.is_none(), "not supported: {request:?}");
+    assert!(!request.reverse, "not supported: {request:?}");
     let mut items = EncodedItems::default();
+    let mut last_group = None;
     for (address, _) in state.items.range(first..) {
         let has_same_key = address.table() == first.table() && address.key() == first.key();
-        if has_same_key && (until.is_empty() || address.sort() < until) {
+        let group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(address.sort()));
+        let is_skipped = (request.after_first && address == first) || (group.is_some() && group == last_group);
+        if has_same_key && !is_skipped && (until.is_empty() || address.sort() < until) {
+            last_group = group;
             items.push(address.sort(), None);
         }
     }

@@ -107,7 +107,7 @@ pub(super) fn decode(key: Option<&BackupKey>, path: &str, file: &mut [u8]) -> Op
     Some(DecodedFile { content: zstd::bulk::decompress(frame, size.min(FILE_BYTES_MAX)).ok()?, repository })
 }
 
-fn checksum(path: &str, frame: &[u8]) -> digest::Digest {
+pub(super) fn checksum(path: &str, frame: &[u8]) -> digest::Digest {
     let mut context = digest::Context::new(&SHA256);
     for part in [path.as_bytes(), &[0], frame] {
         context.update(part);

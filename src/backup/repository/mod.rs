@@ -31,6 +31,7 @@ use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
 use crate::manifest::BackupManifest;
 
 mod codec;
+pub mod fuzzing;
 mod id;
 mod location;
 mod marker;

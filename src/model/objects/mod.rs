@@ -34,6 +34,8 @@ mod chunking;
 mod commit;
 mod error;
 mod extent;
+#[doc(hidden)]
+pub mod fuzzing;
 mod gc;
 pub mod gc_record;
 mod invocation;
