@@ -248,7 +248,7 @@ fn charts_count_each_client_request_once_and_name_missing_nodes() {
     put().expect_code(0);
     access(&cluster, "revoke app table:*");
     put().expect_stderr(&["no write access"]);
-    let totals = ["Requests <small>9 in 15 min", "Errors <small>3 in 15 min", "p99 of ", " free<"];
+    let totals = ["Requests <small>9 in ", "Errors <small>3 in ", "p99 of ", " free<"];
     wait_for_text(&http, "/console", &totals);
 
     cluster.nodes[2].kill();

@@ -12,7 +12,7 @@ use quorate_protocol::wire::{ClientInterface, NodeActivity, RequestCounts, SAMPL
 use quorate_report::member_status::MemberStatus;
 use quorate_report::units;
 
-use super::chart::{Chart, MINUTES, Series};
+use super::chart::{Chart, Series, axis_minutes};
 use super::page::{Element, Panel};
 
 /// The number of newest samples behind a current value, which a single sample would make flicker at low rates.
@@ -92,12 +92,14 @@ impl History {
             Series { name, class, current, values: self.points.iter().map(height).collect() }
         });
         let total = rate_counts(&merged(&self.points))[rates.clone()].iter().copied().fold(0, u64::saturating_add);
+        let minutes = axis_minutes(self.points.len());
         Chart {
             title,
+            minutes,
             current: text(self.current_rate(rates.clone())),
             tone: "",
             unit: "per second".to_owned(),
-            summary: format!("{} in {MINUTES} min", units::count(total as f64)),
+            summary: format!("{} in {minutes} min", units::count(total as f64)),
             series: series.collect(),
             format: |rate| format!("{}/s", units::count(rate).replace(".0", "")),
             is_partial: self.is_partial.clone(),
@@ -125,12 +127,14 @@ impl History {
             Series { name, class, current: text(&current, percent), values: self.points.iter().map(micros).collect() }
         });
         let overall = merged(&self.points).percentile(99).map(units::latency);
+        let minutes = axis_minutes(self.points.len());
         Chart {
             title: "Latency",
+            minutes,
             current: text(&current, 99),
             tone: "",
             unit: "99th percentile".to_owned(),
-            summary: overall.map(|time| format!("p99 of {time} in {MINUTES} min")).unwrap_or_default(),
+            summary: overall.map(|time| format!("p99 of {time} in {minutes} min")).unwrap_or_default(),
             series: series.into(),
             format: |micros| units::latency(Duration::from_secs_f64(micros / 1e6)).replace(".0", ""),
             is_partial: self.is_partial.clone(),

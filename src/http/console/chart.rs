@@ -6,14 +6,18 @@
 use std::fmt::Write as _;
 
 use askama::Template;
-use quorate_protocol::wire::{SAMPLE_INTERVAL, SAMPLES_MAX};
+use quorate_protocol::wire::SAMPLE_INTERVAL;
 
-/// The width of the inner SVG. Each sample is one unit to the left of the next newer one.
-const WIDTH: usize = SAMPLES_MAX - 1;
 /// The height of the inner SVG, as in `chart.html`.
 const HEIGHT: f64 = 200.0;
-/// The length of the time axis.
-pub(super) const MINUTES: u64 = SAMPLE_INTERVAL.as_secs() * SAMPLES_MAX as u64 / 60;
+const SAMPLES_PER_MINUTE: usize = 12;
+const _: () = assert!(SAMPLE_INTERVAL.as_secs() * SAMPLES_PER_MINUTE as u64 == 60);
+
+/// Returns the length of the time axis for this many samples. It grows with the history of a cluster that has just
+/// started, in steps that keep its three parts whole minutes.
+pub(super) fn axis_minutes(samples: usize) -> usize {
+    samples.div_ceil(SAMPLES_PER_MINUTE).max(1).next_multiple_of(3)
+}
 
 /// One line of a chart.
 pub(super) struct Series {
@@ -38,6 +42,8 @@ pub(super) struct Chart {
     pub(super) unit: String,
     /// A figure for the whole time axis.
     pub(super) summary: String,
+    /// The length of the time axis.
+    pub(super) minutes: usize,
     /// The lines, from the lowest to the highest.
     pub(super) series: Vec<Series>,
     /// Formats a value for the vertical axis.
@@ -47,6 +53,11 @@ pub(super) struct Chart {
 }
 
 impl Chart {
+    /// Returns the width of the inner SVG. Each sample is one unit to the left of the next newer one.
+    const fn width(&self) -> usize {
+        self.minutes * SAMPLES_PER_MINUTE - 1
+    }
+
     fn peak(&self) -> f64 {
         self.series.iter().flat_map(|series| series.values.iter().flatten().copied()).fold(0.0, f64::max)
     }
@@ -75,8 +86,9 @@ impl Chart {
     fn paths(&self) -> Vec<(&'static str, String, String)> {
         let scale = HEIGHT / self.top();
         let paths = self.series.iter().enumerate().rev().filter_map(|(index, series)| {
-            // A line that is always zero would hide the start of the next one.
-            if index > 0 && !series.values.iter().flatten().any(|value| *value > 0.0) {
+            // Lines that are always zero are drawn once and in gray, so that a red one does not suggest errors.
+            let is_zero = !series.values.iter().flatten().any(|value| *value > 0.0);
+            if is_zero && index > 0 {
                 return None;
             }
             let mut line = String::new();
@@ -84,13 +96,13 @@ impl Chart {
             for (start, end) in runs(series.values.iter().map(Option::is_some)) {
                 let mut points = String::new();
                 for (age, value) in (start..).zip(series.values[start..end].iter().flatten()) {
-                    write!(points, " {} {:.0}", WIDTH - age, HEIGHT - value * scale).ok()?;
+                    write!(points, " {} {:.0}", self.width() - age, HEIGHT - value * scale).ok()?;
                 }
                 // The empty segment makes a single point visible.
                 write!(line, "M{points}h0").ok()?;
-                write!(area, "M{points}V{HEIGHT}H{}Z", WIDTH - start).ok()?;
+                write!(area, "M{points}V{HEIGHT}H{}Z", self.width() - start).ok()?;
             }
-            Some((series.class, line, area))
+            Some((if is_zero { "zero" } else { series.class }, line, area))
         });
         paths.collect()
     }
@@ -98,13 +110,13 @@ impl Chart {
     /// Returns the left edge and the width of each part of the time axis in which nodes are missing.
     fn partial_spans(&self) -> Vec<(usize, usize)> {
         let spans = runs(self.is_partial.iter().copied()).into_iter();
-        spans.map(|(start, end)| (WIDTH.saturating_sub(end), end.min(WIDTH) - start)).collect()
+        spans.map(|(start, end)| (self.width().saturating_sub(end), end.min(self.width()) - start)).collect()
     }
 
     /// Returns the text alternative of the picture. The current values are text already.
     fn description(&self) -> String {
         let peak = (self.format)(self.peak());
-        format!("{} in the last {MINUTES} minutes, with a peak of {peak}", self.title)
+        format!("{} in the last {} minutes, with a peak of {peak}", self.title, self.minutes)
     }
 }
 
@@ -133,6 +145,7 @@ mod tests {
             tone: "",
             unit: String::new(),
             summary: String::new(),
+            minutes: axis_minutes(170),
             series: vec![Series { name: "", class: "", current: String::new(), values }],
             format: |value| value.to_string(),
             is_partial: vec![false, true, true, false],
