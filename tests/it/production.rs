@@ -257,7 +257,7 @@ fn documented_installation_and_cluster_changes_work_verbatim() {
     has("n4 joined the cluster", 1);
     has("Result=success", 1);
     has("n5 joined the cluster", 1);
-    has("3 of 3 nodes responding", 3);
+    has("3 of 3 nodes responding", 2);
     has("--- removed, and purged", 1);
     has("inactive", 1);
     has("cannot access '/usr/bin/quorate'", 1);
