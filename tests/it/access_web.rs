@@ -42,7 +42,7 @@ pub(crate) fn start_cluster() -> TestCluster {
 /// Starts a cluster whose first node also has a TLS listener and an S3 listener.
 pub(crate) fn start_cluster_with(options: ClusterOptions) -> TestCluster {
     let mut cluster = TestCluster::prepare(options);
-    let reissue = "cert --dir certs node n1 --host 127.0.0.1 --force".split(' ');
+    let reissue = "cert --dir certs node n1 --host 127.0.0.1 --host kv.example.org --force".split(' ');
     CliCommand::new().current_dir(&cluster.path("")).args(reissue).run().expect_code(0);
     let (tls, s3) = (tls_address(&cluster), cluster.s3_address(0));
     let sections = format!("[http.data]\nlisten = \"{tls}\"\n[s3]\nlisten = \"{s3}\"\ntls = \"off\"\n");

@@ -30,6 +30,7 @@
 //! | `deletes` | Late attempts of writes, lost records, purging and stale data directories |
 //! | `ttl` | Expiry of values |
 //! | `tables` | Creating, changing and dropping tables while a node is down |
+//! | `http_proxy` | The Python client and the HTTP API behind nginx |
 //! | `http_tables` | Tables, deletes of whole keys, and batches of records and cells over HTTP |
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
 //! | `cas_chaos` | Registers, counters and locks under faults and cluster changes |
@@ -77,6 +78,7 @@
 #![expect(clippy::panic, reason = "test helpers fail by panicking, but clippy exempts only #[test] functions")]
 
 mod http_fairness;
+mod http_proxy;
 mod http_tables;
 mod support;
 

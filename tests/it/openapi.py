@@ -26,7 +26,7 @@ def before_call(context, case, kwargs):
         headers.pop("quorate-target", None)
     if not is_positive:
         return
-    # Few generated paths are valid escaped paths. proxy.rs covers them.
+    # Few generated paths are valid escaped paths. nginx.py covers them.
     query.pop("escaped", None)
     # Few generated times are within ten years from now. A write has at most one expiry, and a touch needs one.
     is_touch = case.path.startswith("/v1/kv/") and case.method.upper() == "PATCH"

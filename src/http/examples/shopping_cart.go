@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	cartPath = "/v1/kv/carts/alice" // Escape other keys with url.PathEscape.
+	cartPath = "/v1/kv/carts/alice" // For other keys, see "Escaped paths" in src/docs/http-api.md.
 	attempts = 6
 )
 
@@ -42,6 +42,8 @@ type reply struct {
 // send sends a request for the cart. If the reply is lost or the error is retryable, it tries the next node.
 func send(method string, header http.Header, body string) (versions json.RawMessage, context string) {
 	header.Set("Accept", "application/json")
+	// The node refuses the request if a proxy has changed its path.
+	header.Set("Quorate-Target", cartPath)
 	if token := os.Getenv("QUORATE_TOKEN"); token != "" {
 		header.Set("Authorization", "Bearer "+token)
 	}

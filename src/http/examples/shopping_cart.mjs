@@ -13,11 +13,20 @@ const nodes = process.argv.length > 2 ? process.argv.slice(2) : ["http://127.0.0
 const token = process.env.QUORATE_TOKEN;
 const ATTEMPTS = 6;
 
+/** Returns the path and query of an item, in a form that neither `fetch` nor a proxy rewrites. */
+function itemTarget(table, key) {
+  const special = /^\.\.?$/.test(key) ? /\./g : /[/\\%;?#\x00-\x1f\x7f]/g;
+  if (key.search(special) < 0) return `/v1/kv/${table}/${encodeURIComponent(key)}`;
+  const escape = (character) => "~" + character.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0");
+  return `/v1/kv/${table}/${encodeURIComponent(key.replace(/~/g, escape).replace(special, escape))}?escaped=true`;
+}
+
 /** Sends a request for an item. If the reply is lost or the error is retryable, tries the next node. */
 async function request(method, table, key, headers, body) {
-  if (key === "." || key === "..") throw new Error(`fetch cannot address the key "${key}"; use /v1/batch`);
-  const path = `/v1/kv/${table}/${encodeURIComponent(key)}`;
-  headers = { ...headers, accept: "application/json", ...(token && { authorization: `Bearer ${token}` }) };
+  const path = itemTarget(table, key);
+  // With `quorate-target`, the node refuses a request that a proxy has changed in any other way.
+  headers = { ...headers, accept: "application/json", "quorate-target": path };
+  if (token) headers.authorization = `Bearer ${token}`;
 
   for (let attempt = 0; ; attempt++) {
     let response, json;
@@ -49,15 +58,17 @@ async function put(table, key, value, context) {
   await request("PUT", table, key, { "quorate-context": context, "quorate-write-id": writeId }, value);
 }
 
-// Both devices start from the same read, so neither write replaces the other.
-const { context } = await get("carts", "alice");
-await put("carts", "alice", "bread,milk", context);
-await put("carts", "alice", "bread,eggs", context);
+const customer = "shop/alice";
 
-const cart = await get("carts", "alice");
+// Both devices start from the same read, so neither write replaces the other.
+const { context } = await get("carts", customer);
+await put("carts", customer, "bread,milk", context);
+await put("carts", customer, "bread,eggs", context);
+
+const cart = await get("carts", customer);
 console.log("after two concurrent writes:", cart.values.join(" | "));
 
 // Writing the union with the context of that read replaces both siblings.
 const products = new Set(cart.values.flatMap((value) => value.split(",")));
-await put("carts", "alice", [...products].join(","), cart.context);
-console.log("after the merge:", (await get("carts", "alice")).values.join(" | "));
+await put("carts", customer, [...products].join(","), cart.context);
+console.log("after the merge:", (await get("carts", customer)).values.join(" | "));
