@@ -90,10 +90,20 @@ where
         return touch_register(store, address, expires_at).await;
     }
     let quorum = QuorumOptions { r: 0, w, strictness: Strictness::Strict };
+    let send = |expires_at| {
+        let at = (address.clone(), store.new_write_id());
+        store.put(quorum.put(at, WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new()))
+    };
     let mut rounds = 0;
     loop {
-        let at = (address.clone(), store.new_write_id());
-        let error = match store.put(quorum.put(at, WriteMode::Touch, (Bytes::new(), expires_at), Bytes::new())).await {
+        // A touch without an expiry prepares the item, so that a concurrent delete wins. A conflict means that there
+        // was nothing to prepare.
+        if let Err(error) = send(Expiry::NEVER).await
+            && S::failure_code(&error) != Some(FailureCode::Conflict)
+        {
+            return Err(error);
+        }
+        let error = match send(expires_at).await {
             // The reply counts no value if the new expiry time has already passed.
             Ok(reply) => return Ok(reply.versions.max(1)),
             Err(error) if S::failure_code(&error) == Some(FailureCode::Conflict) => error,

@@ -15,13 +15,19 @@
 //! As in a restoring put, the timestamp is the lowest that is allowed, so that a concurrent write wins in a
 //! last-writer-wins table.
 //!
+//! # Preparation
+//!
+//! In a table that keeps siblings, a concurrent write or delete through another coordinator drops the copy only if that
+//! coordinator has the receipt. A client therefore first sends a touch without an expiry, which only stores missing
+//! receipts on W owners. A concurrent write then either finds the receipt, or is found by the second pre-read.
+//!
 //! # Limitations
 //!
-//! In a table that keeps siblings, a write whose coordinator has no receipt for the original yet does not drop the
-//! copy. If such a write or delete overlaps the first touch of a value, the value stays as its sibling.
+//! Neither happens if the messages to and from the other coordinator are delayed for the whole touch. The value then
+//! stays as a sibling of the write or delete.
 
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::types::{Expiry, Hlc, WallTime};
+use quorate_protocol::types::{ConflictPolicy, Expiry, Hlc, WallTime};
 use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
@@ -35,15 +41,16 @@ use crate::local::{ShardContext, StoredItem};
 pub(super) fn validate_touch(cx: &ShardContext<'_>, request: &PutRequest) -> Result<(), Failure> {
     cx.env().view.formats.require(FormatLevel::V2, "changing the expiry of an item in an ordinary table")?;
     let has_extras = !request.value.is_empty() || !request.token.is_empty() || request.preserved_time.is_some();
-    if has_extras || request.consistency.is_sloppy() || request.expires_at == Expiry::NEVER {
-        let message = "invalid touch; send an expiry and a strict quorum, and no value, context or write time";
+    if has_extras || request.consistency.is_sloppy() {
+        let message = "invalid touch; send a strict quorum, and no value, context or write time";
         return Err(Failure::new(FailureCode::BadInput, message));
     }
     Ok(())
 }
 
-/// Replaces the live versions of `item` with copies, and returns the last new dot. Fails with `Conflict` if there are
-/// none. After an error, `item` is unchanged.
+/// Replaces the live versions of `item` with copies, and returns the last new dot. A preparation only adds receipts.
+///
+/// Fails with `Conflict` if there is nothing to do. After an error, `item` is unchanged.
 pub(super) fn apply_touch(
     cx: &mut ShardContext<'_>,
     operation: &Operation,
@@ -64,32 +71,39 @@ pub(super) fn apply_touch(
             replaced; nothing was written; read the item and write it with the context of that read";
         return Err(Failure::new(FailureCode::Conflict, message));
     }
-    if originals.is_empty() {
+    let Some(mut dot) = originals.last().map(|original| original.dot) else {
         return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
+    };
+    let is_preparation = put.request.expires_at == Expiry::NEVER;
+    let has_receipt = |original: &Version| item.receipts().of(original.write_id).next().is_some();
+    if is_preparation && (policy == ConflictPolicy::LastWriterWins || originals.iter().all(has_receipt)) {
+        return Err(Failure::new(FailureCode::Conflict, "the item needs no preparation for a touch"));
     }
     validate_vector_size(item)?;
     let cut = cx.env().purge.cut.wall_time();
     let mut hlc = next_timestamp(cut, item.hlc(), policy, false)?;
-    let expires_at = resolve_expiry(cx, &put.request, arrival);
     let stamp = Hlc::at(above_cut(cx, now));
-    item.replace(hlc, |version| version.is_live(now));
-    let mut last = None;
-    for original in originals {
-        let write_id = original.write_id;
+    for original in &originals {
+        let Version { write_id, dot, .. } = *original;
         let fingerprint = original.fingerprint();
         // One receipt serves all touches of a value, because a context that covers a copy also covers the original.
         let first = item.receipts().of(write_id).next().copied();
-        let receipt = first.unwrap_or(Receipt { write_id, fingerprint, dot: original.dot, stamp, covered_at: None });
+        let receipt = first.unwrap_or(Receipt { write_id, fingerprint, dot, stamp, covered_at: None });
         item.add_receipt(Receipt { stamp, ..receipt });
-        let dot = cx.mint(operation.partition, &operation.key, existing);
+    }
+    if is_preparation {
+        return Ok(dot);
+    }
+    let expires_at = resolve_expiry(cx, &put.request, arrival);
+    item.replace(hlc, |version| version.is_live(now));
+    for original in originals {
+        dot = cx.mint(operation.partition, &operation.key, existing);
         let preserved_time = Some(original.write_time());
         let policy_flipped = policy != initial_policy;
         let copy = Version { dot, hlc, expires_at, policy_flipped, preserved_time, ..original };
         item.put(&CausalContext::default(), copy, initial_policy);
         hlc = hlc.tick(cut);
-        last = Some(dot);
     }
-    let dot = last.expect("the item had a live version");
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
 }

@@ -95,12 +95,14 @@ fn coordinator_that_missed_a_delete_does_not_bring_the_value_back() {
 }
 
 #[test]
-fn concurrent_delete_wins_in_a_last_writer_wins_table_or_after_an_earlier_touch() {
+fn concurrent_delete_wins_in_a_last_writer_wins_table_or_after_the_preparation() {
     let mut cluster = three_nodes(Durability::Os);
-    for (k, is_touched) in [(table_address("latest", "k"), false), (address("k"), true)] {
+    for (k, is_prepared) in [(table_address("latest", "k"), false), (address("k"), true)] {
         cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
-        if is_touched {
-            cluster.put(0, &touch(&k, 2, MINUTE)).unwrap_put();
+        if is_prepared {
+            let prepare = PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 2, MINUTE) };
+            cluster.put(0, &prepare).unwrap_put();
+            assert_eq!(cluster.put(0, &prepare).unwrap_failure().code, FailureCode::Conflict);
         }
         cluster.advance(Duration::from_millis(5));
         let touched = cluster.send_put(1, &touch(&k, 3, MINUTE));
