@@ -75,8 +75,8 @@ pub(crate) fn unescape(parts: &mut Parts) -> Result<(), ApiError> {
 
 fn unescape_path(path: &str) -> Result<String, ApiError> {
     let invalid = || {
-        let text = "invalid escaped path; use escaped=true only if a segment is . or .. or contains one of / \\ % ; ? # \
-            or a control character, and then write exactly those bytes and ~ as ~XX, in upper case";
+        let text = "invalid escaped path; use escaped=true only if a segment is . or .. or contains a control \
+            character or one of / \\ % ; ? #, and then write exactly those bytes and ~ as ~XX, in upper case";
         ApiError::failed(FailureCode::BadInput, text)
     };
     let mut segments: Vec<_> = path.split('/').map(str::to_owned).collect();

@@ -57,7 +57,10 @@ fn http_administers_tables_like_the_command_line() {
     let table = "/v1/tables/carts";
 
     cluster.http(0).put("/v1/kv/private/k", None, b"x").expect(200);
-    let cell = |key: &str, column: usize| json!({"put_cell": {"table": "carts", "key": key, "family": "f", "column": column.to_string(), "value": "eA=="}});
+    let cell = |key: &str, column: usize| {
+        let column = column.to_string();
+        json!({"put_cell": {"table": "carts", "key": key, "family": "f", "column": column, "value": "eA=="}})
+    };
     let record =
         |key: usize| json!({"put_record": {"table": "carts", "key": key.to_string(), "attributes": {"n": key}}});
     batch(owner, &(0..CELLS).flat_map(|column| [cell("row", column), cell("other", column)]).collect::<Vec<_>>());

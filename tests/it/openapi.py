@@ -11,6 +11,15 @@ TIMEOUT_MS_MAX = 60_000
 
 
 @schemathesis.hook
+def before_load_schema(context, raw_schema):
+    """Hides the parameters whose only valid values follow from the path. nginx.py covers them."""
+    for methods in raw_schema["paths"].values():
+        for operation in methods.values():
+            parameters = operation["parameters"]
+            parameters[:] = [it for it in parameters if it["name"] not in ("escaped", "quorate-target")]
+
+
+@schemathesis.hook
 def before_call(context, case, kwargs):
     query, headers = case.query or {}, case.headers or {}
     if str(query.get("timeout_ms", "")).isdigit() and 0 < int(query["timeout_ms"]) < TIMEOUT_MS:
@@ -20,14 +29,8 @@ def before_call(context, case, kwargs):
     # Preconditions on other tables are refused before the token is checked, which would hide the expected 401.
     if getattr(case.meta.phase.data, "parameter", None) == "Authorization" and case.path.startswith("/v1/kv/"):
         case.path_parameters["table"] = "t.cas"
-    # A generated target is not that of the request, and is refused before anything else is checked.
-    is_positive = case.meta.generation.mode == GenerationMode.POSITIVE
-    if is_positive or getattr(case.meta.phase.data, "parameter", None) == "Authorization":
-        headers.pop("quorate-target", None)
-    if not is_positive:
+    if case.meta.generation.mode != GenerationMode.POSITIVE:
         return
-    # Few generated paths are valid escaped paths. nginx.py covers them.
-    query.pop("escaped", None)
     # Few generated times are within ten years from now. A write has at most one expiry, and a touch needs one.
     is_touch = case.path.startswith("/v1/kv/") and case.method.upper() == "PATCH"
     if is_touch or "expires_at" in query:
