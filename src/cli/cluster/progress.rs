@@ -75,18 +75,15 @@ async fn watch(
 ) -> anyhow::Result<CommandOutcome> {
     let (started, initial_bytes) = (Instant::now(), first.bytes_transferred);
     loop {
-        let fetched = match fetch_progress(&nodes, &credentials, timeout).await {
-            Ok(fetched) => fetched,
-            // Retry once, because the contacted member may have just left the cluster, or the files may have been
-            // renewed.
-            Err(_) => {
-                if let Some(files) = credentials.files() {
-                    credentials = Credentials::load_at(files, CertTime::now())?;
-                }
-                fetch_progress(&nodes, &credentials, timeout).await?
+        let mut fetched = fetch_progress(&nodes, &credentials, timeout).await;
+        // Retry once, because the contacted member may have just left the cluster, or the files may have been renewed.
+        if fetched.is_err() {
+            if let Some(files) = credentials.files() {
+                credentials = Credentials::load_at(files, CertTime::now())?;
             }
-        };
-        let (metadata, progress) = fetched;
+            fetched = fetch_progress(&nodes, &credentials, timeout).await;
+        }
+        let (metadata, progress) = fetched?;
         let throughput = (progress.bytes_transferred.saturating_sub(initial_bytes), started.elapsed());
         let mut text = String::new();
         if output::terminal_width().is_some() {
