@@ -1,5 +1,7 @@
 //! The rules by which a restore or an import writes into a cluster that is in use.
 
+use std::time::{Duration, Instant};
+
 use quorate_model::registers::{RecentDeletes, is_held_lock};
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{Address, Hlc, WallTime, WriteId};
@@ -13,6 +15,8 @@ use crate::versions::Versions;
 
 /// Maximum number of attempts to write a linearizable item that other clients keep changing.
 const CAS_ATTEMPTS_MAX: usize = 256;
+/// The pause before the purge horizon is read again. It keeps the requests below the control rate limit.
+const HORIZON_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One run of a restore or an import. Its start separates the deletes that it undoes from those that it must keep.
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +53,26 @@ impl Client {
         let since = WallTime::from_millis(latest.as_millis().saturating_add(1));
         let purge_after = purges().map(|purge| purge.purge_after).min().unwrap_or_default();
         Ok(RestoreRun { now: self.now(), deletes: RecentDeletes { since, purge_after } })
+    }
+
+    /// Returns whether the purge horizon of any member has reached `revision`, which the caller has just read.
+    ///
+    /// Concurrent callers share one reading.
+    async fn is_purged(&self, revision: Hlc) -> Result<bool, ClientError> {
+        let called = Instant::now();
+        let mut latest = self.0.purge_horizon.lock().await;
+        if let Some((read_at, horizon)) = *latest {
+            if revision <= horizon || read_at > called {
+                return Ok(revision <= horizon);
+            }
+            tokio::time::sleep(HORIZON_INTERVAL.saturating_sub(read_at.elapsed())).await;
+        }
+        let read_at = Instant::now();
+        let readings = self.read_member_clocks().await?;
+        let purges = readings.iter().filter_map(|reading| reading.status.purge.as_ref());
+        let horizon = purges.map(|purge| purge.status.state.horizon).fold(Hlc::ZERO, Hlc::max);
+        *latest = Some((read_at, horizon));
+        Ok(revision <= horizon)
     }
 }
 
@@ -129,7 +153,13 @@ async fn write_unless<'a>(
     let mut current = client.get(address.clone()).send().await?;
     for _ in 0..CAS_ATTEMPTS_MAX {
         if let Some(outcome) = refusal(&current) {
-            return Ok(outcome);
+            // An item that was never written has the purge horizon as its revision. If `purge_after` is lowered during
+            // the run, that can look like a recent delete.
+            let deleted = current.revision().filter(|_| matches!(outcome, RegisterOutcome::Deleted));
+            match deleted {
+                Some(revision) if client.is_purged(Hlc::from_bits(revision.as_u64())).await? => {}
+                _ => return Ok(outcome),
+            }
         }
         match write().context(&current.context).send().await {
             Err(ClientError::ConditionFailed(failure)) => current = failure.current,

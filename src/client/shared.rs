@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::registers::RegisterSession;
 use quorate_protocol::ring::Layout;
-use quorate_protocol::types::{HostPort, WriteId, backoff};
+use quorate_protocol::types::{Hlc, HostPort, WriteId, backoff};
 use quorate_protocol::wire::ViewReply;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -54,6 +54,8 @@ pub(crate) struct ClientInner {
     /// The origin of the monotonic clock that the data models read.
     pub(crate) created_at: Instant,
     pub(crate) clock: ClusterClock,
+    /// The highest purge horizon of the members, and the time at which a restore asked for it.
+    pub(crate) purge_horizon: tokio::sync::Mutex<Option<(std::time::Instant, Hlc)>>,
 }
 
 impl ClientInner {
@@ -76,6 +78,7 @@ impl ClientInner {
             register_session: RegisterSession::default(),
             created_at: Instant::now(),
             clock: ClusterClock::new(fetched.clock.cluster_time()),
+            purge_horizon: tokio::sync::Mutex::default(),
             write_counter: AtomicU64::new(random_seed()),
         })
     }
