@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::fs;
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use clap::Args;
 use quorate_client::REQUEST_TIMEOUT;
 use quorate_config::Profile;
 use quorate_config::profile::NODES_MAX;
 use quorate_pki::authority::{hosts_of, random_node};
-use quorate_pki::{CertTime, CredentialFiles, Role, pem};
+use quorate_pki::{CertTime, CredentialFiles, Identity, Role, pem};
 use quorate_protocol::ring::{DEFAULT_WEIGHT, Member, Roster};
 use quorate_protocol::types::HostPort;
 
@@ -28,16 +30,16 @@ const HTTPS_PORT: u16 = 7443;
 /// profile. Each server serves the HTTP API over TLS on port 7443. The CA and the administrator's profile are in certs.
 ///
 /// To add a server or an application, repeat the command with all nodes. It keeps existing certificates, and replaces
-/// the other files. It contacts no node.
+/// the other files. It contacts no node. Delete hosts/NAME after you have removed a node from the cluster.
 #[derive(Debug, Args)]
 pub(super) struct InitArgs {
     /// Name and control address of each node, as for `quorate cluster create`. A node with a host name listens on all
     /// of its IPv4 addresses.
     #[arg(required = true, value_name = "NAME=ADDR")]
     nodes: Vec<NameValue<HostPort>>,
-    /// Name of the administrator.
-    #[arg(long, value_name = "NAME", default_value = "admin")]
-    admin: String,
+    /// Name of the administrator. Default: the one that certs already has, or admin.
+    #[arg(long, value_name = "NAME")]
+    admin: Option<String>,
     /// Name of an application. May be repeated.
     #[arg(long = "client", value_name = "NAME")]
     clients: Vec<String>,
@@ -47,7 +49,9 @@ impl InitArgs {
     /// Writes the directories `certs` and `hosts` under `base`, and returns a report.
     pub(super) fn run(&self, base: &Path, now: CertTime) -> anyhow::Result<String> {
         let certs = base.join("certs");
-        let wanted = self.validate().map_err(|error| UsageError(error.to_string()))?;
+        let admin = self.admin.clone().map_or_else(|| default_admin(&certs), Ok)?;
+        let wanted = self.validate(&admin).map_err(|error| UsageError(error.to_string()))?;
+        self.require_known_nodes(&base.join("hosts"))?;
         let mut report = create_missing(&certs, wanted, now)?;
         self.nodes.iter().try_for_each(|node| require_host(&certs, node))?;
         for NameValue { name, value: address } in &self.nodes {
@@ -62,15 +66,29 @@ impl InitArgs {
             self.profile(&target, name).write(&target.join("client.toml"))?;
             writeln!(report, "wrote {}, for the application; it has no access until you grant it", target.display())?;
         }
-        let profile = certs.join(format!("{}.toml", self.admin));
-        self.profile(&certs, &self.admin).write(&profile)?;
+        let profile = certs.join(format!("{admin}.toml"));
+        self.profile(&certs, &admin).write(&profile)?;
         writeln!(report, "wrote {}, the administrator's --profile", profile.display())?;
         Ok(report)
     }
 
+    /// Fails if `hosts` has a node that is not listed, because the seeds and profiles would lose it.
+    fn require_known_nodes(&self, hosts: &Path) -> anyhow::Result<()> {
+        let paths = entries(hosts)?;
+        let known = paths.iter().filter(|path| path.join("quorate.env").exists());
+        let known = known.filter_map(|path| path.file_name()?.to_str());
+        let missing: Vec<_> = known.filter(|name| self.nodes.iter().all(|node| node.name != *name)).collect();
+        let message = format!(
+            "{} also has {}; list all nodes, or delete the directory of one that has left the cluster",
+            hosts.display(),
+            missing.join(", ")
+        );
+        if missing.is_empty() { Ok(()) } else { Err(UsageError(message).into()) }
+    }
+
     /// Returns the certificates that the arguments ask for.
-    fn validate(&self) -> anyhow::Result<Vec<WantedCertificate<'_>>> {
-        let mut wanted = vec![WantedCertificate { name: &self.admin, role: Role::admin(&self.admin)?, hosts: vec![] }];
+    fn validate<'a>(&'a self, admin: &'a str) -> anyhow::Result<Vec<WantedCertificate<'a>>> {
+        let mut wanted = vec![WantedCertificate { name: admin, role: Role::admin(admin)?, hosts: vec![] }];
         let mut members = Vec::new();
         let mut hosts = BTreeSet::new();
         for NameValue { name, value: address } in &self.nodes {
@@ -127,6 +145,31 @@ impl InitArgs {
     }
 }
 
+/// Returns the sorted paths in a directory, which need not exist.
+fn entries(directory: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
+    match fs::read_dir(directory).and_then(|entries| entries.map(|entry| entry.map(|it| it.path())).collect()) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
+        paths => paths.with_context(|| format!("cannot read {}", directory.display())),
+    }
+}
+
+/// Returns the name of the only administrator in `certs`, or `admin` if there is none.
+fn default_admin(certs: &Path) -> anyhow::Result<String> {
+    let mut names = Vec::new();
+    for path in entries(certs)?.iter().filter(|path| path.extension().is_some_and(|it| it == "crt")) {
+        // The certificate of a CA has no identity.
+        let identity = pem::read_certificates(path)?.first().and_then(|it| Identity::from_certificate(it).ok());
+        if identity.is_some_and(|it| matches!(it.role, Role::Admin(_))) {
+            names.extend(path.file_stem().map(|stem| stem.to_string_lossy().into_owned()));
+        }
+    }
+    if names.len() > 1 {
+        let names = names.join(", ");
+        return Err(UsageError(format!("{} has the administrators {names}; pass --admin", certs.display())).into());
+    }
+    Ok(names.pop().unwrap_or_else(|| "admin".to_owned()))
+}
+
 /// Fails if the certificate of `node` does not name its host, because HTTPS clients would reject it.
 fn require_host(certs: &Path, NameValue { name, value: address }: &NameValue<HostPort>) -> anyhow::Result<()> {
     let path = CredentialFiles::named(certs, name).certificate;
@@ -144,8 +187,6 @@ fn require_host(certs: &Path, NameValue { name, value: address }: &NameValue<Hos
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use quorate_config::ServerConfig;
     use quorate_pki::Credentials;
 
@@ -153,7 +194,7 @@ mod tests {
 
     fn init(base: &Path, nodes: &str) -> anyhow::Result<String> {
         let nodes = nodes.split(' ').map(|node| node.parse().unwrap()).collect();
-        InitArgs { nodes, admin: "alice".to_owned(), clients: vec!["app".to_owned()] }.run(base, CertTime::now())
+        InitArgs { nodes, admin: Some("alice".to_owned()), clients: vec!["app".to_owned()] }.run(base, CertTime::now())
     }
 
     #[test]
@@ -188,6 +229,10 @@ mod tests {
         let before = key();
         init(dir.path(), "n1=a:1 n2=b:1").unwrap();
         assert_eq!(key(), before);
-        assert!(init(dir.path(), "n1=c:1").unwrap_err().to_string().contains("cert node n1 --force --host c"));
+        assert!(init(dir.path(), "n3=c:1").unwrap_err().to_string().contains("also has n1, n2"));
+        let nodes = ["n1=a:1", "n2=b:1"].map(|node| node.parse().unwrap()).to_vec();
+        let report = InitArgs { nodes, admin: None, clients: Vec::new() }.run(dir.path(), CertTime::now()).unwrap();
+        assert!(report.contains("alice.toml") && !report.contains("created"), "{report}");
+        assert!(init(dir.path(), "n1=c:1 n2=b:1").unwrap_err().to_string().contains("cert node n1 --force --host c"));
     }
 }
