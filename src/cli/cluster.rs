@@ -39,7 +39,7 @@ use tokens::RotateTokensArgs;
 use tokio::task::JoinSet;
 
 use super::connection::{Connector, block_on};
-use super::exit_code::{CommandOutcome, UsageError};
+use super::exit_code::{CommandOutcome, UsageError, is_unknown_outcome};
 use super::output;
 use super::request::{parse_timeout, replica_count_parser};
 
@@ -393,17 +393,24 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
         )?;
     }
     let settings = InitialSettings::for_create(plan, &controls, level, metadata.as_ref()).await?;
-    let findings = plan_findings(&spec, metadata.as_ref(), &settings, &controls, credentials).await?;
+    let findings = plan_findings(plan, &spec, metadata.as_ref(), &settings, &controls, credentials).await?;
     if plan.dry_run {
         output::print(format!("{findings}nothing was changed; repeat the command without --dry-run\n").as_bytes())?;
         return Ok(CommandOutcome::Success);
     }
     let mut outcome = CommandOutcome::Success;
+    let mut joined = Vec::new();
     for ((control, state), planned) in controls.iter().zip(&states).zip(&plan.members) {
         let result = match &state.spec {
-            Some(_) => "already a member".to_owned(),
+            Some(_) => {
+                joined.push(control);
+                "already a member".to_owned()
+            }
             None => match bootstrap_node(control, &spec, level, metadata.as_ref()).await {
-                Ok(_) => "joined".to_owned(),
+                Ok(_) => {
+                    joined.push(control);
+                    "joined".to_owned()
+                }
                 Err(error @ ClientError::Unconfirmed { .. }) => {
                     if outcome == CommandOutcome::Success {
                         outcome = CommandOutcome::Unconfirmed;
@@ -420,8 +427,15 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
             if state.name == planned.name { String::new() } else { format!(", configured name {}", state.name) };
         writeln!(report, "  {} ({}, node {}{label}): {result}", planned.name, planned.address, state.node)?;
     }
-    if outcome == CommandOutcome::Success {
-        report.push_str(&settings.store(&controls).await?);
+    // The members serve requests already, so their settings cannot wait for the remaining nodes.
+    match settings.store(&joined).await {
+        Ok(line) => report.push_str(&line),
+        Err(error) => {
+            if outcome == CommandOutcome::Success {
+                outcome = if is_unknown_outcome(&error) { CommandOutcome::Unconfirmed } else { CommandOutcome::Failed };
+            }
+            writeln!(report, "{}", output::error_text(&error))?;
+        }
     }
     report.push_str(&findings);
     report.push_str(&match outcome {
@@ -438,6 +452,7 @@ async fn create(plan: &CreatePlan, credentials: &Credentials, timeout: Duration)
 
 /// Formats the findings of the layout of `spec` and of its nodes. `metadata` is that of the cluster, if it exists.
 async fn plan_findings(
+    plan: &CreatePlan,
     spec: &ClusterSpec,
     metadata: Option<&ClusterMetadata>,
     settings: &InitialSettings,
@@ -453,6 +468,8 @@ async fn plan_findings(
     for control in controls {
         members.push(MemberStatus::of_reporter(control.status().await?, control.address().clone()));
     }
+    settings::plan_joins(&mut members, &settings.merged(metadata)?, plan.replicas, plan.allow_stale_reads)
+        .map_err(retry::PermanentError)?;
     let reports = BTreeMap::new();
     Ok(plan::render_findings(
         Observation { planned: Some(planned), ..Observation::new(&members, &reports) },

@@ -79,6 +79,7 @@ fn upgrade_keeps_configured_values_and_stores_the_highest() {
     let mut cluster = TestCluster::prepare(TINY);
     cluster.nodes[0].set_env("QUORATE_WRITE_QUORUM", "3");
     cluster.nodes[1].set_env("QUORATE_READ_QUORUM", "1");
+    cluster.nodes[2].set_env("QUORATE_VALUE_BYTES_MAX", "8MiB");
     let mut cluster = launch_at_level_1(cluster, 3);
     cluster.nodes[0].wait_for_log("write_quorum has moved to the cluster settings");
     assert_prints(admin(&cluster, "cluster settings"), "2 on n2, n3; 3 on n1");
@@ -89,12 +90,32 @@ fn upgrade_keeps_configured_values_and_stores_the_highest() {
     );
     admin(&cluster, "cluster set read_quorum=2").run().expect_code(1).expect_stderr(&["needs format level 2"]);
 
-    let enabled = admin(&cluster, "cluster enable-formats").run().expect_code(0);
-    enabled.expect_stderr(&["stored cluster settings: read_quorum=2 write_quorum=3"]);
+    let lowered = admin(&cluster, "cluster set value_bytes_max=2MiB").run().expect_code(1);
+    lowered.expect_stderr(&["settings of n3", "--allow-oversized-values"]);
+
+    let refused = admin(&cluster, "cluster enable-formats --set read_quorum=2").run().expect_code(1);
+    refused.expect_stderr(&["nothing was changed", "--set write_quorum="]);
+    let enabled = admin(&cluster, "cluster enable-formats --set read_quorum=2 --set write_quorum=3").run();
+    let enabled = enabled.expect_code(0);
+    enabled.expect_stderr(&["stored cluster settings: read_quorum=2 write_quorum=3 value_bytes_max=8MiB"]);
     assert_eq!(shown(&cluster, "write_quorum"), json!(["cluster", "3"]));
     let findings = admin(&cluster, "status").run().expect_code(0).text();
     assert!(findings.contains("n2 is configured with read_quorum 1, but uses 2"), "{findings}");
     assert!(!findings.contains("quorums_do_not_overlap") && !findings.contains("settings_differ"), "{findings}");
+}
+
+#[test]
+fn node_with_weak_quorums_is_added_only_with_the_flag() {
+    let mut cluster = TestCluster::prepare(TINY);
+    cluster.nodes[2].set_env("QUORATE_READ_QUORUM", "1");
+    cluster.nodes[2].set_env("QUORATE_PURGE_AFTER", "2h");
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.create_with_nodes(2, &[]).expect_code(0);
+    cluster.wait_ready(&[0, 1]);
+    let add = format!("cluster change --add n3={} --member {}", cluster.address(2), cluster.address(0));
+    admin(&cluster, &add).run().expect_code(1).expect_stderr(&["configuration of n3", "--allow-stale-reads"]);
+    let plan = admin(&cluster, &format!("{add} --allow-stale-reads")).run().expect_code(0).text();
+    assert!(plan.contains("quorums_do_not_overlap") && plan.contains("2h on n3"), "{plan}");
 }
 
 #[test]

@@ -32,7 +32,7 @@ use super::diff::describe_latest_change;
 use super::members::{broadcast_metadata, propagation_summary, query_all};
 use super::name_value::NameValue;
 use super::plan::{newly_dead, render_findings, render_plan};
-use super::{data_loss, desired, reachability};
+use super::{data_loss, desired, reachability, settings};
 
 /// Add, remove or reweight nodes while the cluster is running.
 ///
@@ -294,7 +294,7 @@ async fn change(
 }
 
 /// Describes the effects of a membership change before it is applied. Fails if a node lacks the disk space, or if data
-/// may be lost without `--accept-loss`.
+/// may be lost or read stale without the flag that accepts that.
 async fn preview(
     control: &AdminClient,
     desired: &DesiredChange,
@@ -321,7 +321,9 @@ async fn preview(
         let status = reports.get(&member.id).and_then(|report| report.status.clone());
         MemberStatus::of_member(member, status.ok_or_else(|| "no reply".to_owned()))
     });
-    let members: Vec<_> = members.collect();
+    let mut members: Vec<_> = members.collect();
+    let replicas = current.layout().parameters().replicas;
+    settings::plan_joins(&mut members, current.settings(), replicas, desired.allow_stale_reads)?;
     let observation = Observation {
         cluster: Some((&before, Placement::of_reply(&view, current.layout()))),
         planned: Some(Placement::of_reply(&view, next.layout())),

@@ -17,11 +17,12 @@ use quorate_client::AdminClient;
 use quorate_pki::Credentials;
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Member};
+use quorate_protocol::settings::Consequence;
 use quorate_protocol::types::{HostPort, plural};
 use serde::Serialize;
 
 use super::admin::{MemberArgs, dial_any};
-use super::settings::InitialSettings;
+use super::settings::{Assignment, ConsequenceArgs, InitialSettings};
 use crate::cli::connection::{Connector, block_on};
 use crate::cli::exit_code::{CommandOutcome, UnknownOutcome, is_unknown_outcome};
 use crate::cli::output;
@@ -37,12 +38,17 @@ const LEVEL: FormatLevel = FormatLevel::LATEST;
 /// repeat, and completes an interrupted run.
 ///
 /// Cluster settings that the nodes have in their configurations are stored in the cluster, each with the highest value
-/// that any member applies.
+/// that any member applies. Quorums that differ need --set, and those that do not overlap need --allow-stale-reads.
 #[derive(Debug, Args)]
 pub(super) struct EnableFormatsArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Cluster setting to store in place of the configured values, as for `quorate cluster set`. May be repeated.
+    #[arg(long = "set", value_name = "NAME=VALUE")]
+    settings: Vec<Assignment>,
+    #[command(flatten)]
+    consequences: ConsequenceArgs,
     #[command(flatten)]
     member: MemberArgs,
 }
@@ -59,7 +65,7 @@ struct Summary {
 /// Runs `quorate cluster enable-formats`.
 pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     let (nodes, credentials, timeout) = args.member.resolve(connector)?;
-    let summary = block_on(enable(&nodes, &credentials, timeout))?;
+    let summary = block_on(enable(&nodes, &credentials, timeout, &args.settings, &args.consequences.allowed()))?;
     if args.json {
         output::print_json(&serde_json::json!(summary))?;
     } else {
@@ -70,7 +76,13 @@ pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Res
     Ok(CommandOutcome::Success)
 }
 
-async fn enable(nodes: &[HostPort], credentials: &Credentials, timeout: Duration) -> anyhow::Result<Summary> {
+async fn enable(
+    nodes: &[HostPort],
+    credentials: &Credentials,
+    timeout: Duration,
+    given: &[Assignment],
+    allowed: &[Consequence],
+) -> anyhow::Result<Summary> {
     let first = dial_any(nodes, credentials, timeout).await?;
     let cluster = first.metadata().await?;
     first.close().await;
@@ -83,16 +95,17 @@ async fn enable(nodes: &[HostPort], credentials: &Credentials, timeout: Duration
         let level = check_members(&session, &cluster).await?.formats().enabled();
         Ok((session, level))
     });
-    let checked = require_all(&members, join_all(checks).await)
-        .with_context(|| format!("cannot enable format level {LEVEL}; nothing was changed"))?;
+    let refusal = || format!("cannot enable format level {LEVEL}; nothing was changed");
+    let checked = require_all(&members, join_all(checks).await).with_context(refusal)?;
     let changed = checked.iter().any(|(_, level)| *level < LEVEL);
     let sessions: Vec<_> = checked.into_iter().map(|(session, _)| session).collect();
+    let settings = InitialSettings::for_upgrade(&sessions, &cluster, given, allowed).await.with_context(refusal)?;
     if changed {
         raise(&members, &sessions, &cluster).await.with_context(|| {
             format!("enabling format level {LEVEL} was interrupted; do not roll back a node, and run the command again")
         })?;
     }
-    let stored = InitialSettings::for_upgrade(&sessions, &cluster).await?.store(&sessions).await?;
+    let stored = settings.store(&sessions.iter().collect::<Vec<_>>()).await?;
     output::write_stderr(&stored)?;
     join_all(sessions.into_iter().map(AdminClient::close)).await;
     Ok(Summary { format_level: LEVEL, changed, members: members.iter().map(|member| member.name.clone()).collect() })

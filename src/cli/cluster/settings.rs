@@ -13,6 +13,7 @@ use quorate_protocol::settings::{ClusterSettings, Consequence, Setting, SettingV
 use quorate_protocol::types::WallTime;
 use quorate_report::cell::{TableCell, TableColumn};
 use quorate_report::findings::Placement;
+use quorate_report::member_status::MemberStatus;
 use quorate_report::settings::{ComparedSetting, compare};
 use serde_json::{Value as Json, json};
 
@@ -48,6 +49,15 @@ pub(super) struct SetArgs {
     /// `purge_after=6h`.
     #[arg(required = true, value_name = "NAME=VALUE")]
     settings: Vec<Assignment>,
+    #[command(flatten)]
+    consequences: ConsequenceArgs,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// The flags that accept the consequences of a change.
+#[derive(Debug, Args)]
+pub(super) struct ConsequenceArgs {
     /// Allow a quorum below a majority. Strict reads can then miss acknowledged writes and return deleted values.
     #[arg(long)]
     allow_stale_reads: bool,
@@ -57,8 +67,17 @@ pub(super) struct SetArgs {
     /// Allow a shorter time for tombstones. A retry after that time can write its value again, even after a delete.
     #[arg(long)]
     allow_repeated_writes: bool,
-    #[command(flatten)]
-    member: MemberArgs,
+}
+
+impl ConsequenceArgs {
+    pub(super) fn allowed(&self) -> Vec<Consequence> {
+        let flags = [
+            (self.allow_stale_reads, Consequence::StaleReads),
+            (self.allow_oversized_values, Consequence::OversizedValues),
+            (self.allow_repeated_writes, Consequence::RepeatedWrites),
+        ];
+        flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect()
+    }
 }
 
 /// A `NAME=VALUE` argument that names a cluster setting.
@@ -142,14 +161,16 @@ impl SettingsArgs {
 
 impl SetArgs {
     pub(super) fn run(self, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-        let flags = [
-            (self.allow_stale_reads, Consequence::StaleReads),
-            (self.allow_oversized_values, Consequence::OversizedValues),
-            (self.allow_repeated_writes, Consequence::RepeatedWrites),
-        ];
-        let allowed: Vec<_> = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();
+        let allowed = self.consequences.allowed();
         session::run(self.member, connector, async |session| {
             let values = resolve(&self.settings, session.replicas())?;
+            // The member that receives the change knows only its own configuration.
+            for (name, status) in session.statuses().await? {
+                let Some(reported) = status.settings else { continue };
+                let effective = session.settings().effective(session.replicas(), &reported.configured);
+                let checked = effective.check_change(&values, &allowed);
+                checked.with_context(|| format!("cannot change the settings of {name}; nothing was changed"))?;
+            }
             let settings = session.settings().change(&values, session.now())?;
             session.apply_settings(&SettingsChange { settings, allowed }).await?;
             let stored = session.settings().values();
@@ -171,10 +192,16 @@ pub(super) struct InitialSettings {
 }
 
 impl InitialSettings {
-    /// Returns the settings that the `members` of `cluster` have only in their configurations.
-    pub(super) async fn for_upgrade(members: &[AdminClient], cluster: &ClusterMetadata) -> anyhow::Result<Self> {
+    /// Checks the `given` settings, and those that the `members` of `cluster` have only in their configurations.
+    pub(super) async fn for_upgrade(
+        members: &[AdminClient],
+        cluster: &ClusterMetadata,
+        given: &[Assignment],
+        allowed: &[Consequence],
+    ) -> anyhow::Result<Self> {
         let replicas = cluster.layout().parameters().replicas;
-        Ok(Self { values: cluster.settings().inherited(replicas, &configurations(members).await?) })
+        let given = resolve(given, replicas)?;
+        Self::check(cluster.settings(), replicas, &configurations(members).await?, given, allowed)
     }
 
     /// Checks the settings of a new cluster at `level`, or those of a repeated command against the `existing` cluster.
@@ -196,7 +223,25 @@ impl InitialSettings {
         existing: Option<&ClusterMetadata>,
     ) -> anyhow::Result<Self> {
         let stored = existing.map(|cluster| cluster.settings().clone()).unwrap_or_default();
-        let mut given = plan.settings.clone();
+        let formats = existing.map_or(ClusterFormats::at(level), ClusterMetadata::formats);
+        if let Err(failure) = formats.require(FormatLevel::V2, "--set") {
+            ensure!(plan.settings.is_empty(), "{}", failure.message);
+            return Ok(Self { values: SettingValues::new() });
+        }
+        // No data is stored yet, so only quorums can have a consequence.
+        let mut allowed = vec![Consequence::OversizedValues, Consequence::RepeatedWrites];
+        allowed.extend(plan.allow_stale_reads.then_some(Consequence::StaleReads));
+        Self::check(&stored, plan.replicas, configurations, plan.settings.clone(), &allowed)
+    }
+
+    /// Returns the values to store, unless one of them needs a decision that the administrator has not made.
+    fn check(
+        stored: &ClusterSettings,
+        replicas: u8,
+        configurations: &[SettingValues],
+        mut given: SettingValues,
+        allowed: &[Consequence],
+    ) -> anyhow::Result<Self> {
         for (setting, value) in stored.values() {
             ensure!(
                 given.remove(&setting).is_none_or(|wanted| wanted == value),
@@ -204,20 +249,34 @@ impl InitialSettings {
                 setting.format(value)
             );
         }
-        let mut values = stored.inherited(plan.replicas, configurations);
-        values.extend(&given);
-        let result = stored.effective(plan.replicas, &values);
-        if existing.is_none() && !plan.allow_stale_reads && !given.keys().any(|setting| setting.is_quorum()) {
-            result.check_overlap().context("the nodes have quorums in their configurations, which you can remove")?;
+        let mut values = stored.inherited(replicas, configurations);
+        // A higher quorum costs availability, and a lower one consistency, so neither is a safe choice.
+        for (setting, highest) in values.iter().filter(|(it, _)| it.is_quorum() && !given.contains_key(*it)) {
+            let lowest = configurations.iter().map(|it| stored.effective(replicas, it).get(*setting));
+            let lowest = lowest.fold(*highest, u64::min);
+            ensure!(
+                lowest == *highest,
+                "{setting} is {lowest} on some nodes and {highest} on others; choose the cluster's value with --set \
+                 {setting}=VALUE"
+            );
         }
-        // `result` has the given limits already, so only quorums can have a consequence. No data is stored yet.
-        result.check_change(&given, plan.allow_stale_reads.then_some(Consequence::StaleReads).as_slice())?;
-        let formats = existing.map_or(ClusterFormats::at(level), ClusterMetadata::formats);
-        if let Err(failure) = formats.require(FormatLevel::V2, "--set") {
-            ensure!(given.is_empty(), "{}", failure.message);
-            values.clear();
+        stored.effective(replicas, &values).check_change(&given, allowed)?;
+        values.extend(given);
+        if values.keys().any(|setting| setting.is_quorum()) && !allowed.contains(&Consequence::StaleReads) {
+            let overlap = stored.effective(replicas, &values).check_overlap();
+            overlap.context("the nodes have quorums in their configurations, which you can override with --set")?;
         }
         Ok(Self { values })
+    }
+
+    /// Returns the settings that the cluster has once these are stored.
+    pub(super) fn merged(&self, existing: Option<&ClusterMetadata>) -> anyhow::Result<ClusterSettings> {
+        Ok(existing.map(|cluster| cluster.settings().clone()).unwrap_or_default().join(self.entries()?))
+    }
+
+    fn entries(&self) -> anyhow::Result<ClusterSettings> {
+        // The earliest timestamp lets any `cluster set` win.
+        Ok(ClusterSettings::default().change(&self.values, WallTime::default())?)
     }
 
     /// Returns `layout` with the quorums that apply once the settings are stored.
@@ -227,13 +286,13 @@ impl InitialSettings {
         Placement { layout, read_quorum: effective.read_quorum(), write_quorum: effective.write_quorum() }
     }
 
-    /// Stores the settings on all members. Returns a line for the user, or an empty string if there are none.
-    pub(super) async fn store(self, members: &[AdminClient]) -> anyhow::Result<String> {
+    /// Stores the settings on `members`. Returns a line for the user, or an empty string if there are no settings.
+    pub(super) async fn store(self, members: &[&AdminClient]) -> anyhow::Result<String> {
         if self.values.is_empty() {
             return Ok(String::new());
         }
-        // The earliest timestamp lets any `cluster set` win.
-        let settings = ClusterSettings::default().change(&self.values, WallTime::default())?;
+        ensure!(!members.is_empty(), "the cluster settings are not stored, because no node has confirmed its join");
+        let settings = self.entries()?;
         // The given values have been checked, and the inherited ones are already in effect.
         let allowed = self.values.keys().map(|setting| setting.consequence()).collect();
         let change = SettingsChange { settings, allowed };
@@ -241,6 +300,37 @@ impl InitialSettings {
         stored.context("not every member has confirmed the cluster settings; run the same command again")?;
         Ok(format!("stored cluster settings: {}\n", describe(&self.values)))
     }
+}
+
+/// Gives each of the `nodes` that has not joined the settings that it will apply, so that findings include it.
+///
+/// Fails if such a node brings a quorum of its own, and the lowest R and W of all nodes do not overlap.
+pub(super) fn plan_joins(
+    nodes: &mut [MemberStatus],
+    stored: &ClusterSettings,
+    replicas: u8,
+    allow_stale_reads: bool,
+) -> anyhow::Result<()> {
+    let unstored = |setting: &Setting| setting.is_quorum() && !stored.values().contains_key(setting);
+    let mut configured = Vec::new();
+    let mut lowest = SettingValues::new();
+    for status in nodes.iter_mut().filter_map(|node| node.status.as_mut().ok()) {
+        let Some(settings) = &mut status.settings else { continue };
+        if settings.effective.is_none() && settings.configured.keys().any(unstored) {
+            configured.push(status.name.clone());
+        }
+        let effective = *settings.effective.get_or_insert_with(|| stored.effective(replicas, &settings.configured));
+        for setting in [Setting::ReadQuorum, Setting::WriteQuorum] {
+            let value = lowest.entry(setting).or_insert(u64::MAX);
+            *value = effective.get(setting).min(*value);
+        }
+    }
+    if configured.is_empty() || allow_stale_reads {
+        return Ok(());
+    }
+    stored.effective(replicas, &lowest).check_overlap().with_context(|| {
+        format!("nothing was changed; remove the quorums from the configuration of {}", configured.join(", "))
+    })
 }
 
 /// Returns the cluster settings in the configuration of each member.
@@ -252,6 +342,19 @@ async fn configurations(members: &[AdminClient]) -> anyhow::Result<Vec<SettingVa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn configured_quorums_are_stored_only_if_they_agree_and_overlap() {
+        let check = |configurations: &[SettingValues], allowed: &[Consequence]| {
+            InitialSettings::check(&ClusterSettings::default(), 3, configurations, SettingValues::new(), allowed)
+        };
+        let weak = SettingValues::from([(Setting::ReadQuorum, 1), (Setting::WriteQuorum, 1)]);
+        let same = [weak.clone(), weak.clone()];
+        assert!(format!("{:#}", check(&same, &[]).unwrap_err()).contains("--allow-stale-reads"));
+        assert_eq!(check(&same, &[Consequence::StaleReads]).unwrap().values, weak);
+        let error = check(&[weak, SettingValues::new()], &[Consequence::StaleReads]).unwrap_err();
+        assert!(error.to_string().contains("--set read_quorum="), "{error}");
+    }
 
     #[test]
     fn printed_values_parse_and_invalid_ones_name_the_limit() {

@@ -49,7 +49,7 @@ fn overlap(placement: Placement<'_>, nodes: &[(&MemberStatus, &NodeStatus)]) -> 
     let old = nodes.iter().filter(|(_, status)| status.settings.is_none());
     let old: Vec<_> = old.map(|(member, status)| name(member, status)).collect();
     let (summary, severity) = if r.saturating_add(w) <= replicas {
-        // Only an administrator's flag, or a configuration that has since been removed, can store such quorums.
+        // Only an administrator's flag can store such quorums.
         let is_chosen = old.is_empty() && settings().all(|it| it.configured.keys().all(|key| !key.is_quorum()));
         let summary = format!("the default quorums do not overlap: R = {r} and W = {w}, with {replicas} replicas");
         (summary, if is_chosen { Severity::Warning } else { Severity::Critical })
