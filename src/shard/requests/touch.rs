@@ -15,6 +15,9 @@
 //! As in a restoring put, the timestamp is the lowest that is allowed, so that a concurrent write wins in a
 //! last-writer-wins table.
 //!
+//! A record update closes no other open receipts, because the duplicates of a retried update can differ. Copies cannot,
+//! so a touch *marks* its receipt: the logical part of the stamp is 1, which it never is for a retry.
+//!
 //! # Preparation
 //!
 //! In a table that keeps siblings, a concurrent write or delete through another coordinator drops the copy only if that
@@ -25,9 +28,11 @@
 //!
 //! Neither happens if the messages to and from the other coordinator are delayed for the whole touch. The value then
 //! stays as a sibling of the write or delete.
+//!
+//! The pre-read can miss a write or delete that is sloppy or has a smaller quorum, which then counts as concurrent.
 
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::types::{ConflictPolicy, Expiry, Hlc, WallTime};
+use quorate_protocol::types::{ConflictPolicy, Expiry, Hlc, WallTime, WriteId};
 use quorate_protocol::version::{CausalContext, Dot, Receipt, Siblings, Version};
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest};
 
@@ -75,7 +80,7 @@ pub(super) fn apply_touch(
         return Err(Failure::new(FailureCode::Conflict, "cannot change the expiry: the item has no value"));
     };
     let is_preparation = put.request.expires_at == Expiry::NEVER;
-    let has_receipt = |original: &Version| item.receipts().of(original.write_id).next().is_some();
+    let has_receipt = |original: &Version| item.receipts().of(original.write_id).any(is_marked);
     if is_preparation && (policy == ConflictPolicy::LastWriterWins || originals.iter().all(has_receipt)) {
         return Err(Failure::new(FailureCode::Conflict, "the item needs no preparation for a touch"));
     }
@@ -89,7 +94,8 @@ pub(super) fn apply_touch(
         // One receipt serves all touches of a value, because a context that covers a copy also covers the original.
         let first = item.receipts().of(write_id).next().copied();
         let receipt = first.unwrap_or(Receipt { write_id, fingerprint, dot, stamp, covered_at: None });
-        item.add_receipt(Receipt { stamp, ..receipt });
+        let marked = Hlc::at(stamp.max(receipt.stamp).wall_time()).tick(WallTime::default());
+        item.add_receipt(Receipt { stamp: marked, ..receipt });
     }
     if is_preparation {
         return Ok(dot);
@@ -106,4 +112,18 @@ pub(super) fn apply_touch(
     }
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
+}
+
+/// Returns whether a touch was the last to stamp the receipt.
+fn is_marked(receipt: &Receipt) -> bool {
+    receipt.stamp != Hlc::at(receipt.stamp.wall_time())
+}
+
+/// Returns the IDs of the touched writes whose duplicates in `item` all have the value of the original.
+pub(super) fn touched_writes(item: &Siblings) -> Vec<WriteId> {
+    let has_only_copies = |receipt: &&Receipt| {
+        item.versions_of(receipt.write_id).all(|version| version.fingerprint().is_same_value(receipt.fingerprint))
+    };
+    let marked = item.receipts().entries().iter().filter(|receipt| is_marked(receipt));
+    marked.filter(has_only_copies).map(|receipt| receipt.write_id).collect()
 }

@@ -18,7 +18,7 @@ use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
 use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
 use super::replicate::Replicator;
-use super::touch::{apply_touch, validate_touch};
+use super::touch::{apply_touch, touched_writes, validate_touch};
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use super::write_order::{WriteOrder, closes_receipt};
 use crate::env::{InjectedBug, Now, Ticket};
@@ -197,7 +197,8 @@ fn add_version(
     item.put(context, version, initial_policy);
     // With this bug, no version has the time of a receipt, so the exception for duplicates never applies.
     let closed_at = if cx.env().has_bug(InjectedBug::DropEveryDuplicate) { hlc.tick(WallTime::default()) } else { hlc };
-    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt));
+    let touched = touched_writes(item);
+    item.close_receipts(closed_at, initial_policy, |receipt| closes_receipt(cx.env(), put, receipt, &touched));
     add_receipt(cx, put, dot, put.fingerprint(), item);
     Ok(dot)
 }

@@ -181,13 +181,16 @@ impl<'a> WriteOrder<'a> {
 }
 
 /// Returns whether a put closes a receipt whose version has been replaced, or raises the time of a closed one.
-pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt) -> bool {
+///
+/// `touched` is the result of [`touched_writes`](super::touch::touched_writes).
+pub(super) fn closes_receipt(env: &ShardEnv, put: &PutState, receipt: &Receipt, touched: &[WriteId]) -> bool {
+    let is_open_retry = receipt.covered_at.is_none() && !touched.contains(&receipt.write_id);
     match put.request.mode {
         _ if env.has_bug(InjectedBug::KeepReceiptsOpen) => false,
         WriteMode::Replace | WriteMode::DeleteCurrent => true,
         WriteMode::Touch => false,
         // The duplicate of an update can hold the only copy of a change that it has read and replaced.
-        WriteMode::Patch if receipt.covered_at.is_none() && !env.has_bug(InjectedBug::PatchClosesReceipts) => false,
+        WriteMode::Patch if is_open_retry && !env.has_bug(InjectedBug::PatchClosesReceipts) => false,
         WriteMode::Put | WriteMode::Delete | WriteMode::Patch => put.context.covers(receipt.dot),
     }
 }

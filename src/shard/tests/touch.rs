@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
-use quorate_protocol::types::{Address, Consistency, Durability, Expiry};
+use quorate_protocol::types::{Address, Consistency, Durability, Expiry, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{FailureCode, GetReply, PutRequest, WriteMode};
+use rand_core::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
 
-use super::anti_entropy::{heal_network, three_nodes};
-use super::cluster::{TestCluster, address, put_request, table_address, values};
+use super::anti_entropy::{heal_network, run_exchanges, three_nodes};
+use super::cluster::{Response, TestCluster, address, put_request, table_address, values};
 use super::purge::isolate;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -28,6 +30,11 @@ fn delete(address: &Address, id: u128, token: &Bytes) -> PutRequest {
 fn touch(address: &Address, id: u128, ttl: Duration) -> PutRequest {
     let expires_at = Expiry::relative(ttl).unwrap();
     PutRequest { mode: WriteMode::Touch, expires_at, ..put(address, id, "", &Bytes::new()) }
+}
+
+/// Returns an ID with the current time, which a record update needs.
+fn timed_id(cluster: &TestCluster, unique: u64) -> u128 {
+    WriteId::generate(cluster.now.wall_time, unique).as_u128()
 }
 
 fn read(cluster: &mut TestCluster, address: &Address) -> GetReply {
@@ -134,4 +141,137 @@ fn touch_that_is_malformed_or_below_format_level_2_is_rejected() {
     Arc::make_mut(&mut cluster.views[0]).formats = ClusterFormats::at(FormatLevel::V1);
     cluster.boot(0, false);
     assert_eq!(cluster.put(0, &touch(&k, 2, MINUTE)).unwrap_failure().code, FailureCode::Unsupported);
+}
+
+#[test]
+fn record_update_drops_the_copy_of_a_concurrent_touch() {
+    let mut cluster = three_nodes(Durability::Os);
+    for (key, is_retried) in [("first", false), ("retried", true)] {
+        let k = address(key);
+        let old = put(&k, 1, "old", &Bytes::new());
+        (if is_retried { cluster.repeat(0, &old) } else { cluster.put(0, &old) }).unwrap_put();
+        cluster.advance(Duration::from_millis(5));
+        let token = read(&mut cluster, &k).token;
+        cluster.put(1, &PutRequest { expires_at: Expiry::NEVER, ..touch(&k, 2, MINUTE) }).unwrap_put();
+        let update = PutRequest { mode: WriteMode::Patch, ..put(&k, timed_id(&cluster, 4), "new", &token) };
+        for id in [cluster.send_put(1, &touch(&k, 3, MINUTE)), cluster.send_put(2, &update)] {
+            cluster.wait_response(id).unwrap_put();
+        }
+        assert_eq!(values(&read(&mut cluster, &k)), ["new"], "{key}");
+    }
+}
+
+/// A cluster whose messages are reordered and duplicated. Those that no response depends on stay in flight.
+struct ShuffledCluster {
+    cluster: TestCluster,
+    rng: Xoshiro256PlusPlus,
+}
+
+impl ShuffledCluster {
+    fn below(&mut self, end: usize) -> usize {
+        usize::try_from(self.rng.next_u32()).unwrap() % end
+    }
+
+    fn new_id(&mut self) -> u128 {
+        timed_id(&self.cluster, self.rng.next_u64())
+    }
+
+    fn deliver_one(&mut self) {
+        if self.cluster.network.is_empty() {
+            return self.cluster.advance(Duration::from_millis(1));
+        }
+        let at = self.below(self.cluster.network.len());
+        let packet = self.cluster.network.remove(at).unwrap();
+        if self.below(8) == 0 {
+            self.cluster.network.push_back(packet.clone());
+        }
+        self.cluster.deliver(packet);
+    }
+
+    fn send(&mut self, request: PutRequest) -> u64 {
+        let at = self.below(3);
+        self.cluster.send_put(at, &PutRequest { consistency: Consistency::strict(2), ..request })
+    }
+
+    fn wait(&mut self, id: u64) -> Response {
+        for _ in 0..10_000 {
+            if let Some(response) = self.cluster.responses.remove(&id) {
+                return response;
+            }
+            self.deliver_one();
+        }
+        panic!("the request received no response");
+    }
+
+    fn read(&mut self, address: &Address) -> GetReply {
+        let at = self.below(3);
+        let id = self.cluster.send_get(at, address, 2);
+        self.wait(id).unwrap_get()
+    }
+
+    /// Runs a random write and two touches, and checks the result. Returns the item's values.
+    fn run_round(&mut self, k: &Address, value: &str) -> Vec<String> {
+        self.cluster.advance(Duration::from_millis(2));
+        let before = self.read(k);
+        let id = self.new_id();
+        let write = match self.below(5) {
+            0 => delete(k, id, &Bytes::new()),
+            1 => delete(k, id, &before.token),
+            2 => PutRequest { mode: WriteMode::Replace, ..put(k, id, value, &Bytes::new()) },
+            3 => PutRequest { mode: WriteMode::Patch, ..put(k, id, value, &before.token) },
+            _ => put(k, id, value, &before.token),
+        };
+        let written = if write.mode.is_delete() { Vec::new() } else { vec![value.to_owned()] };
+        let mut write = Some(self.send(write));
+        let is_concurrent = self.below(2) == 0;
+        if let Some(id) = write.take_if(|_| !is_concurrent) {
+            self.wait(id).unwrap_put();
+        }
+        let mut touches = Vec::new();
+        for _ in 0..2 {
+            let is_preparation = self.below(3) == 0;
+            let request = touch(k, self.new_id(), 60 * MINUTE);
+            let expires_at = if is_preparation { Expiry::NEVER } else { request.expires_at };
+            touches.push(self.send(PutRequest { expires_at, ..request }));
+            (0..self.below(4)).for_each(|_| self.deliver_one());
+        }
+        for id in touches {
+            if let Response::Failed(failure) = self.wait(id) {
+                assert_eq!(failure.code, FailureCode::Conflict, "{k:?}: {failure:?}");
+            }
+        }
+        if let Some(id) = write {
+            self.wait(id).unwrap_put();
+        }
+        let after = values(&self.read(k));
+        // Only a concurrent touch may keep a value that the write has replaced, and only as a sibling.
+        let may_keep = is_concurrent && k.table().as_str() != "latest";
+        let kept = if may_keep { values(&before) } else { Vec::new() };
+        let rest: Vec<_> = after.iter().filter(|value| !kept.contains(value)).cloned().collect();
+        assert_eq!(rest, written, "{k:?}, round {value}");
+        after
+    }
+}
+
+#[test]
+fn touches_among_random_writes_lose_nothing_and_converge() {
+    let mut shuffled =
+        ShuffledCluster { cluster: three_nodes(Durability::Os), rng: Xoshiro256PlusPlus::seed_from_u64(1) };
+    let mut expected = Vec::new();
+    for number in 0..40 {
+        let key = number.to_string();
+        let k = if number % 4 == 0 { table_address("latest", &key) } else { address(&key) };
+        let mut last = Vec::new();
+        for round in 0..8 {
+            last = shuffled.run_round(&k, &round.to_string());
+        }
+        expected.push((k, last));
+    }
+    let mut cluster = shuffled.cluster;
+    run_exchanges(&mut cluster);
+    for (k, last) in expected {
+        let live = [0, 1, 2].map(|at| cluster.stored_item(at, &k).visible(cluster.now.wall_time).live);
+        assert!(live[0] == live[1] && live[1] == live[2], "{k:?}: {live:?}");
+        assert_eq!(values(&read(&mut cluster, &k)), last, "{k:?}");
+    }
 }
