@@ -408,12 +408,20 @@ impl Siblings {
     /// If retries stored a write as several versions, only the version with the lowest dot appears. Different values
     /// with the same write ID count as different writes. The returned causal context also covers the hidden versions,
     /// so a write with that context replaces them.
+    ///
+    /// Concurrent touches leave copies that differ in their expiry. The value then has the latest one.
     #[must_use]
     pub fn visible(&self, now: WallTime) -> VisibleItem {
         let mut live: Vec<Version> = Vec::with_capacity(self.versions.len());
         for version in self.versions.iter().filter(|version| version.is_live(now)) {
-            if !live.iter().any(|kept| (kept.write_id, kept.checksum) == (version.write_id, version.checksum)) {
-                live.push(version.clone());
+            match live.iter_mut().find(|kept| (kept.write_id, kept.checksum) == (version.write_id, version.checksum)) {
+                None => live.push(version.clone()),
+                Some(kept) if kept.preserved_time.or(version.preserved_time).is_some() => {
+                    let expiries = [kept.expires_at, version.expires_at];
+                    let is_permanent = expiries.contains(&Expiry::NEVER);
+                    kept.expires_at = if is_permanent { Expiry::NEVER } else { expiries[0].max(expiries[1]) };
+                }
+                Some(_) => {}
             }
         }
         VisibleItem { live, context: self.causal_context() }

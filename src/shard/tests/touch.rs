@@ -90,6 +90,27 @@ fn concurrent_touches_leave_one_value() {
 }
 
 #[test]
+fn read_after_concurrent_touches_has_the_latest_expiry() {
+    let mut cluster = three_nodes(Durability::Os);
+    let after = |minutes: u32| Expiry::relative(minutes * MINUTE).unwrap();
+    for (longest, expiry) in (0..3).flat_map(|at| [(at, after(2)), (at, Expiry::EXPLICIT_NEVER)]) {
+        let k = address(&format!("{longest} {expiry:?}"));
+        cluster.put(0, &put(&k, 1, "v", &Bytes::new())).unwrap_put();
+        let expected = if expiry == after(2) { expiry.resolve(cluster.now.wall_time) } else { Expiry::NEVER };
+        let sent = [(0, 2), (1, 3), (2, 4)].map(|(at, id)| {
+            let expires_at = if at == longest { expiry } else { after(1) };
+            cluster.send_put(at, &PutRequest { expires_at, ..touch(&k, id, MINUTE) })
+        });
+        cluster.deliver_all();
+        for id in sent {
+            cluster.wait_response(id).unwrap_put();
+        }
+        assert_eq!(cluster.stored_item(0, &k).versions().len(), 3);
+        assert_eq!(read(&mut cluster, &k).versions[0].expires_at, expected, "{k:?}");
+    }
+}
+
+#[test]
 fn coordinator_that_missed_a_delete_does_not_bring_the_value_back() {
     let mut cluster = three_nodes(Durability::Os);
     let k = address("k");
