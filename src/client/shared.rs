@@ -50,6 +50,8 @@ pub(crate) struct ClientInner {
     refresh_pending: AtomicBool,
     /// The unique part of the next write ID. Starts at a random number.
     write_counter: AtomicU64,
+    /// The cell time of the latest write ID, in microseconds.
+    write_micros: AtomicU64,
     pub(crate) register_session: RegisterSession,
     /// The origin of the monotonic clock that the data models read.
     pub(crate) created_at: Instant,
@@ -80,6 +82,7 @@ impl ClientInner {
             clock: ClusterClock::new(fetched.clock.cluster_time()),
             purge_horizon: tokio::sync::Mutex::default(),
             write_counter: AtomicU64::new(random_seed()),
+            write_micros: AtomicU64::new(0),
         })
     }
 
@@ -94,7 +97,8 @@ impl ClientInner {
     }
 
     pub(crate) fn next_write_id(&self) -> WriteId {
-        WriteId::generate(self.clock.now(), self.write_counter.fetch_add(1, Ordering::Relaxed))
+        let id = WriteId::generate(self.clock.now(), self.write_counter.fetch_add(1_000, Ordering::Relaxed));
+        order_write_id(id, &self.write_micros)
     }
 
     /// Fetches the cluster's member list and partition layout again. If a refresh is already running, waits for its
@@ -202,4 +206,32 @@ async fn fetch_first_view(
 async fn fetch_view(admin: AdminClient) -> Result<FetchedView, ClientError> {
     let ((view, layout), clock) = tokio::try_join!(admin.ring(), ClockReading::fetch(&admin))?;
     Ok(FetchedView { admin, view, layout, clock })
+}
+
+/// Gives `id` the microsecond after `latest` if both are in the same millisecond, so that cells keep their order.
+///
+/// A millisecond starts in its first half, at an offset that differs between clients. At least 500 IDs fit.
+fn order_write_id(id: WriteId, latest: &AtomicU64) -> WriteId {
+    let millis = id.time().as_millis();
+    let start = millis * 1_000 + id.caller() / 1_000 % 500;
+    let next = |latest: u64| if latest / 1_000 == millis { millis * 1_000 + (latest + 1) % 1_000 } else { start };
+    let (Ok(previous) | Err(previous)) = latest.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(next(it)));
+    id.with_microsecond(next(previous))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::types::WallTime;
+
+    use super::*;
+
+    #[test]
+    fn write_ids_of_one_millisecond_have_rising_cell_times() {
+        for seed in [0, 999_999, u64::MAX - 100_000] {
+            let latest = AtomicU64::new(0);
+            let id = |at: u64| WriteId::generate(WallTime::from_millis(7), seed.wrapping_add(at * 1_000));
+            let micros: Vec<_> = (0..500).map(|at| order_write_id(id(at), &latest).microsecond()).collect();
+            assert!(micros.is_sorted_by(|a, b| a < b), "{micros:?}");
+        }
+    }
 }

@@ -176,7 +176,7 @@ impl Timestamp {
 
     /// Returns a time in the millisecond that starts at `micros`. Concurrent writers rarely get the same one.
     const fn spread(micros: u64, write_id: WriteId) -> Self {
-        Self(micros.saturating_add(write_id.caller() % 1_000))
+        Self(micros.saturating_add(write_id.microsecond()))
     }
 }
 

@@ -67,6 +67,11 @@ fn http_administers_tables_like_the_command_line() {
     batch(owner, &(0..50).map(record).collect::<Vec<_>>());
     assert_eq!(owner.get("/v1/record/carts/7").json()["attributes"], json!({"n": 7}));
     assert_eq!(owner.get("/v1/cell/carts/row/f/7").json()["cells"][0]["value"], "x");
+    let version =
+        json!({"put_cell": {"table": "log", "key": "k", "family": "f", "column": "c", "value": "", "versions": 100}});
+    batch(&cluster.http(0), &vec![version; 100]);
+    let cells = cluster.http(0).get("/v1/cell/log/k/f/c?versions=100").expect(200).json()["cells"].clone();
+    assert_eq!(cells.as_array().map(Vec::len), Some(100), "the cells of a batch have distinct times");
     for value in [b"a", b"b"] {
         owner.put("/v1/kv/carts/ann?sibling=true&w=3", None, value).expect(200);
     }

@@ -296,7 +296,12 @@ async fn run_batch(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
         _ => api_error,
     })?;
     let Operations(operations) = parse_operations(&buffered.value)?;
-    let result = join_all(operations.iter().map(|operation| operation.execute(state, client, attempt, timeout))).await;
+    // Cells get consecutive microseconds. The first is random, so that concurrent batches rarely share any.
+    let first_micros = new_write_id(state.backend.now()).caller() % (1_000 - OPERATIONS_MAX as u64);
+    let numbered = operations.iter().zip(first_micros..);
+    let runs: Vec<_> =
+        numbered.map(|(operation, micros)| operation.execute(state, client, attempt, micros, timeout)).collect();
+    let result = join_all(runs).await;
     let view = state.backend.view();
     // Each reply was charged on arrival. The combined charge is held until the response has been written.
     let mut charge = state.reply_memory.charge(client, 0)?;
@@ -347,6 +352,7 @@ impl Operation<'_> {
         state: &AppState,
         client: &ClientIdentity,
         default_attempt: Attempt,
+        micros: u64,
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
         let fields = self.fields();
@@ -365,7 +371,7 @@ impl Operation<'_> {
                 return Ok(OperationResult::Read(reply, charge));
             }
             Self::Touch(_) | Self::PutRecord(_) | Self::UpdateRecord(_) | Self::PutCell(_) => {
-                return Box::pin(self.write_model(state, client, address, supplied, timeout)).await;
+                return Box::pin(self.write_model(state, client, address, supplied, micros, timeout)).await;
             }
             Self::Put(_) if is_ordinary => false,
             Self::Delete(_) if is_ordinary => true,

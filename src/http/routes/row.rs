@@ -155,7 +155,8 @@ pub(super) async fn put_cell(
     let Some(attempt) = supplied else { return Ok(row.put(cell, write_id).await?) };
     row.put_attempt(cell, *write_id, attempt).await?.map_err(|NewerCell { time, next_write_id }| {
         let reason = format!("the time in the write ID must exceed that of the newest cell, {time}");
-        ApiError::write_id_out_of_range(&reason, next_write_id)
+        // The microsecond separates the cells of a batch.
+        ApiError::write_id_out_of_range(&reason, next_write_id.with_microsecond(write_id.microsecond()))
     })
 }
 

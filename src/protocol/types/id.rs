@@ -131,6 +131,19 @@ impl WriteId {
         self.0 as u64
     }
 
+    /// Returns the microsecond, below 1,000, that a cell with this ID has within the millisecond of [`WriteId::time`].
+    #[must_use]
+    pub const fn microsecond(self) -> u64 {
+        self.caller() % 1_000
+    }
+
+    /// Returns a nearby ID whose [`WriteId::microsecond`] is `micros % 1_000`.
+    #[must_use]
+    pub fn with_microsecond(self, micros: u64) -> Self {
+        let thousands = (self.caller() / 1_000).min(u64::MAX / 1_000 - 1);
+        Self::of_caller(thousands * 1_000 + micros % 1_000, self.sequence())
+    }
+
     /// Returns the upper half of the ID. See [`WriteId::of_caller`].
     #[must_use]
     pub const fn sequence(self) -> super::Hlc {

@@ -1,5 +1,6 @@
 """Batches. Each operation has its own write ID and outcome, and only the failed ones are sent again."""
 
+import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, Self
@@ -46,11 +47,13 @@ class Pending(Generic[T]):
             raise self._result
         return self._result
 
-    def _start(self) -> None:
+    def _start(self, micros: int) -> None:
         if self._kind == "get":
             self._operation = Operation()
         else:
             self._operation = IdempotentWrite() if self._kind == "touch" else self._endpoint.new_write(None)
+            if self._kind == "put_cell":
+                self._operation.set_microsecond(micros)
 
     def _encode(self) -> bytes:
         write_id = f',"write_id":"{self._operation.write_id}"' if self._operation.write_id else ""
@@ -225,8 +228,9 @@ class BaseBatch:
 
     async def _send(self, part: list[Pending[Any]]) -> Failure | None:
         """Sends the operations of one request, with retries. Returns the last failure if none of them succeeded."""
-        for pending in part:
-            pending._start()
+        # Cells get consecutive microseconds. The first is random, so that concurrent batches rarely share any.
+        for micros, pending in enumerate(part, secrets.randbelow(1000 - OPERATIONS_MAX)):
+            pending._start(micros)
         attempts = Attempts(self._transport, self._timeout)
         queue = part
         while True:

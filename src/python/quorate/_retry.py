@@ -137,6 +137,12 @@ class Write(Operation):
         self.write_id = write_id or self._new_id()
         self.attempt = 1 if write_id is None else 2
 
+    def set_microsecond(self, micros: int) -> None:
+        """Changes a new ID so that its cell gets this microsecond, which a node derives from the lower half."""
+        if self.write_id is not None:
+            lower = int(self.write_id[16:], 16)
+            self.write_id = f"{self.write_id[:16]}{lower - lower % 1000 + micros:016x}"
+
     def record_failure(self, failure: Failure) -> bool:
         if failure.code == OUT_OF_RANGE and self.attempt == 1:
             self.write_id = failure.details["next_write_id"]

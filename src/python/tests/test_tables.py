@@ -131,6 +131,13 @@ def test_batch_writes_cells_and_records_once(proxy, table):
     ]
 
 
+def test_cells_of_a_batch_have_distinct_times_in_order(db, table):
+    with db.batch() as batch:
+        for number in range(100):
+            batch.put_cell(table, "row", "f", "c", str(number), versions=100)
+    assert [int(it.value) for it in table.row("row").get("f", "c", versions=100)] == list(reversed(range(100)))
+
+
 def test_batch_is_split_by_count_and_by_size(proxy, table):
     remote = proxy.db.table(table.name)
     with pytest.raises(quorate.BatchError) as caught, proxy.db.batch() as batch:

@@ -50,19 +50,22 @@ impl Operation<'_> {
         }
     }
 
+    /// Executes the operation. `micros` is the [`WriteId::microsecond`] of an ID that this node generates.
     pub(super) async fn write_model(
         &self,
         state: &AppState,
         client: &ClientIdentity,
         address: Address,
         supplied: Option<(WriteId, Attempt)>,
+        micros: u64,
         timeout: Duration,
     ) -> Result<OperationResult, ApiError> {
         if let Self::Touch(fields) = self {
             let touched = touch(state, client, &address, fields.ttl()?, fields.write_quorum()?, timeout).await?;
             return Ok(OperationResult::Touched(touched));
         }
-        let mut write_id = supplied.map_or_else(|| new_write_id(state.backend.now()), |(write_id, _)| write_id);
+        let new_id = || new_write_id(state.backend.now()).with_microsecond(micros);
+        let mut write_id = supplied.map_or_else(new_id, |(write_id, _)| write_id);
         let attempt = supplied.map(|(_, attempt)| attempt);
         let written = self.write_record_or_cell(state, client, address, &mut write_id, attempt, timeout).await;
         written.map(OperationResult::Write).map_err(|error| error.with_write_id(write_id))
@@ -93,7 +96,15 @@ impl Operation<'_> {
                 time: fields.time_micros.map(Timestamp::from_micros),
                 value: fields.value(false, state.backend.value_bytes_max())?,
             };
-            return put_cell(&RowStore { items, row: address, quorum }, cell, write_id, supplied).await;
+            let row = RowStore { items, row: address, quorum };
+            if supplied.is_none() {
+                // `RowStore::put` would replace the microsecond too, which separates the cells of a batch.
+                match row.put_attempt(cell.clone(), *write_id, Attempt::First).await? {
+                    Ok(reply) => return Ok(reply),
+                    Err(newer) => *write_id = newer.next_write_id.with_microsecond(write_id.microsecond()),
+                }
+            }
+            return put_cell(&row, cell, write_id, supplied.or(Some(Attempt::Repeat))).await;
         }
         let update = if matches!(self, Self::PutRecord(_)) {
             replacement(fields.attributes.as_ref().ok_or_else(|| bad_input("a put_record needs attributes"))?)?
