@@ -309,7 +309,10 @@ async fn drop_table(client: &Client, name: &TableName, yes: bool) -> anyhow::Res
     let deleted = delete_all(&tables, name).await?;
     let mut text = format!("dropped table {} ({} deleted)\n", name.as_str(), plural(deleted, "item"));
     // A table without settings needs this request too, because the audit log records it.
-    text.push_str(&unreached_note(&tables.change(name, current, None).await?));
+    let changed = tables.change(name, current, None).await.with_context(|| {
+        format!("the drop deleted {}, but failed to remove the settings; run it again", plural(deleted, "item"))
+    })?;
+    text.push_str(&unreached_note(&changed));
     output::print(text.as_bytes())?;
     Ok(CommandOutcome::Success)
 }

@@ -216,6 +216,18 @@ impl ApiError {
         Self { code: ErrorCode::Failed(FailureCode::NotApplied), message, ..self }
     }
 
+    /// Converts the error of a request that has already changed items. Most codes promise that nothing was written, so
+    /// they become `outcome_unknown`. `done` describes the changes, as in "deleted 3 items".
+    pub(crate) fn after_changes(self, done: &str) -> Self {
+        let code = match self.code {
+            ErrorCode::Failed(code) if code.may_have_applied() => code,
+            _ => FailureCode::OutcomeUnknown,
+        };
+        let mut error = Self::failed(code, format!("the request {done} and then failed; repeat it to finish: {self}"));
+        error.details.retry_after_ms = self.details.retry_after_ms;
+        error
+    }
+
     /// Converts the error of a write to a linearizable item.
     pub(crate) fn from_write_error(error: WriteError<Failure>) -> Self {
         match error {

@@ -110,7 +110,9 @@ fn http_administers_tables_like_the_command_line() {
         let entries = [
             "table.change  carts  denied",
             "table.set  carts conflicts=lww versions=2  ok",
+            "table.discard_siblings  carts  ok",
             "table.drop.start  carts  ok",
+            "table.drop.continue  carts  ok",
             "table.drop  carts  ok",
         ];
         if entries.iter().all(|entry| log.contains(entry)) { Ok(()) } else { Err(log) }

@@ -18,7 +18,7 @@ use quorate_frontend::ClientIdentity;
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition};
 use quorate_protocol::replica::{Listing, ListingStep};
-use quorate_protocol::types::{Address, Strictness, TableName};
+use quorate_protocol::types::{Address, Strictness, TableName, plural};
 use quorate_protocol::wire::{Failure, FailureCode};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -201,12 +201,12 @@ impl<'a> BulkRun<'a> {
     async fn keys(&mut self, keys: Vec<KeyPosition>) -> Result<Option<KeyPosition>, ApiError> {
         let pages = join_all(keys.into_iter().map(|position| self.page(position, FIRST_PAGE_ITEMS))).await;
         let mut unfinished = Vec::new();
-        for page in pages {
-            let (counts, next) = page?;
+        for (counts, next) in pages {
             self.counts.add(counts);
-            unfinished.extend(next);
+            unfinished.push(next);
         }
-        for position in unfinished {
+        let unfinished: Vec<_> = unfinished.into_iter().collect::<Result<_, _>>()?;
+        for position in unfinished.into_iter().flatten() {
             let next = if self.should_stop() { Some(position) } else { self.key(position).await? };
             if next.is_some() {
                 return Ok(next);
@@ -218,20 +218,33 @@ impl<'a> BulkRun<'a> {
     /// Processes at least one page of a key. Returns the next page, or `None` at the end of the key.
     async fn key(&mut self, mut position: KeyPosition) -> Result<Option<KeyPosition>, ApiError> {
         loop {
-            let (counts, next) = self.page(position, PAGE_ITEMS).await?;
+            let (counts, next) = self.page(position, PAGE_ITEMS).await;
             self.counts.add(counts);
-            match next {
+            match next? {
                 Some(next) if !self.should_stop() => position = next,
                 next => return Ok(next),
             }
         }
     }
 
-    async fn page(&self, position: KeyPosition, limit: u16) -> Result<(ItemCounts, Option<KeyPosition>), ApiError> {
+    /// Processes one page. Returns its finished items even if it fails.
+    async fn page(&self, position: KeyPosition, limit: u16) -> (ItemCounts, Result<Option<KeyPosition>, ApiError>) {
         let store = self.state.store(self.client, self.step_timeout());
         let mut counts = ItemCounts::default();
-        let next = self.action.apply_to_page(&store, self.params.quorum, position, limit, &mut counts).await?;
-        Ok((counts, next))
+        let next = self.action.apply_to_page(&store, self.params.quorum, position, limit, &mut counts).await;
+        (counts, next.map_err(ApiError::from))
+    }
+
+    /// Converts an error that ends the request, so that it does not deny the changes that were made before.
+    pub(super) fn report(&self, error: ApiError) -> ApiError {
+        let ItemCounts { items, values, .. } = self.counts;
+        match self.action {
+            ItemAction::Delete if items > 0 => error.after_changes(&format!("deleted {}", plural(items, "item"))),
+            ItemAction::KeepLatest if values > items => {
+                error.after_changes(&format!("discarded {}", plural(values - items, "sibling")))
+            }
+            _ => error,
+        }
     }
 
     /// Returns the time limit of each request to a shard. A shorter one could keep an operation from ever advancing.
@@ -278,13 +291,22 @@ pub(super) async fn delete_key(state: &AppState, parts: &Parts) -> Result<Respon
         Some(_) => return Err(invalid_cursor()),
     };
     let mut run = BulkRun::new(state, client_identity(parts)?, &params, ItemAction::Delete);
-    let next = run.key(position).await?.map(BulkCursor::Key);
+    let next = run.key(position).await.map_err(|error| run.report(error))?.map(BulkCursor::Key);
     Ok(delete_response(&run.counts, next.as_ref()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_after_changes_does_not_rule_out_a_write() {
+        for code in FailureCode::ALL {
+            let error = ApiError::failed(code, "cause").after_changes("deleted 3 items");
+            assert!(matches!(error.code, crate::error::ErrorCode::Failed(code) if code.may_have_applied()));
+            assert!(error.message.contains("deleted 3 items") && error.message.ends_with("cause"), "{error}");
+        }
+    }
 
     #[test]
     fn cursor_round_trips_and_rejects_truncated_text() {

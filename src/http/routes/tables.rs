@@ -185,13 +185,16 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
         _ => {}
     }
     let mut progress = TableProgressJson { table: None, discarded: 0, lagging: Vec::new(), next: None };
+    let action = if params.discard_siblings { ItemAction::KeepLatest } else { ItemAction::Count };
+    let mut run = BulkRun::new(state, client_identity(parts)?, &params, action);
     if hides_siblings(before, settings) {
         // No sibling may be discarded for settings that are then rejected.
         let checked = view.tables().change(&table, Some(settings), "", state.backend.now());
         checked.map_err(|error| ApiError::failed(FailureCode::BadInput, error.to_string()))?;
-        let action = if params.discard_siblings { ItemAction::KeepLatest } else { ItemAction::Count };
-        let mut run = BulkRun::new(state, client_identity(parts)?, &params, action);
-        let next = run.table(&table).await?;
+        if params.discard_siblings {
+            audit(state, parts, "table.discard_siblings", &table)?;
+        }
+        let next = run.table(&table).await.map_err(|error| run.report(error))?;
         if let Some(address) = run.counts.with_siblings.first() {
             return Err(conflict(format!(
                 "lww would discard the siblings of {address:?} and possibly of other items; nothing was changed; merge \
@@ -204,7 +207,8 @@ async fn configure(state: &AppState, parts: &Parts, body: Body) -> Result<Respon
             return Ok(response::json(progress_status(Some(&next)), &progress));
         }
     }
-    let (tables, lagging) = change(state, parts, &view, &table, Some(settings)).await?;
+    let (tables, lagging) =
+        change(state, parts, &view, &table, Some(settings)).await.map_err(|error| run.report(error))?;
     let table = Some(SettingsJson::new(&tables, name));
     Ok(response::json(StatusCode::OK, &TableProgressJson { table, lagging, ..progress }))
 }
@@ -234,17 +238,21 @@ async fn drop_table(state: &AppState, parts: &Parts) -> Result<Response, ApiErro
     require_droppable(&table)?;
     let client = client_identity(parts)?;
     let view = state.backend.view().ok_or_else(Failure::uninitialized)?;
-    if params.after.is_none() {
-        let action = Action::new("table.drop.start", table.as_str());
-        access::start_action(state, parts, principal(client)?, action).finish(AuditOutcome::Ok, None);
-    }
+    audit(state, parts, if params.after.is_none() { "table.drop.start" } else { "table.drop.continue" }, &table)?;
     let mut run = BulkRun::new(state, client, &params, ItemAction::Delete);
-    let next = run.table(&table).await?;
+    let next = run.table(&table).await.map_err(|error| run.report(error))?;
     if next.is_none() {
         // A table without settings needs this too, because the audit log records it.
-        change(state, parts, &view, &table, None).await?;
+        change(state, parts, &view, &table, None).await.map_err(|error| run.report(error))?;
     }
     Ok(delete_response(&run.counts, next.as_ref()))
+}
+
+/// Records a request that is about to destroy values. Each one needs an entry, because a client can forge a cursor.
+fn audit(state: &AppState, parts: &Parts, name: &'static str, table: &TableName) -> Result<(), ApiError> {
+    let action = Action::new(name, table.as_str());
+    access::start_action(state, parts, principal(client_identity(parts)?)?, action).finish(AuditOutcome::Ok, None);
+    Ok(())
 }
 
 /// Sets or clears the settings of a table unless they have changed since `view`, and waits for the other members.

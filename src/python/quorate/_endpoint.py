@@ -79,6 +79,8 @@ class Endpoint:
             sums = {name: count + reply[name] for name, count in sums.items()}
             if reply["next"] is None:
                 return reply | sums
+            if reply.get("deleted") or reply.get("discarded"):
+                write.record_changes()
             request = replace(request, query=request.query | {"after": reply["next"]})
 
     async def page(self, path: ResourcePath, name: str, query: Fields) -> tuple[list[Any], str | None]:

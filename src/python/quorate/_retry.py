@@ -193,12 +193,25 @@ class LongWrite(IdempotentWrite):
     delete newer items.
     """
 
+    _has_changes = False
+
     def record_success(self) -> None:
-        self._may_apply = True
         self._failure = Failure("the request was not sent")
 
+    def record_changes(self) -> None:
+        """Records that a request has deleted or discarded values."""
+        self._has_changes = True
+
+    def _classify(self, failure: Failure) -> Error:
+        if not self._has_changes:
+            return super()._classify(failure)
+        message = f"the operation has removed some values, but is not finished; repeat it: {failure.message}"
+        return Indeterminate(message)._with(write_id=None)
+
     def record_failure(self, failure: Failure) -> bool:
-        return super().record_failure(failure) and (failure.code is not None or failure.no_effect)
+        # The cause of `outcome_unknown` can be a concurrent change of the settings, which a retry would override.
+        is_repeatable = failure.code not in (None, "outcome_unknown") or failure.no_effect
+        return super().record_failure(failure) and is_repeatable
 
 
 class CasWrite(Write):

@@ -108,9 +108,15 @@ def test_key_is_deleted_with_all_sort_keys(db, table):
 def test_deletion_that_stops_midway_is_indeterminate(proxy, table):
     for fault in respond(403, error_body("not_allowed", False)), lose_reply():
         proxy.faults += [respond(202, {"deleted": 1, "kept": 0, "next": "AA"}), fault]
-        with pytest.raises(quorate.Indeterminate):
+        with pytest.raises(quorate.Indeterminate, match="has removed some values"):
             proxy.db.table(table.name).delete_key("k")
     assert len(proxy.bodies) == 4
+    proxy.faults += [respond(202, {"deleted": 0, "kept": 0, "next": "AA"}), respond(409, error_body("conflict", False))]
+    with pytest.raises(quorate.Rejected):
+        proxy.db.table(table.name).drop()
+    proxy.faults.append(respond(504, error_body("outcome_unknown", False)))
+    with pytest.raises(quorate.Indeterminate):
+        proxy.db.table(table.name).drop()
 
 
 def test_batch_writes_cells_and_records_once(proxy, table):

@@ -88,7 +88,7 @@ impl ControlPlane {
         if current.map(|entry| entry.stamp) != change.expected {
             let last_author = current.map_or("an unknown user", |entry| entry.author.as_str());
             let text = format!(
-                "the settings of table {} were changed concurrently by {}; nothing was changed; review them and retry",
+                "the settings of table {} were changed concurrently by {}; review them and retry",
                 change.name,
                 if last_author.is_empty() { "cluster creation" } else { last_author }
             );
