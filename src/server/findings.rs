@@ -19,7 +19,7 @@ use quorate_protocol::membership::MemberState;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{Failure, FailureCode, NodeMoves, NodeStatus, decode_control, encode_control};
-use quorate_report::findings::{Finding, FindingKind, Observation, Placement, Severity, findings};
+use quorate_report::findings::{CONNECT_GRACE, Finding, FindingKind, Observation, Placement, Severity, findings};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::MemberStatus;
 use quorate_transport::Link;
@@ -35,8 +35,6 @@ const PAUSE_PER_PARTITION: Duration = Duration::from_millis(1);
 /// The number of members that a node asks for their result in one round. If they all fail, the node has none: polling
 /// instead would make every member poll every other.
 const SOURCES_MAX: usize = 3;
-/// The time in which a node that has started or joined normally connects to all running members.
-const CONNECT_GRACE: Duration = Duration::from_secs(10);
 /// The time after which a finding that persists is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
 

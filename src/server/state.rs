@@ -475,6 +475,7 @@ impl NodeShared {
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
             has_seeds: !self.config.seeds.is_empty(),
+            member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
     }

@@ -42,6 +42,7 @@ const RESTORED_DISK: &[FindingKind] = &[NodeNotAdmitted, NodeUnverified];
 const EMPTY_DISK: &[FindingKind] = &[NodeWaiting];
 const TWO_EMPTY_DISKS: &[FindingKind] = &[MajorityLoss];
 const BROKEN_LINK: &[FindingKind] = &[LinkDown];
+const BLOCKED_SHARD_PORTS: &[FindingKind] = &[NoQuorum, NodeIsolated, LinkDown];
 const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, NodeFailureNotSurvived];
 /// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. A unit test has this kind.
 const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
@@ -116,8 +117,17 @@ fn remove_data(cluster: &TestCluster, node: usize) {
 
 #[test]
 fn every_kind_is_provoked_and_has_a_runbook_entry() {
-    let provoked =
-        [TWO_ZONES, LOST_ZONE, NEGLECT, RESTORED_DISK, EMPTY_DISK, TWO_EMPTY_DISKS, BROKEN_LINK, HALF_UPGRADED_NODE];
+    let provoked = [
+        TWO_ZONES,
+        LOST_ZONE,
+        NEGLECT,
+        RESTORED_DISK,
+        EMPTY_DISK,
+        TWO_EMPTY_DISKS,
+        BROKEN_LINK,
+        BLOCKED_SHARD_PORTS,
+        HALF_UPGRADED_NODE,
+    ];
     let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(NOT_PROVOKED).collect();
     assert_eq!(covered, FindingKind::ALL.iter().collect());
     let runbook = include_str!("../../deploy/README.md");
@@ -256,6 +266,24 @@ fn broken_link_is_one_finding_on_every_node() {
     network.cut(&[ProxyPeer::Node(0)], &[ProxyPeer::Node(1)]);
     let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BROKEN_LINK);
     assert!(status.matches("(link_down)").count() == 1 && !status.contains("critical"), "{status}");
+}
+
+/// Regression test: every request failed, but `status --check` succeeded, because every node responded.
+#[test]
+fn blocked_shard_ports_are_an_outage() {
+    let mut cluster = TestCluster::prepare(ClusterOptions { proxy_port_offset: 5, ..ClusterOptions::SMALL });
+    let ports = |node| NodePorts { real: cluster.ports.control(node), advertised: cluster.address(node), ports: 2 };
+    let _network = FaultProxy::start(&[0, 1, 2].map(ports));
+    cluster.launch();
+    // The proxy does not forward the port of a second shard.
+    for node in 0..3 {
+        cluster.nodes[node].signal(Signal::TERM);
+        cluster.nodes[node].wait();
+        cluster.nodes[node].set_env("QUORATE_SHARDS", "2");
+        cluster.start_node(node);
+    }
+    let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BLOCKED_SHARD_PORTS);
+    assert!(status.contains("no write quorum") && !status.contains("(node_down)"), "{status}");
 }
 
 #[test]

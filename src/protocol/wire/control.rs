@@ -460,6 +460,8 @@ pub struct NodeHealth {
     pub has_seeds: bool,
     /// The size of the largest current replica set among the node's moving partitions, if any is moving.
     pub moving_replica_set_size: Option<u8>,
+    /// The time since this process began to connect to the other members, or zero if it has not.
+    pub member_for: Option<Duration>,
 }
 
 /// A summary of the tokens and S3 keys that expire soon. It names none, because every principal can read a status.

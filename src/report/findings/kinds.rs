@@ -49,7 +49,7 @@ macro_rules! kinds {
 kinds! {
     NoQuorum = "no_quorum", Critical,
         "in those partitions, strict requests, .cas tables and S3 can fail, and sloppy reads can fail or be stale",
-        ["bring back the owners that are down, and let unverified ones catch up; the partitions then recover"];
+        ["bring back the owners that are down, repair the links between them, and let unverified ones catch up"];
     MajorityLoss = "majority_loss", Critical,
         "all tables may lack acknowledged writes in those partitions, and their linearizable items are unavailable",
         [
@@ -62,6 +62,9 @@ kinds! {
             "unless it is restarting, read `journalctl -u quorate -n 100` on it and start it; it catches up by itself",
             "if it is running, check its certificate, and that its UDP ports can be reached",
         ];
+    NodeIsolated = "node_isolated", Critical,
+        "requests that the node coordinates for those partitions can fail, although it responds",
+        ["repair the links that link_down reports; until then, send requests to other nodes"];
     QuorumsDoNotOverlap = "quorums_do_not_overlap", Critical,
         "strict reads can miss acknowledged writes, and return deleted values",
         [

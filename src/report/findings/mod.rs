@@ -31,6 +31,8 @@ pub use kinds::FindingKind;
 pub use maintenance::{BACKUP_LATE_AGE, expiring_credentials};
 pub(crate) use nodes::removal_advice;
 
+/// The time in which a node that has started or joined normally connects to all running members.
+pub const CONNECT_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of summaries in a [`FindingGroup`]. A lost zone causes a finding for each of its nodes.
 const GROUP_SUMMARIES_MAX: usize = 8;
 

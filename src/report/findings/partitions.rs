@@ -1,15 +1,30 @@
 //! Findings about the layout: the partitions that lack a quorum now, and the failures that would leave some without.
+//!
+//! An owner counts toward a quorum only for the coordinators that reach it. A partition is unavailable if it lacks a
+//! quorum for every coordinator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_protocol::ring::is_too_coarse;
 use quorate_protocol::types::{NodeId, plural};
+use quorate_protocol::wire::{NodeStatus, PeerStatus};
 
-use super::{Finding, FindingKind, Observation, Placement};
+use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Placement};
+
+/// Maximum number of unreachable members that a finding names.
+const PEER_NAMES_MAX: usize = 4;
+/// The names of the entries of [`MissingQuorums`].
+const QUORUM_NAMES: [&str; 3] = ["no read quorum", "no write quorum", "no majority"];
+
+/// Whether a partition lacks a read quorum, a write quorum and a majority.
+type MissingQuorums = [bool; 3];
 
 pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let current = observation.cluster.map(|(_, placement)| placement);
-    found.extend(current.and_then(|placement| missing_quorums(observation, placement)));
+    if let Some(placement) = current {
+        check_quorums(observation, placement, found);
+    }
     if let Some(placement) = observation.planned.or(current) {
         check_tolerance(placement, found);
         check_size(placement, found);
@@ -51,24 +66,34 @@ struct PartitionState {
     moving_from: Option<usize>,
 }
 
-fn partition_states(observation: &Observation<'_>, placement: Placement<'_>) -> Vec<PartitionState> {
+fn is_admitted(status: &NodeStatus) -> bool {
+    status.purge.as_ref().is_none_or(|purge| purge.admitted)
+}
+
+/// Returns the state of each partition for a coordinator that cannot reach the members in `cut`.
+fn partition_states(
+    observation: &Observation<'_>,
+    placement: Placement<'_>,
+    cut: &BTreeSet<NodeId>,
+) -> Vec<PartitionState> {
     let layout = placement.layout;
     let mut states = vec![PartitionState::default(); layout.partitions().count()];
     // A member that only this observer fails to reach is taken to serve what the layout assigns to it.
-    let mut assumed = observation.alive_to_peers();
+    let mut assumed = &observation.alive_to_peers() - cut;
     for (member, status) in observation.responding() {
         let Some(moves) = observation.reports.get(&status.node).and_then(|report| report.moves.as_ref()) else {
             continue;
         };
         assumed.remove(&status.node);
-        if observation.serving(member).is_none() || status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
+        if observation.serving(member).is_none() || !is_admitted(status) {
             continue;
         }
+        let is_reached = !cut.contains(&status.node);
         for copy in &moves.copies {
             let Some(state) = states.get_mut(copy.partition.as_index()) else { continue };
             let count = |set: &mut Available| {
-                set.readers += usize::from(!copy.unverified);
-                set.writers += usize::from(status.disk_level != "emergency");
+                set.readers += usize::from(is_reached && !copy.unverified);
+                set.writers += usize::from(is_reached && status.disk_level != "emergency");
             };
             if copy.role == "owner" {
                 count(&mut state.current);
@@ -92,24 +117,79 @@ fn partition_states(observation: &Observation<'_>, placement: Placement<'_>) -> 
     states
 }
 
-/// Counts the partitions whose available owners are too few for reads, writes or linearizable items.
-fn missing_quorums(observation: &Observation<'_>, placement: Placement<'_>) -> Option<Finding> {
-    let states = partition_states(observation, placement);
+/// Returns the quorums that each partition lacks for a coordinator that cannot reach the members in `cut`.
+fn missing_quorums(
+    observation: &Observation<'_>,
+    placement: Placement<'_>,
+    cut: &BTreeSet<NodeId>,
+) -> Vec<MissingQuorums> {
     let size = placement.layout.replica_set_size();
-    let count = |lacks: fn(Available, &Quorums) -> bool| {
-        let is_affected = |state: &&PartitionState| {
-            lacks(state.current, &Quorums::new(placement, state.moving_from.unwrap_or(size)))
-                || state.is_joining && lacks(state.pending, &Quorums::new(placement, size))
+    let missing = |state: PartitionState| {
+        let lacks = |is_short: fn(Available, &Quorums) -> bool| {
+            is_short(state.current, &Quorums::new(placement, state.moving_from.unwrap_or(size)))
+                || state.is_joining && is_short(state.pending, &Quorums::new(placement, size))
         };
-        states.iter().filter(is_affected).count()
+        [
+            lacks(|set, quorums| set.readers < quorums.read),
+            lacks(|set, quorums| set.writers < quorums.write),
+            lacks(|set, quorums| set.readers < quorums.majority),
+        ]
     };
-    let lacking = [
-        ("no read quorum", count(|set, quorums| set.readers < quorums.read)),
-        ("no write quorum", count(|set, quorums| set.writers < quorums.write)),
-        ("no majority", count(|set, quorums| set.readers < quorums.majority)),
-    ];
+    partition_states(observation, placement, cut).into_iter().map(missing).collect()
+}
+
+/// Reports the partitions that no member can serve, and the members whose broken links cost them a quorum.
+fn check_quorums(observation: &Observation<'_>, placement: Placement<'_>, found: &mut Vec<Finding>) {
+    let serving = observation.members.iter().filter(|member| !observation.is_outsider(member));
+    let serving: Vec<_> = serving.filter_map(|member| Some((member, observation.serving(member)?))).collect();
+    let responding: BTreeSet<NodeId> = observation.responding().map(|(_, status)| status.node).collect();
+    let silent = &observation.alive_to_peers() - &responding;
+    // The links from and to a node that has just started or joined are expected to be missing.
+    let is_settled =
+        |status: &NodeStatus| status.health.member_for.unwrap_or(Duration::from_secs(status.uptime_s)) >= CONNECT_GRACE;
+    let settled = serving.iter().filter(|(_, status)| is_settled(status)).map(|(_, status)| status.node);
+    let settled: BTreeSet<NodeId> = settled.chain(silent.iter().copied()).collect();
+
+    let with_all_links = missing_quorums(observation, placement, &BTreeSet::new());
+    // The links of a member that only the observer fails to reach are unknown, and taken to work.
+    let mut for_all = (!silent.is_empty()).then(|| with_all_links.clone());
+    for (member, status) in serving.into_iter().filter(|(_, status)| is_admitted(status)) {
+        let is_cut = |peer: &&PeerStatus| {
+            (!peer.connected || peer.liveness == "unreachable") && is_settled(status) && settled.contains(&peer.node)
+        };
+        let cut: Vec<_> = status.peers.iter().filter(is_cut).collect();
+        let missing = match cut.is_empty() {
+            true => with_all_links.clone(),
+            false => missing_quorums(observation, placement, &cut.iter().map(|peer| peer.node).collect()),
+        };
+        let lost = missing.iter().zip(&with_all_links).filter(|(own, best)| own != best).count();
+        if lost > 0 {
+            found.push(isolated(status, &cut, lost, missing.len()).about(member));
+        }
+        let common = for_all.get_or_insert_with(|| missing.clone());
+        for (common, own) in common.iter_mut().flatten().zip(missing.iter().flatten()) {
+            *common &= *own;
+        }
+    }
+    found.extend(no_quorum(&for_all.unwrap_or(with_all_links)));
+}
+
+fn isolated(status: &NodeStatus, cut: &[&PeerStatus], lost: usize, total: usize) -> Finding {
+    let peers = match cut.len() {
+        ..=PEER_NAMES_MAX => cut.iter().map(|peer| peer.name.as_str()).collect::<Vec<_>>().join(", "),
+        count => plural(count, "member"),
+    };
+    let total = plural(total, "partition");
+    let summary = format!("{} lacks a quorum in {lost} of {total}, because it cannot reach {peers}", status.name);
+    Finding::new(FindingKind::NodeIsolated, summary)
+}
+
+/// Counts the partitions whose available owners are too few for reads, writes or linearizable items.
+fn no_quorum(states: &[MissingQuorums]) -> Option<Finding> {
+    let count = |quorum: usize| states.iter().filter(|missing| missing[quorum]).count();
+    let lacking = QUORUM_NAMES.into_iter().enumerate().map(|(quorum, what)| (what, count(quorum)));
     let mut by_count = BTreeMap::<usize, Vec<&str>>::new();
-    for (what, partitions) in lacking.into_iter().filter(|(_, partitions)| *partitions > 0) {
+    for (what, partitions) in lacking.filter(|(_, partitions)| *partitions > 0) {
         by_count.entry(partitions).or_default().push(what);
     }
     let total = plural(states.len(), "partition");

@@ -129,6 +129,28 @@ fn members_that_only_the_observer_cannot_reach_keep_their_quorums() {
     assert_eq!(sample.findings(FindingKind::NodeDown).len(), 2);
 }
 
+#[test]
+fn owners_count_only_for_the_members_that_reach_them() {
+    let mut sample = Sample::new("---", 3);
+    let cut = |node| PeerStatus { connected: false, ..peer(node, "alive") };
+    let counts =
+        |sample: &Sample| [FindingKind::NoQuorum, FindingKind::NodeIsolated].map(|it| sample.findings(it).len());
+    sample.status(1).peers = vec![cut(2)];
+    assert_eq!(counts(&sample), [0, 0]);
+    sample.status(1).peers = vec![cut(2), peer(3, "unreachable")];
+    let expected = "n1 lacks a quorum in 64 of 64 partitions, because it cannot reach n2, n3";
+    assert_eq!(sample.summaries(FindingKind::NodeIsolated), [expected]);
+    assert_eq!(counts(&sample), [0, 1]);
+    sample.status(2).peers = vec![cut(1), cut(3)];
+    sample.status(3).peers = vec![cut(1), cut(2)];
+    assert_eq!(counts(&sample), [1, 3]);
+    // The links to a node that has just started or joined are not held against the others either.
+    sample.status(3).health.member_for = Some(CONNECT_GRACE / 2);
+    assert_eq!(counts(&sample), [0, 0]);
+    sample.stop(3);
+    assert_eq!(counts(&sample), [1, 2]);
+}
+
 /// One owner is all of a cluster that grows from one node, but too few if it is what remains of three.
 #[test]
 fn moving_partition_needs_a_quorum_of_its_current_replica_set() {
