@@ -50,7 +50,7 @@ groups:
       - alert: QuorateWarningFinding
         expr: >-
           max by (cluster, kind) (quorate_findings{severity="warning",
-          kind!~"node_unverified|metadata_mismatch|purge_stalled|ca_expiring|.*certificate.*"}) > 0
+          kind!~"node_unverified|metadata_mismatch|purge_stalled|ca_expiring|node_certificate_expiring"}) > 0
         for: 1h
         labels: { severity: ticket }
         annotations: *finding

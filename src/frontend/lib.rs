@@ -18,6 +18,7 @@
 //! | `listener`, `limits` | Sockets, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
 //! | `identity` | The client identity, to which quotas apply |
+//! | `client_certificates` | The client certificates that are in use |
 //! | `storage_meter` | The usage of a table or bucket that has a storage quota |
 //! | [`audit`] | Administrative actions in progress |
 //! | `stats`, `log_limit` | Per-route stats, and rate-limited log lines |
@@ -27,6 +28,7 @@
 pub mod audit;
 mod backend;
 pub mod body;
+mod client_certificates;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake_node;
 mod identity;
@@ -40,6 +42,7 @@ mod storage_meter;
 pub mod system;
 
 pub use backend::{Backend, PendingReply, ShardRequest};
+pub use client_certificates::{ClientCertificates, ClientHandshake};
 pub use identity::{ClientIdentity, HttpPeer};
 pub use item_store::{NodeItemStore, StoreAccounting};
 pub use limits::{CONNECTIONS_MAX, HEADER_BYTES_MAX, HttpTimeouts};

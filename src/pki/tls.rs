@@ -107,13 +107,19 @@ pub fn no_client_auth_server_config(credentials: &Credentials) -> Result<ServerC
 }
 
 /// Builds a server configuration without client certificates from a publicly trusted certificate and its key.
+/// Also returns the certificate's expiry time, if it can be parsed.
 ///
 /// # Errors
 /// Fails if the files cannot be read or do not match.
-pub fn public_server_config(certificate: &Path, key: &Path) -> Result<ServerConfig, TlsError> {
-    let (chain, key) = (read_certificates(certificate)?, read_key(key)?);
+pub fn public_server_config(
+    certificate: &Path,
+    key: &Path,
+) -> Result<(ServerConfig, Option<crate::CertTime>), TlsError> {
+    let chain = read_certificates(certificate)?;
+    let key = read_key(key)?;
+    let validity = chain.first().and_then(|leaf| crate::Validity::from_certificate(leaf).ok());
     let pair = CertifiedKey::from_der(chain, key, &provider())?;
-    no_client_auth_config(Arc::new(SingleCertAndKey::from(pair)))
+    Ok((no_client_auth_config(Arc::new(SingleCertAndKey::from(pair)))?, validity.map(|it| it.not_after)))
 }
 
 fn no_client_auth_config(pair: Arc<SingleCertAndKey>) -> Result<ServerConfig, TlsError> {

@@ -44,7 +44,7 @@ mod xml;
 
 pub use state::S3Shared;
 pub use stats::ObjectStats;
-pub use tls::tls_source;
+pub use tls::{CertificateStatus, tls_source};
 
 #[cfg(test)]
 mod tests;

@@ -7,14 +7,29 @@ use std::time::Duration;
 use quorate_config::server::{S3Config, S3Tls};
 use quorate_frontend::TlsSource;
 use quorate_pki::tls::{no_client_auth_server_config, public_server_config};
-use quorate_pki::{ReloadableCredentials, TlsError};
+use quorate_pki::{CertTime, ReloadableCredentials, TlsError};
 use tokio::sync::watch;
 
 /// The interval at which `s3.certificate` and `s3.key` are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The state of the certificate in `s3.certificate`.
+#[derive(Debug, Clone, Copy)]
+pub struct CertificateStatus {
+    /// The expiry time of the certificate that is being served.
+    pub not_after: Option<CertTime>,
+    /// Whether the files have changed and fail to load.
+    pub is_reload_failing: bool,
+}
+
 /// Returns a TLS configuration that follows certificate renewals, or `None` if TLS is off. Requires a Tokio runtime.
-pub fn tls_source(config: &S3Config, credentials: &ReloadableCredentials) -> Result<Option<TlsSource>, TlsError> {
+///
+/// If the listener has its own certificate, `status_tx` receives its state.
+pub fn tls_source(
+    config: &S3Config,
+    credentials: &ReloadableCredentials,
+    status_tx: watch::Sender<Option<CertificateStatus>>,
+) -> Result<Option<TlsSource>, TlsError> {
     if config.exposes_plain_http() {
         let listen = config.listen;
         tracing::warn!(%listen, "serving the S3 API without TLS; the network can read and replay requests");
@@ -33,7 +48,9 @@ pub fn tls_source(config: &S3Config, credentials: &ReloadableCredentials) -> Res
             Ok(Some(tls))
         }
         S3Tls::Files { certificate, key } => {
-            let (tls_tx, tls) = watch::channel(Arc::new(public_server_config(certificate, key)?));
+            let (initial, mut not_after) = public_server_config(certificate, key)?;
+            status_tx.send_replace(Some(CertificateStatus { not_after, is_reload_failing: false }));
+            let (tls_tx, tls) = watch::channel(Arc::new(initial));
             let (certificate, key) = (certificate.clone(), key.clone());
             tokio::spawn(async move {
                 let mut seen = read_files(&certificate, &key);
@@ -41,7 +58,11 @@ pub fn tls_source(config: &S3Config, credentials: &ReloadableCredentials) -> Res
                     tokio::time::sleep(POLL_INTERVAL).await;
                     let found = read_files(&certificate, &key);
                     if found != seen {
-                        publish(&tls_tx, public_server_config(&certificate, &key));
+                        let loaded = public_server_config(&certificate, &key);
+                        not_after = loaded.as_ref().map_or(not_after, |(_, renewed)| *renewed);
+                        status_tx
+                            .send_replace(Some(CertificateStatus { not_after, is_reload_failing: loaded.is_err() }));
+                        publish(&tls_tx, loaded.map(|(config, _)| config));
                         seen = found;
                     }
                 }

@@ -163,13 +163,22 @@ struct LogEntry {
 
 impl FindingLog {
     fn select<'a>(&mut self, counts: &'a [FindingCount], now: Instant) -> Vec<&'a FindingCount> {
-        use FindingKind::{CaExpiring, CredentialsExpiring, NodeCertificateExpiring};
+        use FindingKind::{
+            CaExpiring, ClientCertificateExpiring, CredentialsExpiring, NodeCertificateExpiring, S3CertificateExpiring,
+        };
         let previous = std::mem::take(&mut self.0);
         let mut selected = Vec::new();
         for found in counts {
             let Finding { kind, severity, .. } = found.first;
             if severity < Severity::Critical
-                && !matches!(kind, CaExpiring | NodeCertificateExpiring | CredentialsExpiring)
+                && !matches!(
+                    kind,
+                    CaExpiring
+                        | NodeCertificateExpiring
+                        | S3CertificateExpiring
+                        | ClientCertificateExpiring
+                        | CredentialsExpiring
+                )
             {
                 continue;
             }

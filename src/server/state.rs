@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use quorate_config::ServerConfig;
 use quorate_config::server::S3Config;
-use quorate_frontend::HttpCounters;
-use quorate_pki::{CertTime, ReloadableCredentials};
+use quorate_frontend::{ClientCertificates, ClientHandshake, HttpCounters};
+use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::{ClusterMetadata, ReplicaRole};
@@ -18,15 +18,16 @@ use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    ExpiringCredentials, Failure, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves, NodeStatsReply, NodeStatus,
-    PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
+    ClientCertificate, ExpiringCredentials, Failure, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves,
+    NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
 };
 use quorate_report::findings::expiring_credentials;
+use quorate_s3::CertificateStatus;
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::client_quota::ClientUsage;
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::BuildInfo;
 use crate::access::AccessControl;
@@ -117,6 +118,10 @@ pub(crate) struct NodeShared {
     pub(crate) cert_reload: Arc<CertReloadHandle>,
     /// The credentials in use, for the expiry times in the status. They are `None` only in tests.
     pub(crate) credentials: Option<ReloadableCredentials>,
+    /// The state of `s3.certificate`, if the node has one.
+    pub(crate) s3_certificate: watch::Sender<Option<CertificateStatus>>,
+    /// The certificates with which clients have connected.
+    pub(crate) client_certificates: Arc<ClientCertificates>,
     /// The cluster's findings, for the metrics and for other members.
     pub(crate) findings: FindingsCache,
     /// Storage engine statistics for status and metrics.
@@ -188,6 +193,8 @@ impl NodeShared {
             disk_space: space,
             cert_reload: Arc::default(),
             credentials: None,
+            s3_certificate: watch::Sender::new(None),
+            client_certificates: Arc::default(),
             findings: FindingsCache::default(),
             storage_stats: Arc::default(),
             compaction: Arc::default(),
@@ -403,8 +410,13 @@ impl NodeShared {
         reports
     }
 
-    /// Returns this node's status, as shown by `quorate status`.
+    /// Returns this node's status, as every principal may see it.
     pub(crate) fn status(&self) -> NodeStatus {
+        self.status_for(None)
+    }
+
+    /// Returns this node's status, which names its clients if `reader` is an administrator.
+    pub(crate) fn status_for(&self, reader: Option<&Role>) -> NodeStatus {
         let view = self.view();
         let (level, space) = self.disk_space.last();
         let summary = self.replica_summary();
@@ -431,7 +443,7 @@ impl NodeShared {
             }),
             unverified: self.verification() != Verification::Verified,
             majority_loss_partitions: u32::try_from(majority_losses).unwrap_or(u32::MAX),
-            health: self.health(),
+            health: self.health(reader),
             disk_level: level.as_str().to_owned(),
             disk_free: space.free,
             disk_reserve: space.reserve,
@@ -458,7 +470,23 @@ impl NodeShared {
         }
     }
 
-    fn health(&self) -> NodeHealth {
+    fn client_certificates(&self, reader: Option<&Role>) -> Vec<ClientCertificate> {
+        let Some(view) = self.view() else { return Vec::new() };
+        let now = std::time::Instant::now();
+        let report = |(role, handshake): (Role, ClientHandshake)| {
+            let name = role.to_string();
+            ClientCertificate {
+                pseudonym: view.token_keys.current.pseudonym(&name),
+                name: matches!(reader, Some(Role::Admin(_))).then_some(name),
+                expires_in: handshake.not_after.remaining(CertTime::now()),
+                age: now.saturating_duration_since(handshake.at),
+            }
+        };
+        self.client_certificates.recent(now).into_iter().map(report).collect()
+    }
+
+    fn health(&self, reader: Option<&Role>) -> NodeHealth {
+        let s3 = *self.s3_certificate.borrow();
         let credentials = self.credentials.as_ref().map(ReloadableCredentials::current);
         let until = |time: CertTime| time.remaining(CertTime::now());
         let now = self.peer_clocks.corrected_wall_time(self.clock.now());
@@ -471,10 +499,12 @@ impl NodeShared {
         NodeHealth {
             certificate_expires_in: credentials.as_ref().map(|it| until(it.not_after())),
             ca_expires_in: credentials.as_ref().map(|it| until(it.authority_not_after())),
-            certificate_reload_failing: self.cert_reload.is_failing(),
+            certificate_reload_failing: self.cert_reload.is_failing() || s3.is_some_and(|it| it.is_reload_failing),
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
             has_seeds: !self.config.seeds.is_empty(),
+            s3_certificate_expires_in: s3.and_then(|it| it.not_after).map(until),
+            client_certificates: self.client_certificates(reader),
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }

@@ -23,6 +23,8 @@ const LOST_ZONE: &[FindingKind] = &[NodeDown, NoQuorum, PurgeStalled];
 const NEGLECT: &[FindingKind] = &[
     CaExpiring,
     NodeCertificateExpiring,
+    S3CertificateExpiring,
+    ClientCertificateExpiring,
     OwnCertificateExpiring,
     CertificateReloadFailing,
     CredentialsExpiring,
@@ -180,6 +182,11 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     for (name, value) in [("S3_LISTEN", &*s3), ("S3_TLS", "off"), ("DURABILITY", "sync"), ("READ_QUORUM", "2")] {
         cluster.nodes[0].set_env(format!("QUORATE_{name}"), value);
     }
+    let s3 = cluster.s3_address(1).to_string();
+    let [certificate, key] = ["certs/n2.crt", "certs/n2.key"].map(|file| cluster.path(file).display().to_string());
+    for (name, value) in [("LISTEN", &*s3), ("TLS", "files"), ("CERTIFICATE", &*certificate), ("KEY", &*key)] {
+        cluster.nodes[1].set_env(format!("QUORATE_S3_{name}"), value);
+    }
     cluster.launch();
     record(&cluster, "ops", "/stale", "first", 30).unwrap();
     record(&cluster, "ops", "/broken", "second (corrupt)", 0).unwrap();
@@ -214,9 +221,10 @@ fn expiring_certificates_and_other_neglect_are_reported() {
         assert_eq!(log.matches("the CA certificate expires").count(), 1, "{log}");
     }
     // Only an administrator learns whose credentials expire.
-    assert!(admin(&cluster, "status").run().text().contains(" of billing"));
+    let named = admin(&cluster, "status").run().text();
+    assert!(named.contains(" of billing") && named.contains("client app"), "{named}");
     for public in [status, page(&cluster, 0, "/console"), page(&cluster, 0, "/metrics")] {
-        assert!(!public.contains("billing"), "{public}");
+        assert!(!public.contains("billing") && !public.contains("client app"), "{public}");
     }
 }
 

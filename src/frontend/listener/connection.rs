@@ -67,7 +67,7 @@ use super::workers::MovableStream;
 use super::write_timeout::WriteTimeoutStream;
 use super::{BoundSocket, ListenerOptions, Router, Service, SocketKind, TlsSource};
 use crate::limits::{BUFFER_BYTES_MAX, CONNECTIONS_MAX, HEADERS_MAX};
-use crate::{ClientIdentity, HttpPeer, HttpTimeouts, RateLimitedLog, Workers};
+use crate::{ClientCertificates, ClientIdentity, HttpPeer, HttpTimeouts, RateLimitedLog, Workers};
 
 /// The delay after a failed accept. The usual cause is a lack of file descriptors, so an immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -103,6 +103,7 @@ impl Listener {
             timeouts: options.timeouts,
             header_memory: header_memory.clone(),
             logs: Arc::default(),
+            client_certificates: options.client_certificates.clone(),
             draining: options.draining.clone(),
             stop: options.stop.clone(),
             workers: options.workers.clone(),
@@ -183,11 +184,14 @@ impl ConnectionLifetime {
     }
 }
 
+/// Returns the expiry time of the leaf certificate.
+fn leaf_not_after(chain: Option<&[CertificateDer<'_>]>) -> Option<CertTime> {
+    Some(Validity::from_certificate(chain?.first()?).ok()?.not_after)
+}
+
 /// Returns when a new connection must close: when its client certificate expires, but after `SESSION_AGE_MAX` at the
 /// latest.
-fn connection_deadline(chain: Option<&[CertificateDer<'_>]>) -> Instant {
-    let not_after =
-        chain.and_then(<[_]>::first).and_then(|leaf| Validity::from_certificate(leaf).ok()).map(|v| v.not_after);
+fn connection_deadline(not_after: Option<CertTime>) -> Instant {
     let remaining =
         not_after.map_or(0, |not_after| (not_after.as_unix() + 1).saturating_sub(CertTime::now().as_unix()));
     Instant::now() + Duration::from_secs(remaining).min(SESSION_AGE_MAX)
@@ -202,6 +206,7 @@ struct ListenerContext {
     timeouts: HttpTimeouts,
     header_memory: HttpMemoryBudget,
     logs: Arc<ListenerLogs>,
+    client_certificates: Arc<ClientCertificates>,
     draining: Arc<AtomicBool>,
     stop: watch::Receiver<bool>,
     workers: Workers,
@@ -304,7 +309,11 @@ impl ListenerContext {
                     Ok(stream) => match chain_identity(stream.get_ref().1.peer_certificates()) {
                         Ok(identity) => {
                             tracing::debug!(%identity, "HTTP client authenticated");
-                            let expires_at = connection_deadline(stream.get_ref().1.peer_certificates());
+                            let not_after = leaf_not_after(stream.get_ref().1.peer_certificates());
+                            if let Some(not_after) = not_after {
+                                self.client_certificates.record(&identity.role, not_after, Instant::now().into_std());
+                            }
+                            let expires_at = connection_deadline(not_after);
                             let client = ClientIdentity::Principal(identity.role);
                             self.dispatch(
                                 stream,

@@ -34,7 +34,7 @@ use quorate_protocol::wire::Failure;
 use tokio::sync::watch;
 
 use self::unix_socket::SocketFile;
-use crate::{BindError, HttpPeer, HttpTimeouts, Workers};
+use crate::{BindError, ClientCertificates, HttpPeer, HttpTimeouts, Workers};
 
 /// A channel with the current TLS configuration. Sending a new one renews the certificate for later connections.
 pub type TlsSource = watch::Receiver<Arc<rustls::ServerConfig>>;
@@ -76,6 +76,8 @@ pub struct ListenerOptions {
     pub timeouts: HttpTimeouts,
     /// The counter of requests that were rejected for lack of memory.
     pub rejected: Arc<AtomicU64>,
+    /// The record of the certificates that clients present.
+    pub client_certificates: Arc<ClientCertificates>,
     /// Once set, makes every response close its connection, so that clients move to other nodes.
     pub draining: Arc<AtomicBool>,
     /// Stops the listeners when it becomes true or its sender is dropped.

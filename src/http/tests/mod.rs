@@ -74,6 +74,7 @@ impl TestServer {
             connections_max: CONNECTIONS_MAX,
             timeouts: config.timeouts,
             rejected: Arc::default(),
+            client_certificates: Arc::default(),
             draining: Arc::default(),
             stop: stop.subscribe(),
             workers: threads.workers(),

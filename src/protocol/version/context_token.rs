@@ -82,6 +82,15 @@ impl TokenKey {
         self.id
     }
 
+    /// Returns a number that stands for `name`, but reveals nothing about it without the key. The 64-bit variant of
+    /// the hash function is independent of the 128-bit one that signs tokens.
+    #[must_use]
+    pub fn pseudonym(self, name: &str) -> u64 {
+        let mut hasher = siphasher::sip::SipHasher24::new_with_key(&self.secret);
+        hasher.write(name.as_bytes());
+        hasher.finish()
+    }
+
     /// Returns the more recent of two keys. Key IDs increase by one and wrap around after 255.
     #[must_use]
     pub(super) fn newer(self, other: Self) -> Self {

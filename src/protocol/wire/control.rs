@@ -460,8 +460,25 @@ pub struct NodeHealth {
     pub has_seeds: bool,
     /// The size of the largest current replica set among the node's moving partitions, if any is moving.
     pub moving_replica_set_size: Option<u8>,
+    /// The time until the certificate in `s3.certificate` expires.
+    pub s3_certificate_expires_in: Option<Duration>,
+    /// The certificates with which clients and administrators have recently connected, one for each identity.
+    pub client_certificates: Vec<ClientCertificate>,
     /// The time since this process began to connect to the other members, or zero if it has not.
     pub member_for: Option<Duration>,
+}
+
+/// The certificate that a client or an administrator presented in its latest handshake with a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificate {
+    /// The [pseudonym](TokenKey::pseudonym) of the identity, which is the same on all members.
+    pub pseudonym: u64,
+    /// The role and name, if the report is for an administrator.
+    pub name: Option<String>,
+    /// The time until the certificate expires.
+    pub expires_in: Duration,
+    /// The time since the handshake.
+    pub age: Duration,
 }
 
 /// A summary of the tokens and S3 keys that expire soon. It names none, because every principal can read a status.

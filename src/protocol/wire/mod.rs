@@ -38,9 +38,9 @@ pub use backup::{BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};
 pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
-    AbsentMember, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch, EpochCheck,
-    EpochCheckReply, ExpiringCredentials, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves, NodeState,
-    NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest, ReachTarget, RejoinReply,
+    AbsentMember, ClientCertificate, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch,
+    EpochCheck, EpochCheckReply, ExpiringCredentials, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves,
+    NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest, ReachTarget, RejoinReply,
     RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply, decode_control, decode_with_layout,
     encode_control, encode_with_layout,
 };

@@ -86,6 +86,12 @@ kinds! {
     NodeCertificateExpiring = "node_certificate_expiring", Warning,
         "when it expires, neither clients nor members can connect to the node",
         ["run `quorate cert renew NAME`, and install the key and the certificate; the node needs no restart"];
+    S3CertificateExpiring = "s3_certificate_expiring", Warning,
+        "when it expires, S3 clients refuse to connect to the node",
+        ["renew it with its issuer, and replace the files in `s3.certificate` and `s3.key`; no restart is needed"];
+    ClientCertificateExpiring = "client_certificate_expiring", Warning,
+        "when a certificate expires, the applications that use it cannot connect",
+        ["run `quorate cert renew NAME`, and install the files; `quorate status` shows administrators the names"];
     OwnCertificateExpiring = "own_certificate_expiring", Warning,
         "when it expires, the commands and applications that use it cannot connect",
         ["run `quorate cert renew NAME` on the host with the CA key, and install the key and the certificate"];

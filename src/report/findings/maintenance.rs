@@ -1,9 +1,11 @@
 //! Findings about what needs regular attention: certificates, credentials, backups, purging and upgrades.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::access::{AccessPolicy, Credential};
 use quorate_protocol::types::{WallTime, plural};
+use quorate_protocol::wire::ClientCertificate;
 
 use super::{Finding, FindingKind, Observation, Severity};
 use crate::cell::TextStyle;
@@ -20,6 +22,9 @@ const CERTIFICATE_CRITICAL: Duration = Duration::from_hours(7 * 24);
 /// The remaining validity from which a token or an S3 key is reported. It is never critical, because many are meant to
 /// expire.
 const CREDENTIAL_WARNING: Duration = Duration::from_hours(14 * 24);
+/// The time within which handshakes with different nodes count as simultaneous, because the nodes report at different
+/// moments.
+const HANDSHAKE_TOLERANCE: Duration = Duration::from_secs(10);
 /// Maximum number of credentials that a finding names.
 const CREDENTIAL_NAMES_MAX: usize = 8;
 
@@ -36,6 +41,7 @@ pub fn expiring_credentials(
 
 pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     check_certificates(observation, found);
+    found.extend(client_certificates(observation));
     found.extend(credentials(observation));
     let backups = last_backups(observation.members);
     if backups.as_ref().is_some_and(Vec::is_empty) {
@@ -58,11 +64,37 @@ fn check_certificates(observation: &Observation<'_>, found: &mut Vec<Finding>) {
         let subject = format!("the certificate of {}", status.name);
         let finding = expiry(FindingKind::NodeCertificateExpiring, &subject, status.health.certificate_expires_in);
         found.extend(finding.map(|finding| finding.about(member)));
+        let subject = format!("the S3 certificate of {}", status.name);
+        let finding = expiry(FindingKind::S3CertificateExpiring, &subject, status.health.s3_certificate_expires_in);
+        found.extend(finding.map(|finding| finding.about(member)));
     }
     let authority = observation.responding().filter_map(|(_, status)| status.health.ca_expires_in).min();
     found.extend(expiry(FindingKind::CaExpiring, "the CA certificate", authority));
     let own = observation.own_certificate_expires_in;
     found.extend(expiry(FindingKind::OwnCertificateExpiring, "the certificate that this command uses", own));
+}
+
+/// Considers the latest handshake of each identity with any node, since a renewed certificate may reach only one.
+fn client_certificates(observation: &Observation<'_>) -> Option<Finding> {
+    let mut by_identity = BTreeMap::<u64, Vec<&ClientCertificate>>::new();
+    for certificate in observation.responding().flat_map(|(_, status)| &status.health.client_certificates) {
+        by_identity.entry(certificate.pseudonym).or_default().push(certificate);
+    }
+    let in_use = by_identity.into_values().filter_map(|seen| {
+        let age_max = seen.iter().map(|it| it.age).min()?.saturating_add(HANDSHAKE_TOLERANCE);
+        seen.into_iter().filter(|it| it.age <= age_max).max_by_key(|it| it.expires_in)
+    });
+    let mut expiring: Vec<_> = in_use.filter(|it| it.expires_in < CERTIFICATE_WARNING).collect();
+    expiring.sort_by_key(|it| it.expires_in);
+    let subject = match expiring.len() {
+        1 => "a client certificate that is in use".to_owned(),
+        count => format!("{count} client certificates that are in use expire soon; the first"),
+    };
+    let mut finding =
+        expiry(FindingKind::ClientCertificateExpiring, &subject, expiring.first().map(|it| it.expires_in))?;
+    let names: Vec<_> = expiring.iter().filter_map(|it| it.name.clone()).collect();
+    finding.summary += &name_list(&names);
+    Some(finding)
 }
 
 fn expiry(kind: FindingKind, subject: &str, left: Option<Duration>) -> Option<Finding> {
@@ -83,15 +115,20 @@ fn credentials(observation: &Observation<'_>) -> Option<Finding> {
         1 => format!("1 token or S3 key expires in {first}"),
         count => format!("{count} tokens or S3 keys expire soon, the first in {first}"),
     };
-    let names = match observation.credential_names {
+    let names = name_list(observation.credential_names);
+    Some(Finding::new(FindingKind::CredentialsExpiring, format!("{summary}{names}")))
+}
+
+/// Returns the end of a summary that lists `names`, which only an administrator has.
+fn name_list(names: &[String]) -> String {
+    match names {
         [] => String::new(),
         names if names.len() <= CREDENTIAL_NAMES_MAX => format!(": {}", names.join(", ")),
         names => {
             let (shown, others) = names.split_at(CREDENTIAL_NAMES_MAX);
             format!(": {} and {}", shown.join(", "), plural(others.len(), "other"))
         }
-    };
-    Some(Finding::new(FindingKind::CredentialsExpiring, format!("{summary}{names}")))
+    }
 }
 
 fn backup(LastBackup { repository, id, age_ms, corrupt }: &LastBackup) -> Option<Finding> {

@@ -4,7 +4,7 @@ use quorate_protocol::access::AccessPolicy;
 use quorate_protocol::ring::{Member, RingParameters};
 use quorate_protocol::settings::{ClusterSettings, NodeSettings, Setting, SettingValues};
 use quorate_protocol::types::WallTime;
-use quorate_protocol::wire::{NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
+use quorate_protocol::wire::{ClientCertificate, NodeMoves, PartitionCopy, PeerStatus, decode_control, encode_control};
 
 use super::*;
 use crate::test_util::{member, peer, status};
@@ -206,6 +206,25 @@ fn certificate_becomes_a_warning_and_then_critical() {
     for (days, severity) in [(30, None), (29, Some(Severity::Warning)), (6, Some(Severity::Critical))] {
         sample.status(2).health.certificate_expires_in = Some(Duration::from_hours(24 * days));
         assert_eq!(sample.findings(FindingKind::NodeCertificateExpiring).first().map(|it| it.severity), severity);
+    }
+}
+
+#[test]
+fn client_certificate_is_reported_until_any_node_sees_a_later_one() {
+    let seen = |pseudonym, days: u64, minutes| ClientCertificate {
+        pseudonym,
+        name: None,
+        expires_in: Duration::from_hours(24 * days),
+        age: Duration::from_mins(minutes),
+    };
+    let mut sample = Sample::new("---", 3);
+    sample.status(1).health.client_certificates = vec![seen(1, 3, 5)];
+    for (other, expected) in
+        [(seen(2, 90, 0), 1), (seen(1, 3, 0), 1), (seen(1, 90, 0), 0), (seen(1, 90, 5), 0), (seen(1, 90, 9), 1)]
+    {
+        sample.status(2).health.client_certificates = vec![other];
+        let summaries = sample.summaries(FindingKind::ClientCertificateExpiring);
+        assert_eq!(summaries, vec!["a client certificate that is in use expires in 3d"; expected]);
     }
 }
 

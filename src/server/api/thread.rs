@@ -51,7 +51,7 @@ impl HttpThread {
         http.default_principal = default_principal;
         let mut services = http.bind(shared.clone(), monitor.clone())?;
         if let Some(config) = &config.s3 {
-            let tls = quorate_s3::tls_source(config, &cx.credentials)?;
+            let tls = quorate_s3::tls_source(config, &cx.credentials, shared.s3_certificate.clone())?;
             let socket = BoundSocket::tcp(config.listen, tls, "[s3] listen")?;
             services.push(Service { socket, router: s3.router(Box::new(move || monitor.readiness().is_ok())) });
         }
@@ -61,6 +61,7 @@ impl HttpThread {
             connections_max,
             timeouts: http.timeouts,
             rejected: shared.http.rejected().clone(),
+            client_certificates: shared.client_certificates.clone(),
             draining: shared.readiness.drain_flag(),
             stop: stop.subscribe(),
             workers: threads.workers(),

@@ -215,7 +215,7 @@ impl ControlHandler {
         }
         match frame.kind() {
             Some(Kind::Ping) => Ok(Some((Kind::Pong, PeerClocks::encode_pong(shared.clock.now())))),
-            Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status().encode(peer.version())))),
+            Some(Kind::Status) => Ok(Some((Kind::StatusReply, shared.status_for(Some(role)).encode(peer.version())))),
             Some(Kind::Activity) => Ok(Some((Kind::ActivityReply, encode_control(&activity::report(shared))))),
             Some(Kind::Stats) => Ok(Some((Kind::StatsReply, encode_control(&shared.counts())))),
             Some(Kind::Moves) => Ok(Some((Kind::MovesReply, encode_control(&shared.moves())))),

@@ -8,6 +8,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use quorate_frontend::ClientCertificates;
 use quorate_pki::Identity;
 use quorate_protocol::wire::Hello;
 use quorate_transport::{
@@ -41,6 +42,8 @@ pub(crate) struct AcceptPolicy {
     pub(crate) rejections: RejectionLog,
     /// The table in which the sessions of members are counted.
     pub(crate) reachability: Arc<Reachability>,
+    /// The record of the certificates that clients present.
+    pub(crate) client_certificates: Arc<ClientCertificates>,
 }
 
 /// The listener that accepts incoming connections on one QUIC port, authenticates them and limits how many are open.
@@ -104,6 +107,8 @@ impl Acceptor {
             Ok(session) => {
                 let peer = session.peer().clone();
                 self.accept_policy.authorizer.track_connection(&peer);
+                let now = Instant::now().into_std();
+                self.accept_policy.client_certificates.record(&peer.identity().role, peer.not_after(), now);
                 let _counted = peer.node().map(|member| self.accept_policy.reachability.track_inbound(member));
                 let error = handler.serve(policy.apply_limits(session)).await;
                 tracing::debug!(?peer, %error, "session ended");

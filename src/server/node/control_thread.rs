@@ -165,8 +165,14 @@ impl ControlPlane {
         let (authorizer, budgets, rejections) =
             (RosterAuthorizer::new(node), shared.budgets.clone(), RejectionLog::default());
         tokio::spawn(rejections.clone().run());
-        let accept_policy =
-            AcceptPolicy { authorizer, stats, budgets, rejections, reachability: shared.reachability.clone() };
+        let accept_policy = AcceptPolicy {
+            authorizer,
+            stats,
+            budgets,
+            rejections,
+            reachability: shared.reachability.clone(),
+            client_certificates: shared.client_certificates.clone(),
+        };
         tokio::spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
         tokio::spawn(reloader.run(current.clone(), shared.clone()));
         let rate_limiter = RateLimiter::default();
