@@ -127,7 +127,7 @@ fn check_data(shared: &NodeShared, view: &View, peers: &[PeerStatus]) -> Result<
         }
         Verification::Verified | Verification::Unsynced | Verification::Lost => {
             Err("this node may have lost acknowledged writes; it does not count toward read quorums until it has been \
-                 compared with all other owners; start any member that is down")
+                 compared with all other owners; start any member that is down, and see `quorate status`")
         }
     }
 }

@@ -48,7 +48,7 @@ use crate::node::disk_space::DiskSpaceMonitor;
 use crate::quota::QuotaControl;
 use crate::readiness::Readiness;
 use crate::shard::inbox::{Inbox, ShardInput};
-use crate::shard::reachability::Reachability;
+use crate::shard::reachability::{LinkFailure, Reachability};
 use crate::shard::status::ShardReport;
 
 /// The settings that the web console shows without authentication. None is a path or a private address, and none can
@@ -76,6 +76,8 @@ const PUBLIC_SETTINGS: &[&str] = &[
 pub(crate) struct NodeShared {
     pub(crate) build: BuildInfo,
     pub(crate) config: ServerConfig,
+    /// The shard count that this node would derive with an empty data directory, or `None` if `shards` is set.
+    pub(crate) derived_shards: Option<u16>,
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
     pub(crate) generation: BootGeneration,
@@ -167,6 +169,7 @@ impl NodeShared {
             activity: ActivityLog::new(&config.data_dir),
             build,
             config,
+            derived_shards: None,
             node,
             cluster,
             generation,
@@ -496,6 +499,8 @@ impl NodeShared {
             Some(ExpiringCredentials { count, first_expires_in: left.into_iter().min()? })
         });
         let moving = self.cached_reports().filter_map(|(_, report)| report.moves.iter().map(|it| it.owners).max());
+        let links = self.links();
+        let failed = links.iter().filter(|(node, link)| link.is_up() && self.reachability.failure(**node).is_some());
         NodeHealth {
             certificate_expires_in: credentials.as_ref().map(|it| until(it.not_after())),
             ca_expires_in: credentials.as_ref().map(|it| until(it.authority_not_after())),
@@ -503,6 +508,8 @@ impl NodeShared {
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
             has_seeds: !self.config.seeds.is_empty(),
+            failed_shard_links: failed.map(|(node, _)| *node).collect(),
+            derived_shards: self.derived_shards,
             s3_certificate_expires_in: s3.and_then(|it| it.not_after).map(until),
             client_certificates: self.client_certificates(reader),
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
@@ -588,6 +595,17 @@ impl NodeShared {
         }
     }
 
+    /// Explains why the shards are not connected to a member whose control link is up.
+    fn describe_shard_links(&self, member: NodeId) -> String {
+        match self.reachability.failure(member) {
+            Some(LinkFailure { shard, address, error }) => {
+                let port = self.shard_address(shard).port();
+                format!("the control link is up, but the shard link from port {port} to {address} is down: {error}")
+            }
+            None => "the control link is up, but the shard links are still connecting".to_owned(),
+        }
+    }
+
     fn peers(&self, view: &View) -> Vec<PeerStatus> {
         let links = self.links();
         let others = view.roster.members().iter().filter(|member| member.id != self.node);
@@ -596,7 +614,7 @@ impl NodeShared {
             let control_up = link.as_ref().is_some_and(|link| link.up);
             let connected = control_up && self.reachability.is_fully_connected(member.id, self.inboxes.len());
             let error = match control_up {
-                true => Some("the control link is up, but the shard links are still connecting".to_owned()),
+                true => Some(self.describe_shard_links(member.id)),
                 false => link.and_then(|link| link.last_error),
             };
             PeerStatus {

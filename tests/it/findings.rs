@@ -48,6 +48,8 @@ const BLOCKED_SHARD_PORTS: &[FindingKind] = &[NoQuorum, NodeIsolated, LinkDown];
 const HALF_UPGRADED_NODE: &[FindingKind] = &[UpgradeIncomplete, TooFewNodes, NodeFailureNotSurvived];
 /// A member that cannot merge another's metadata exits, so a mismatch lasts only a moment. A unit test has this kind.
 const NOT_PROVOKED: &[FindingKind] = &[MetadataMismatch];
+/// `settings.rs` provokes this kind, which needs several cores.
+const FEWER_SHARDS: &[FindingKind] = &[ShardCountNotSet];
 /// The kinds that concern the profile of a command, which no node knows.
 const ONLY_IN_STATUS: [FindingKind; 2] = [OwnCertificateExpiring, StaleProfile];
 
@@ -130,7 +132,7 @@ fn every_kind_is_provoked_and_has_a_runbook_entry() {
         BLOCKED_SHARD_PORTS,
         HALF_UPGRADED_NODE,
     ];
-    let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(NOT_PROVOKED).collect();
+    let covered: BTreeSet<_> = provoked.into_iter().flatten().chain(FEWER_SHARDS).chain(NOT_PROVOKED).collect();
     assert_eq!(covered, FindingKind::ALL.iter().collect());
     let runbook = include_str!("../../deploy/README.md");
     for kind in FindingKind::ALL {
@@ -292,6 +294,8 @@ fn blocked_shard_ports_are_an_outage() {
     }
     let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BLOCKED_SHARD_PORTS);
     assert!(status.contains("no write quorum") && !status.contains("(node_down)"), "{status}");
+    let closed = format!(" to 127.0.0.1:{} is down: ", cluster.address(1).port() + 2);
+    assert!(status.contains(&closed) && status.contains("or set `shards`"), "{status}");
 }
 
 #[test]

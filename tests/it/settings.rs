@@ -1,6 +1,7 @@
 //! Tests of the cluster settings, and of the shard count that a node derives.
 
 use std::fs;
+use std::net::UdpSocket;
 
 use serde_json::{Value as Json, json};
 
@@ -161,6 +162,9 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
         assert!(cluster.nodes[node].log().contains(&ports(&cluster, node, shards)), "{}", cluster.nodes[node].log());
         assert_prints(admin(&cluster, "status"), &ports(&cluster, node, shards));
     }
+    let status = admin(&cluster, "status").run().text();
+    let warning = format!("it would have {derived} and need {}", ports(&cluster, 1, derived));
+    assert_eq!(status.contains(&warning), derived > 1, "{status}");
 
     let path = item_path("carts", "alice");
     cluster.http(0).put(&path, None, b"milk").expect(200);
@@ -173,4 +177,13 @@ fn new_node_derives_its_shards_and_an_existing_one_keeps_them() {
     }
     cluster.wait_all_ready();
     cluster.http(1).get(&path).expect(200);
+
+    // Regression test: after the loss of its disk, a node failed to start if a neighbor had the next port.
+    cluster.nodes[1].kill();
+    fs::remove_dir_all(cluster.path("n2")).unwrap();
+    let _neighbor = UdpSocket::bind((cluster.address(1).ip(), cluster.address(1).port() + 2)).unwrap();
+    cluster.start_node(1);
+    let log = cluster.nodes[1].log();
+    assert_eq!(log.contains("using fewer shards"), derived > 1, "{log}");
+    cluster.assert_running(&[1]);
 }

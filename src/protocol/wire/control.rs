@@ -460,11 +460,15 @@ pub struct NodeHealth {
     pub has_seeds: bool,
     /// The size of the largest current replica set among the node's moving partitions, if any is moving.
     pub moving_replica_set_size: Option<u8>,
+    /// The members to which the control link is up, but a shard link has failed.
+    pub failed_shard_links: Vec<NodeId>,
+    /// The shard count that the node would derive with an empty data directory, or `None` if `shards` is set.
+    pub derived_shards: Option<u16>,
     /// The time until the certificate in `s3.certificate` expires.
     pub s3_certificate_expires_in: Option<Duration>,
     /// The certificates with which clients and administrators have recently connected, one for each identity.
     pub client_certificates: Vec<ClientCertificate>,
-    /// The time since this process began to connect to the other members, or zero if it has not.
+    /// The time since this process began to connect to the other members. Release 0.2 does not report it.
     pub member_for: Option<Duration>,
 }
 

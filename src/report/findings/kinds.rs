@@ -109,7 +109,7 @@ kinds! {
         ["find out why the scheduled backup fails or does not run, and run `quorate backup create`"];
     NodeUnverified = "node_unverified", Warning,
         "the node does not count toward read quorums until anti-entropy with all other owners has completed",
-        ["start the members that are down, and wait; do not stop another node meanwhile"];
+        ["repair any link_down of the node, start any member that is down, and wait; stop no other node meanwhile"];
     LinkDown = "link_down", Warning,
         "requests that the node coordinates have fewer replicas to choose from, and can be slow or fail",
         ["unless a node has just started, check the addresses of both and that their UDP ports can be reached"];
@@ -161,6 +161,9 @@ kinds! {
     SettingIgnored = "setting_ignored", Info,
         "the value in the configuration has no effect, because this is now a cluster setting",
         ["remove the key from the configuration; to change the value, run `quorate cluster set NAME=VALUE`"];
+    ShardCountNotSet = "shard_count_not_set", Info,
+        "if those ports are closed when the node loses its disk, it rejoins but cannot serve",
+        ["set `shards` to the present count in the node's configuration, or open those ports"];
     StaleProfile = "stale_profile", Info,
         "clients with this profile may connect more slowly",
         ["remove the address from the profile"];

@@ -20,6 +20,10 @@ const PEER_FINDINGS_MAX: usize = 4;
 
 const SET_SEEDS: &str = "if it has lost its disk, set `seeds` in its configuration and restart it, so that it rejoins";
 const AWAIT_REJOIN: &str = "if it has lost its disk, wait until it rejoins through its seeds; its /readyz says why not";
+const SHARD_PORT_REMEDIES: &[&str] = &[
+    "unless a node has just started, open both UDP ports; `quorate status` lists all that must be reachable",
+    "or set `shards` on the node with the closed port to the number of its open shard ports, and restart it",
+];
 
 /// Returns the last resort for a member that has been down for a long time. Until then, there is none.
 pub(crate) fn removal_advice(name: &str, down_for: Option<Duration>) -> Option<String> {
@@ -119,7 +123,11 @@ fn not_responding(
 
 fn cannot_reach(status: &NodeStatus, peer: &PeerStatus) -> String {
     let reason = peer.error.as_deref().unwrap_or("not connected yet");
-    format!("{} cannot reach {} ({}): {reason}", status.name, peer.name, peer.address)
+    match status.health.failed_shard_links.contains(&peer.node) {
+        // The control address works, and the reason names the one that does not.
+        true => format!("{} cannot reach {}: {reason}", status.name, peer.name),
+        false => format!("{} cannot reach {} ({}): {reason}", status.name, peer.name, peer.address),
+    }
 }
 
 /// Returns the problems that a member has with its peers, except those that are `down` and so have their own finding.
@@ -128,6 +136,11 @@ fn peer_problems(status: &NodeStatus, down: &BTreeSet<NodeId>, pairs: &mut BTree
     let name = &status.name;
     let problems = status.peers.iter().filter(|peer| !down.contains(&peer.node)).filter_map(|peer| {
         let PeerStatus { name: other, address, liveness, .. } = peer;
+        if !peer.connected && status.health.failed_shard_links.contains(&peer.node) {
+            // The two directions use different ports, so each is reported.
+            let finding = Finding::new(FindingKind::LinkDown, cannot_reach(status, peer));
+            return Some(finding.with_remedies(SHARD_PORT_REMEDIES));
+        }
         let finding = if !peer.connected {
             Finding::new(FindingKind::LinkDown, cannot_reach(status, peer))
         } else if matches!(liveness.as_str(), "" | "alive") {
@@ -175,6 +188,15 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     if skew > HLC_AHEAD_MAX {
         let direction = if status.clock_skew_ms > 0 { "ahead of" } else { "behind" };
         add(FindingKind::ClockSkew, format!("the clock of {name} is {} {direction} most members", units::age(skew)));
+    }
+    if let Some(derived) = status.health.derived_shards.filter(|derived| *derived > status.shards)
+        && let Some(first) = status.settings.as_ref().map(|settings| settings.control_port)
+    {
+        let shards = plural(status.shards, "shard");
+        let ports = format!("UDP ports {first} to {}", first.saturating_add(derived));
+        let summary =
+            format!("{name} has {shards}, but after a disk replacement it would have {derived} and need {ports}");
+        add(FindingKind::ShardCountNotSet, summary);
     }
     if status.health.certificate_reload_failing {
         add(FindingKind::CertificateReloadFailing, format!("{name} cannot reload its certificate files"));

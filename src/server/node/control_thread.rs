@@ -118,7 +118,8 @@ impl ControlPlane {
         quic_server_config(&credentials)?;
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
-        let mut store = open_store(&mut config, fd_limits)?;
+        let derived_shards = super::settings::derive_shards(&config);
+        let mut store = open_store(&mut config, fd_limits, derived_shards)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
         record_rebuilt(&store)?;
@@ -133,6 +134,7 @@ impl ControlPlane {
         }
         let process = (boot.generation, boot.disk, disk_epoch);
         let mut shared = NodeShared::new(config, (node, cluster), process, clock, build);
+        shared.derived_shards = derived_shards;
         shared.storage_stats = store.stats();
         shared.compaction = store.compaction();
         shared.credentials = Some(current.clone());
@@ -435,7 +437,7 @@ impl ControlPlane {
 }
 
 /// Opens the store, and sets `config.shards` to the count that this data directory uses.
-fn open_store(config: &mut ServerConfig, fd_limits: FdLimits) -> Result<Store, NodeError> {
+fn open_store(config: &mut ServerConfig, fd_limits: FdLimits, derived_shards: Option<u16>) -> Result<Store, NodeError> {
     let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
     tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
     let mut store = Store::open(StoreOptions {
@@ -448,7 +450,7 @@ fn open_store(config: &mut ServerConfig, fd_limits: FdLimits) -> Result<Store, N
         read_threads: config.storage.read_threads,
         table_files_max: Some(fd_limits.table_files),
     })?;
-    let shard_count = super::settings::resolve_shards(&store, config)?;
+    let shard_count = super::settings::resolve_shards(&store, config, derived_shards)?;
     config.shards = Some(shard_count);
     store.divide_item_cache(shard_count);
     Ok(store)

@@ -61,7 +61,10 @@ impl ShardLinks {
     pub(crate) fn update_view(&mut self, view: &View) {
         for (index, id) in view.nodes().iter().enumerate() {
             match self.peers.get_mut(index) {
-                Some(peer) if view.roster.member(*id).is_none() => peer.links.drain(..).for_each(|link| link.stop()),
+                Some(peer) if view.roster.member(*id).is_none() => {
+                    peer.links.drain(..).for_each(|link| link.stop());
+                    self.cx.reachability.set_links(*id, self.cx.shard, Vec::new());
+                }
                 Some(_) => {}
                 None => self.peers.push(PeerLinks { id: *id, links: Vec::new(), link_up: Vec::new(), was_up: false }),
             }
@@ -86,6 +89,7 @@ impl ShardLinks {
                 None => state.links.push(start_link(&cx, state.id, address, peer, shard)),
             }
         }
+        cx.reachability.set_links(state.id, cx.shard, state.links.clone());
     }
 
     /// Replaces the connections to a member that were opened before it changed to the certificate of `inbound`.

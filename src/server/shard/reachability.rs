@@ -6,13 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_protocol::types::NodeId;
+use quorate_protocol::types::{HostPort, NodeId};
+use quorate_transport::Link;
+
+/// A link to a member's shard that is down after an error.
+#[derive(Debug)]
+pub(crate) struct LinkFailure {
+    /// The local shard.
+    pub(crate) shard: u16,
+    /// The address of the member's shard.
+    pub(crate) address: HostPort,
+    pub(crate) error: String,
+}
 
 /// A node-wide table of which local shards are fully connected to which members, meaning that the connections to all of
 /// the member's shards are up. It also counts the sessions that each member has opened to this node.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
     outbound: Mutex<BTreeSet<(NodeId, usize)>>,
+    /// The links of each local shard to each member, for their errors.
+    links: Mutex<BTreeMap<(NodeId, usize), Vec<Link>>>,
     /// One token per member, of which each incoming session holds a clone.
     inbound: Mutex<BTreeMap<NodeId, Arc<()>>>,
 }
@@ -31,6 +44,21 @@ impl Reachability {
     pub(crate) fn is_fully_connected(&self, member: NodeId, shards: usize) -> bool {
         let pairs = self.lock();
         (0..shards).all(|shard| pairs.contains(&(member, shard)))
+    }
+
+    /// Records the links of a local shard to the shards of a member.
+    pub(crate) fn set_links(&self, member: NodeId, shard: usize, links: Vec<Link>) {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner).insert((member, shard), links);
+    }
+
+    /// Returns the first link to a shard of `member` that has failed.
+    pub(crate) fn failure(&self, member: NodeId) -> Option<LinkFailure> {
+        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.range((member, 0)..=(member, usize::MAX)).find_map(|((_, shard), links)| {
+            let shard = u16::try_from(*shard).ok()?;
+            let mut down = links.iter().filter(|link| !link.is_up()).map(Link::status);
+            down.find_map(|status| Some(LinkFailure { shard, address: status.address, error: status.last_error? }))
+        })
     }
 
     /// Counts an incoming session of `member` until the returned token is dropped.
