@@ -119,6 +119,13 @@ fn remove_data(cluster: &TestCluster, node: usize) {
     fs::remove_dir_all(cluster.path(NAMES[node])).expect("failed to remove the data directory");
 }
 
+fn restart_with_shards(cluster: &mut TestCluster, node: usize, shards: &str) {
+    cluster.nodes[node].signal(Signal::TERM);
+    cluster.nodes[node].wait();
+    cluster.nodes[node].set_env("QUORATE_SHARDS", shards);
+    cluster.start_node(node);
+}
+
 #[test]
 fn every_kind_is_provoked_and_has_a_runbook_entry() {
     let provoked = [
@@ -287,15 +294,17 @@ fn blocked_shard_ports_are_an_outage() {
     cluster.launch();
     // The proxy does not forward the port of a second shard.
     for node in 0..3 {
-        cluster.nodes[node].signal(Signal::TERM);
-        cluster.nodes[node].wait();
-        cluster.nodes[node].set_env("QUORATE_SHARDS", "2");
-        cluster.start_node(node);
+        restart_with_shards(&mut cluster, node, "2");
     }
     let status = wait_for_agreement(&cluster, "client.toml", &[0, 1, 2], BLOCKED_SHARD_PORTS);
     assert!(status.contains("no write quorum") && !status.contains("(node_down)"), "{status}");
     let closed = format!(" to 127.0.0.1:{} is down: ", cluster.address(1).port() + 2);
     assert!(status.contains(&closed) && status.contains("or set `shards`"), "{status}");
+
+    for node in 0..3 {
+        restart_with_shards(&mut cluster, node, "1");
+    }
+    cluster.wait_connected(&[0, 1, 2]);
 }
 
 #[test]

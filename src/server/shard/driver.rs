@@ -341,7 +341,11 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Reachable { peer, reachable } => {
                 self.shard.handle_reachability(now, peer, reachable, &mut self.storage);
             }
-            ShardInput::Ports { peer, ports, process } => self.links.open(peer, &ports, process),
+            ShardInput::Ports { peer, ports, process } => {
+                if let Some(up) = self.links.open(peer, &ports, process) {
+                    self.shard.handle_peer(now, peer, up, &mut self.storage);
+                }
+            }
             ShardInput::PeerConnected(peer) => self.links.on_inbound_certificate(&peer),
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
             ShardInput::Verification(verification) => self.shard.set_verification(now, verification),

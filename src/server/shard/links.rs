@@ -72,10 +72,10 @@ impl ShardLinks {
     }
 
     /// Opens a reconnecting QUIC connection to each shard of a peer, keeping existing connections to the same
-    /// process. Requires a Tokio runtime.
-    pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[SocketAddr], process: ProcessId) {
+    /// process. Requires a Tokio runtime. Returns whether the peer is up, if a new shard count has changed that.
+    pub(crate) fn open(&mut self, peer: PeerIndex, ports: &[SocketAddr], process: ProcessId) -> Option<bool> {
         let cx = self.cx.clone();
-        let Some(state) = self.peers.get_mut(peer.as_index()) else { return };
+        let state = self.peers.get_mut(peer.as_index())?;
         for link in state.links.drain(ports.len().min(state.links.len())..) {
             link.stop();
         }
@@ -90,6 +90,10 @@ impl ShardLinks {
             }
         }
         cx.reachability.set_links(state.id, cx.shard, state.links.clone());
+        // The remaining links may have reconnected already, and then report nothing more.
+        let now_up = !ports.is_empty() && state.link_up.iter().all(|up| *up);
+        cx.reachability.set(state.id, cx.shard, now_up);
+        (std::mem::replace(&mut state.was_up, now_up) != now_up).then_some(now_up)
     }
 
     /// Replaces the connections to a member that were opened before it changed to the certificate of `inbound`.
