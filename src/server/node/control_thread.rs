@@ -98,6 +98,20 @@ pub(super) struct ControlPlane {
     pub(super) leave_acknowledged: bool,
 }
 
+/// Creates the rules for incoming connections, and starts the task that logs their rejections.
+fn start_accept_policy(shared: &NodeShared, stats: Arc<TransportStats>) -> AcceptPolicy {
+    let rejections = RejectionLog::default();
+    tokio::spawn(rejections.clone().run());
+    AcceptPolicy {
+        authorizer: RosterAuthorizer::new(shared.node),
+        stats,
+        budgets: shared.budgets.clone(),
+        rejections,
+        reachability: shared.reachability.clone(),
+        client_certificates: shared.client_certificates.clone(),
+    }
+}
+
 impl ControlPlane {
     /// Loads the credentials, opens the store, binds the UDP ports and spawns the shard threads. Serves nothing yet.
     pub(super) fn open(
@@ -164,17 +178,7 @@ impl ControlPlane {
                 shards => NodeError::ShardPort { shards, cause },
             })?);
         }
-        let (authorizer, budgets, rejections) =
-            (RosterAuthorizer::new(node), shared.budgets.clone(), RejectionLog::default());
-        tokio::spawn(rejections.clone().run());
-        let accept_policy = AcceptPolicy {
-            authorizer,
-            stats,
-            budgets,
-            rejections,
-            reachability: shared.reachability.clone(),
-            client_certificates: shared.client_certificates.clone(),
-        };
+        let accept_policy = start_accept_policy(&shared, stats);
         tokio::spawn(reload_server_config(endpoint.clone(), current.subscribe(), ConnectionPurpose::Control));
         tokio::spawn(reloader.run(current.clone(), shared.clone()));
         let rate_limiter = RateLimiter::default();
