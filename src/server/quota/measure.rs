@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
-use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient};
+use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter};
 use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address, quota_bytes};
 use quorate_pki::Role;
 use quorate_protocol::merkle::Usage;
@@ -54,6 +54,8 @@ const fn counted_bytes(usage: Usage) -> u64 {
 async fn run_tables(shared: &Arc<NodeShared>) {
     let shards = ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node);
     let client = ClientIdentity::Principal(Role::Node(shared.node));
+    let turn = Arc::new(Mutex::new(()));
+    let mut scans = BTreeMap::<String, JoinHandle<()>>::new();
     loop {
         sleep(ROUND_INTERVAL).await;
         let meters = shared.quotas.meters();
@@ -66,35 +68,58 @@ async fn run_tables(shared: &Arc<NodeShared>) {
         let fetch = async |request: &UsageRequest| (request.partition, shards.usage(&client, request, TIMEOUT).await);
         let replies: Vec<_> = requests.iter().map(fetch).collect();
         let mut replies = stream::iter(replies).buffer_unordered(USAGE_CONCURRENCY);
-        let mut untracked = Vec::new();
-        let mut totals = BTreeMap::<&String, u64>::new();
-        let mut add = |name, bytes| {
-            let total = totals.entry(name).or_default();
-            *total = total.saturating_add(bytes);
-        };
-        let mut is_complete = true;
+        let mut sums: BTreeMap<_, _> = meters.tables.keys().map(|name| (name, TableSum::default())).collect();
         while let Some((partition, reply)) = replies.next().await {
-            is_complete &= reply.is_ok();
-            let Ok(usage) = reply else { continue };
-            for name in meters.tables.keys() {
-                match usage.tables().get(name.as_bytes()) {
-                    Some(usage) => add(name, counted_bytes(*usage)),
-                    None if usage.other().live_items > 0 => untracked.push((partition, name)),
-                    None => {}
+            for (name, sum) in &mut sums {
+                match reply.as_ref().map(|usage| (usage.tables().get(name.as_bytes()), usage.other())) {
+                    Ok((Some(usage), _)) => sum.add(Some(counted_bytes(*usage))),
+                    Ok((None, other)) => sum.untracked.extend((other.live_items > 0).then_some(partition)),
+                    Err(_) => sum.add(None),
                 }
             }
         }
-        for (partition, name) in untracked {
-            let bytes = scan_table(&shards, &client, partition, name).await;
-            is_complete &= bytes.is_ok();
-            add(name, bytes.unwrap_or_default());
-        }
-        for (name, meter) in &meters.tables {
-            let bytes = totals.get(name).copied().unwrap_or_default();
-            // An incomplete sum is only a lower bound.
-            if is_complete || bytes > meter.status(started).usage.unwrap_or_default() {
-                meter.record(bytes, started);
+        scans.retain(|_, task| !task.is_finished());
+        for ((name, mut sum), meter) in sums.into_iter().zip(meters.tables.values()) {
+            if sum.untracked.is_empty() {
+                sum.record(meter, started);
+            } else if !scans.contains_key(name) {
+                let shards = shards.clone();
+                let client = client.clone();
+                let table = name.clone();
+                let meter = meter.clone();
+                let turn = turn.clone();
+                let task = tokio::spawn(async move {
+                    for partition in std::mem::take(&mut sum.untracked) {
+                        sum.add(scan_table(&shards, &client, partition, &table, &turn).await.ok());
+                    }
+                    sum.record(&meter, started);
+                });
+                scans.insert(name.clone(), task);
             }
+        }
+    }
+}
+
+/// The usage of one table, added up over the partitions.
+#[derive(Default)]
+struct TableSum {
+    bytes: u64,
+    /// Whether a partition has failed to report.
+    is_incomplete: bool,
+    /// The partitions that may have items of the table without tracking it by name.
+    untracked: Vec<PartitionId>,
+}
+
+impl TableSum {
+    fn add(&mut self, bytes: Option<u64>) {
+        self.is_incomplete |= bytes.is_none();
+        self.bytes = self.bytes.saturating_add(bytes.unwrap_or_default());
+    }
+
+    fn record(&self, meter: &StorageMeter, started: Instant) {
+        // An incomplete sum is only a lower bound.
+        if !self.is_incomplete || self.bytes > meter.status(started).usage.unwrap_or_default() {
+            meter.record(self.bytes, started);
         }
     }
 }
@@ -105,12 +130,13 @@ async fn scan_table(
     client: &ClientIdentity,
     partition: PartitionId,
     table: &str,
+    turn: &Mutex<()>,
 ) -> Result<u64, Failure> {
     let table = Bytes::copy_from_slice(table.as_bytes());
     let mut request = ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after: Bytes::new(), use_quorum: true };
     let mut bytes = 0;
     loop {
-        let page = shards.scan(client, &request, TIMEOUT).await?;
+        let page = paced(turn, shards.scan(client, &request, TIMEOUT)).await?;
         let live = page.items.iter().filter(|item| item.live);
         bytes += live.map(|item| u64::from(item.bytes) + item.key.len() as u64).sum::<u64>();
         match page.items.last() {
@@ -174,7 +200,7 @@ async fn measure_bucket(
     Ok(bytes)
 }
 
-/// Runs one step of a listing, and pauses. Buckets take turns, so that a large one does not hold up the others.
+/// Runs one step of a listing, and pauses. Listings take turns, so that a large one does not hold up the others.
 async fn paced<T>(turn: &Mutex<()>, step: impl Future<Output = T>) -> T {
     let _turn = turn.lock().await;
     let started = Instant::now();
