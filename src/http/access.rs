@@ -93,7 +93,9 @@ pub(crate) fn authorize(state: &AppState, route: Route, parts: &mut Parts) -> Re
     if let Some((table, level)) = &grant
         && let Err(error) = admit_operation(state, &client, table, *level)
     {
-        if *level == AccessLevel::Admin && error.code == ErrorCode::Failed(FailureCode::NotAllowed) {
+        // A node that lacks a majority reports a denial as `Unreadable`.
+        let is_denial = matches!(error.code, ErrorCode::Failed(FailureCode::NotAllowed | FailureCode::Unreadable));
+        if *level == AccessLevel::Admin && is_denial {
             let action = Action::new("table.change", table.as_str());
             start_action(state, parts, principal(&client)?, action).finish(AuditOutcome::Denied, None);
         }

@@ -94,7 +94,8 @@ fn client_certificates(observation: &Observation<'_>) -> Option<Finding> {
         expiry(FindingKind::ClientCertificateExpiring, &subject, expiring.first().map(|it| it.expires_in))?;
     let names: Vec<_> = expiring.iter().filter_map(|it| it.name.clone()).collect();
     finding.summary += &name_list(&names);
-    Some(finding)
+    // Any client can present a short-lived certificate, and must not be able to page the operator that way.
+    Some(Finding { severity: Severity::Warning, ..finding })
 }
 
 fn expiry(kind: FindingKind, subject: &str, left: Option<Duration>) -> Option<Finding> {

@@ -7,7 +7,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::types::{NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
 
-use super::{Finding, FindingKind, Observation};
+use super::{CONNECT_GRACE, Finding, FindingKind, Observation};
 use crate::member_report::ALIVE_TO_PEERS;
 use crate::member_status::MemberStatus;
 use crate::units;
@@ -171,7 +171,9 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
         let reserve = units::bytes(status.disk_reserve);
         add(FindingKind::DiskFull, format!("the disk of {name} is nearly full ({free} free, {reserve} reserved)"));
     }
-    if status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
+    // A node that has just been added is admitted once it has connected.
+    let is_new = status.health.member_for.is_some_and(|time| time < CONNECT_GRACE);
+    if !is_new && status.purge.as_ref().is_some_and(|purge| !purge.admitted) {
         add(FindingKind::NodeNotAdmitted, format!("{name} has an empty or restored data directory"));
     }
     if status.s3_plain_http {
