@@ -119,8 +119,11 @@ fn changes(section: &str, each: &[String]) -> (Vec<String>, Vec<String>) {
     let prepare = |machine: u8, lines: &[&str]| {
         let name = format!("n{machine}");
         let address = format!("10.0.0.{machine}");
-        let admin =
-            lines.iter().map(|line| format!("admin\t{}", line.replace("n4", &name).replace("10.0.0.4", &address)));
+        let admin = lines.iter().map(|line| {
+            let line = line.replace("n4", &name).replace("10.0.0.4", &address);
+            // `config init` needs all nodes, and n4 has joined before n5.
+            format!("admin\t{}", line.replace(" n5=", " n4=10.0.0.4:7400 n5="))
+        });
         admin.chain(each.iter().map(|command| format!("{name}\t{command}"))).collect::<Vec<_>>()
     };
     let mut growing = Vec::new();
