@@ -1,13 +1,16 @@
 //! The interface through which the data models read and write plain items.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::ring::Layout;
 use quorate_protocol::types::{Address, Consistency, Expiry, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, WriteMode,
+    FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
+    WriteMode,
 };
 
 /// A marker of whether a write is a first attempt or a possible retry, which must be deduplicated (see
@@ -109,6 +112,15 @@ pub trait TimedItemStore: ItemStore {
 
     /// Returns whether `error` means that the replicas were unavailable, so the item's state is unknown.
     fn is_unavailable(error: &Self::Error) -> bool;
+}
+
+/// An [`ItemStore`] that can list the items of a table.
+pub trait ScanStore: ItemStore {
+    /// Returns the ring layout, which decides the partitions and the order of a listing.
+    fn layout(&self) -> Result<Arc<Layout>, Self::Error>;
+
+    /// Lists a page of the items of one partition.
+    fn scan(&self, request: ScanRequest) -> impl Future<Output = Result<ScanReply, Self::Error>> + Send;
 }
 
 /// The quorum settings for reading and writing items: R, W and whether fallback nodes count.

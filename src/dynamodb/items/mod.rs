@@ -1,0 +1,1 @@
+//! The write path, and the operations on single items and batches.

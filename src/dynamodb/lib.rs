@@ -1,0 +1,39 @@
+//! The operations of the DynamoDB API, on top of linearizable items.
+//!
+//! A request either means what it means at AWS, or is refused with the name of what is not supported. Each table is one
+//! internal `.cas` table, and each item is one register in it, so every operation needs a majority of the item's owners.
+//!
+//! The crate does no I/O. It reaches the cluster, the clocks and randomness through a [`Store`], so the server and the
+//! simulator run the same code. `quorate-dynamodb-http` adds HTTP and signatures.
+//!
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `operations` | The list of operations. [`Session::call`] decodes, authorizes and runs a request |
+//! | [`tables`] | Table definitions, the catalog that stores them, and the operations on tables |
+//! | [`items`] | The write path, and the operations on single items and batches |
+//! | [`queries`] | `Query` and `Scan` |
+//! | [`expression`] | The expression language, and the legacy parameters that preceded it |
+//! | [`value`] | Attribute values, exact numbers, and their JSON and stored forms |
+//! | [`key`] | The mapping of primary keys to addresses |
+//! | [`envelope`] | The stored form of an item |
+//! | `capacity` | Consumed capacity, by AWS's formulas |
+
+mod capacity;
+pub mod envelope;
+mod error;
+pub mod expression;
+pub mod items;
+pub mod key;
+mod operations;
+pub mod queries;
+mod session;
+pub mod tables;
+#[cfg(test)]
+mod tests;
+pub mod value;
+
+pub use error::{Error, ErrorKind};
+pub use operations::Operation;
+pub use session::{Caller, Database, Session, Store};

@@ -1,0 +1,1 @@
+//! Tests of whole requests, on a store in memory.
