@@ -167,7 +167,7 @@ fn hostile_requests_cannot_flood_inject_or_hide_entries() {
         let name = "t\n{\"audit\":true\x1b".to_owned();
         ops.change_table(&TableChange { name, expected: None, settings: None }).await.unwrap_err();
         // More grants than fit on one page of a range read.
-        let grants = (0..60).map(|number| AccessPolicy::full_access(&format!("eve{number:02}").parse().unwrap()));
+        let grants = (0..40).map(|number| AccessPolicy::full_access(&format!("eve{number:02}").parse().unwrap()));
         ops.change_access(&grants.reduce(AccessPolicy::join).unwrap()).await.unwrap();
     });
     let injected = r#"table.drop  t\n{\"audit\":true\u{1b}  failed (bad_input)"#;
@@ -188,7 +188,7 @@ fn policy_session_applies_and_audits_thousands_of_grants() {
     assert!(runtime.block_on(cluster.client(&runtime).policy_session()).is_err_and(|error| error.is_access_denied()));
     let options = ClientOptions::new(cluster.addresses(), cluster.credentials("ops"));
     let task = runtime.spawn(async {
-        let grants = (0..5_000).map(|number| AccessPolicy::full_access(&format!("eve{number:04}").parse().unwrap()));
+        let grants = (0..3_333).map(|number| AccessPolicy::full_access(&format!("eve{number:04}").parse().unwrap()));
         let change = grants.reduce(AccessPolicy::join).unwrap();
         let client = Client::connect(options).await.unwrap();
         let mut session = client.policy_session().await.unwrap();
@@ -199,7 +199,7 @@ fn policy_session_applies_and_audits_thousands_of_grants() {
     });
     runtime.block_on(task).unwrap();
     wait_for("the audit table lists every grant", || match admin(&cluster, "audit").text().matches(" eve").count() {
-        10_000 => Ok(()),
+        9_999 => Ok(()),
         count => Err(format!("{count} grants")),
     });
     assert!((0..3).flat_map(|node| logged(&cluster, node)).all(|entry| entry["outcome"] != "denied"));

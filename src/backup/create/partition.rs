@@ -21,7 +21,7 @@ use super::base::{BaseCursor, BaseEntry};
 use super::fetch::{Fetcher, PendingEntry};
 use super::writer::{RunWriter, Uploader};
 use crate::cluster::Cluster;
-use crate::error::{Defects, Result};
+use crate::error::{BackupError, Defects, Result};
 use crate::repository::{FileKind, FileRef, Inventory};
 use crate::segment::{PartitionManifest, append};
 
@@ -110,6 +110,9 @@ async fn is_backed_up(cluster: &Cluster<'_>, listed: &ScanEntry) -> Result<bool>
     Ok(match TableClass::of(address.table().as_bytes()).backup {
         BackupRule::Items => *live || address.table().is_linearizable(),
         BackupRule::Objects => object_at(address).is_some(),
+        BackupRule::DynamoDbCatalog | BackupRule::DynamoDbItems => {
+            return Err(BackupError::Refused("backups of DynamoDB tables are not supported".to_owned()));
+        }
         BackupRule::Buckets | BackupRule::ObjectContent | BackupRule::Omit | BackupRule::Fail => false,
     })
 }

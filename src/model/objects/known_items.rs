@@ -44,7 +44,11 @@ impl fmt::Display for UnknownItem {
 pub fn require_known(address: &Address) -> Result<(), UnknownItem> {
     let is_bucket = |name: &[u8]| str::from_utf8(name).is_ok_and(|name| BucketName::new(name).is_ok());
     let is_known = match TableClass::of(address.table().as_bytes()).backup {
-        BackupRule::Items | BackupRule::ObjectContent | BackupRule::Omit => true,
+        BackupRule::Items
+        | BackupRule::ObjectContent
+        | BackupRule::Omit
+        | BackupRule::DynamoDbCatalog
+        | BackupRule::DynamoDbItems => true,
         BackupRule::Buckets => address.key() == BUCKETS_KEY && is_bucket(address.sort()),
         BackupRule::Objects if is_upload_key(address.sort()) => is_bucket(address.key()),
         BackupRule::Objects => object_at(address).is_some(),

@@ -6,12 +6,16 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::formats::FormatLevel;
-use crate::types::{TableClass, TableGrant, TableName, TableOwner};
+use crate::types::{DYNAMODB_TOTAL_TABLE, TableClass, TableGrant, TableName, TableOwner};
 
 /// The principal that stands for all principals, and the suffix that makes a pattern match by prefix.
 pub(super) const WILDCARD: &str = "*";
 /// Maximum length in bytes of a name in a grant. It is the limit for table names and for names in certificates.
 const NAME_BYTES_MAX: usize = 64;
+/// Minimum length in bytes of the name of a DynamoDB table, as at AWS. A prefix may be shorter.
+const DYNAMODB_NAME_BYTES_MIN: usize = 3;
+/// Maximum length in bytes of the name of a DynamoDB table, as at AWS.
+const DYNAMODB_NAME_BYTES_MAX: usize = 255;
 
 /// An invalid principal, resource pattern or level. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -22,11 +26,20 @@ pub enum GrantSyntaxError {
     /// The pattern has an unknown type or an invalid name.
     #[error(
         "invalid resource; use table:NAME or bucket:NAME, where NAME has 1 to {NAME_BYTES_MAX} characters from \
-         a-z 0-9 . - (in tables also _) and may end in *"
+         a-z 0-9 . - (in tables also _) and may end in *, or dynamodb:NAME"
     )]
     Resource,
+    /// The pattern has an invalid name of a DynamoDB table.
+    #[error(
+        "invalid resource; use dynamodb:NAME, where NAME has {DYNAMODB_NAME_BYTES_MIN} to {DYNAMODB_NAME_BYTES_MAX} \
+         characters from A-Z a-z 0-9 . _ -, or dynamodb:PREFIX*"
+    )]
+    DynamoDbName,
     /// The pattern matches only internal tables.
-    #[error("the internal tables quorate.* cannot be granted; for objects, use bucket:NAME or bucket:*")]
+    #[error(
+        "the internal tables quorate.* cannot be granted; for objects, use bucket:NAME or bucket:*, and for the \
+         DynamoDB API, dynamodb:NAME or dynamodb:*"
+    )]
     InternalTable,
     /// The level is unknown.
     #[error("invalid access level; use read, write or admin")]
@@ -41,7 +54,7 @@ pub enum AccessLevel {
     /// Writing and deleting.
     Write,
     /// Changing a table's settings, dropping it, and restoring items with their original write times. Changing a
-    /// bucket's configuration.
+    /// bucket's configuration. Creating, changing and deleting a DynamoDB table.
     Admin,
 }
 
@@ -121,14 +134,22 @@ fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
+/// Returns whether `text` is the name of a DynamoDB table, or the start of one followed by `*`.
+fn is_dynamodb_pattern(text: &str) -> bool {
+    let (name, length_min) = text.strip_suffix(WILDCARD).map_or((text, DYNAMODB_NAME_BYTES_MIN), |prefix| (prefix, 0));
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    (length_min..=DYNAMODB_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
 /// The type of resource that a pattern matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ResourceKind {
     Table,
     Bucket,
+    DynamoDb,
 }
 
-/// The tables or buckets of a grant: `table:NAME` or `bucket:NAME`, where a trailing `*` matches any suffix.
+/// The resources of a grant: `table:NAME`, `bucket:NAME` or `dynamodb:NAME`, where a trailing `*` matches any suffix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ResourcePattern {
@@ -138,8 +159,9 @@ pub struct ResourcePattern {
 }
 
 impl ResourcePattern {
-    /// The patterns `table:*` and `bucket:*`.
-    pub const EVERYTHING: [Self; 2] = [Self::all(ResourceKind::Table), Self::all(ResourceKind::Bucket)];
+    /// The patterns `table:*`, `bucket:*` and `dynamodb:*`.
+    pub const EVERYTHING: [Self; 3] =
+        [Self::all(ResourceKind::Table), Self::all(ResourceKind::Bucket), Self::all(ResourceKind::DynamoDb)];
 
     const fn all(kind: ResourceKind) -> Self {
         Self { kind, name: String::new(), is_prefix: true }
@@ -150,6 +172,7 @@ impl ResourcePattern {
     pub const fn format_level(&self) -> FormatLevel {
         match self.kind {
             ResourceKind::Table | ResourceKind::Bucket => FormatLevel::V1,
+            ResourceKind::DynamoDb => FormatLevel::V2,
         }
     }
 
@@ -166,6 +189,7 @@ impl fmt::Display for ResourcePattern {
         let kind = match self.kind {
             ResourceKind::Table => "table",
             ResourceKind::Bucket => "bucket",
+            ResourceKind::DynamoDb => "dynamodb",
         };
         write!(f, "{kind}:{}{}", self.name, if self.is_prefix { WILDCARD } else { "" })
     }
@@ -181,10 +205,12 @@ impl FromStr for ResourcePattern {
             }
             Some(("table", name)) => (ResourceKind::Table, name),
             Some(("bucket", name)) if !name.contains('_') => (ResourceKind::Bucket, name),
+            Some(("dynamodb", name)) if is_dynamodb_pattern(name) => (ResourceKind::DynamoDb, name),
+            Some(("dynamodb", _)) => return Err(GrantSyntaxError::DynamoDbName),
             _ => return Err(GrantSyntaxError::Resource),
         };
         let name = pattern.strip_suffix(WILDCARD).unwrap_or(pattern);
-        if pattern != WILDCARD && !is_name(name) {
+        if kind != ResourceKind::DynamoDb && pattern != WILDCARD && !is_name(name) {
             return Err(GrantSyntaxError::Resource);
         }
         Ok(Self { kind, name: name.to_owned(), is_prefix: name != pattern })
@@ -212,11 +238,17 @@ pub enum Resource<'a> {
     Table(&'a [u8]),
     /// One bucket.
     Bucket(&'a str),
-    /// All tables and buckets, as in a scan that names no table.
+    /// One table of the DynamoDB API, by the name that its clients use.
+    DynamoDb(&'a str),
+    /// All tables and buckets, as in a scan that names no table. Such a scan also needs [`Self::ALL_DYNAMODB`] once it
+    /// reaches an item of the DynamoDB API.
     Everything,
 }
 
 impl<'a> Resource<'a> {
+    /// All tables of the DynamoDB API, which only the pattern `dynamodb:*` matches.
+    pub const ALL_DYNAMODB: Self = Self::Table(DYNAMODB_TOTAL_TABLE.as_bytes());
+
     /// Returns the resource for a table.
     pub fn table(name: &'a TableName) -> Self {
         Self::Table(name.as_bytes())
@@ -247,6 +279,10 @@ impl<'a> Resource<'a> {
                     format!("table {name}, which all buckets share (grants on single buckets work only through S3)"),
                     "'bucket:*'".to_owned(),
                 ),
+                (TableGrant::AllDynamoDb, _) => (
+                    "all DynamoDB tables (grants on single ones work only through the DynamoDB API)".to_owned(),
+                    "'dynamodb:*'".to_owned(),
+                ),
                 (TableGrant::None, name) => {
                     return format!(
                         "{principal} has no {level} access to table {name}: it is internal; only nodes write it, and \
@@ -257,6 +293,10 @@ impl<'a> Resource<'a> {
             Self::Bucket(name) => {
                 let name = escape(name.as_bytes());
                 (format!("bucket {name}"), format!("bucket:{name}"))
+            }
+            Self::DynamoDb(name) => {
+                let name = name.as_bytes().get(..DYNAMODB_NAME_BYTES_MAX).unwrap_or(name.as_bytes()).escape_ascii();
+                (format!("DynamoDB table {name}"), format!("dynamodb:{name}"))
             }
             Self::Everything => (
                 "all tables and buckets, which a request without a table name needs".to_owned(),

@@ -14,6 +14,7 @@ pub struct GrantIndex(BTreeMap<String, PrincipalGrants>);
 struct PrincipalGrants {
     tables: Patterns,
     buckets: Patterns,
+    dynamodb: Patterns,
 }
 
 /// The grants of one principal on one type of resource.
@@ -33,6 +34,7 @@ impl GrantIndex {
             let patterns = match pattern.kind {
                 ResourceKind::Table => &mut grants.tables,
                 ResourceKind::Bucket => &mut grants.buckets,
+                ResourceKind::DynamoDb => &mut grants.dynamodb,
             };
             let name = pattern.name.clone().into_bytes();
             if pattern.is_prefix {
@@ -52,6 +54,7 @@ impl GrantIndex {
                 let Patterns { names, prefixes } = match kind {
                     ResourceKind::Table => &grants.tables,
                     ResourceKind::Bucket => &grants.buckets,
+                    ResourceKind::DynamoDb => &grants.dynamodb,
                 };
                 names.get(name).is_some_and(|granted| *granted >= level)
                     || prefixes.iter().any(|(prefix, granted)| *granted >= level && name.starts_with(prefix))
@@ -64,9 +67,11 @@ impl GrantIndex {
                 TableGrant::Table => matches(ResourceKind::Table, name),
                 // The keys of chunks do not name their bucket.
                 TableGrant::AllBuckets | TableGrant::AllBucketsAdmin => matches_all(ResourceKind::Bucket),
+                TableGrant::AllDynamoDb => matches_all(ResourceKind::DynamoDb),
                 TableGrant::None => false,
             },
             Resource::Bucket(name) => matches(ResourceKind::Bucket, name.as_bytes()),
+            Resource::DynamoDb(name) => matches(ResourceKind::DynamoDb, name.as_bytes()),
             Resource::Everything => matches_all(ResourceKind::Table) && matches_all(ResourceKind::Bucket),
         }
     }

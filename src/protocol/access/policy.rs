@@ -75,12 +75,19 @@ impl AccessPolicy {
         Self { grants: entries.collect(), ..Self::default() }
     }
 
-    /// Returns a change that grants `admin` on all tables and buckets. It has the earliest timestamp, so it never
-    /// overrides an administrator's change.
+    /// Returns a change that grants `admin` on all resources. It has the earliest timestamp, so it never overrides an
+    /// administrator's change.
     #[must_use]
     pub fn full_access(principal: &Principal) -> Self {
-        let level = Some(AccessLevel::Admin);
-        Self::default().grant_change(principal, &ResourcePattern::EVERYTHING, level, WallTime::default())
+        Self::full_access_at(principal, FormatLevel::LATEST)
+    }
+
+    /// Like [`Self::full_access`], for the kinds of resource that a cluster has at `level`.
+    #[must_use]
+    pub fn full_access_at(principal: &Principal, level: FormatLevel) -> Self {
+        let patterns: Vec<_> =
+            ResourcePattern::EVERYTHING.into_iter().filter(|it| it.format_level() <= level).collect();
+        Self::default().grant_change(principal, &patterns, Some(AccessLevel::Admin), WallTime::default())
     }
 
     /// Returns a change that adds a bearer token.

@@ -18,14 +18,17 @@ use crate::wire::encode_control;
 
 /// Maximum number of quotas in effect. Each has three metric series, and members exchange its usage every second.
 const QUOTAS_MAX: usize = 1_024;
-/// Maximum number of subjects that have or had a quota. They add at most 768 KiB to the cluster metadata.
+/// Maximum number of subjects that have or had a quota. They add at most 2.3 MiB to the cluster metadata.
 const SUBJECTS_MAX: usize = 8_192;
 
 /// An invalid quota or change of quotas. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QuotaError {
     /// The subject has an unknown type or an invalid name.
-    #[error("invalid subject; use table:NAME, bucket:NAME or principal:NAME, without * and not for an internal table")]
+    #[error(
+        "invalid subject; use table:NAME, bucket:NAME, dynamodb:NAME or principal:NAME, without * and not for an \
+         internal table"
+    )]
     Subject,
     /// A rate quota is zero.
     #[error("a rate quota must be at least 1 request per second; to block a principal, revoke its grants")]
@@ -46,6 +49,8 @@ pub enum QuotaSubject {
     Table(String),
     /// A bucket, with a limit in bytes.
     Bucket(String),
+    /// The DynamoDB table that has this name at the time, with a limit in bytes.
+    DynamoDb(String),
     /// A principal, with a limit in requests per second.
     Principal(String),
 }
@@ -69,6 +74,7 @@ impl fmt::Display for QuotaSubject {
         match self {
             Self::Table(name) => write!(f, "table:{name}"),
             Self::Bucket(name) => write!(f, "bucket:{name}"),
+            Self::DynamoDb(name) => write!(f, "dynamodb:{name}"),
             Self::Principal(name) => write!(f, "principal:{name}"),
         }
     }
@@ -85,6 +91,7 @@ impl FromStr for QuotaSubject {
         match text.parse::<ResourcePattern>() {
             Ok(ResourcePattern { kind: ResourceKind::Table, name, is_prefix: false }) => Ok(Self::Table(name)),
             Ok(ResourcePattern { kind: ResourceKind::Bucket, name, is_prefix: false }) => Ok(Self::Bucket(name)),
+            Ok(ResourcePattern { kind: ResourceKind::DynamoDb, name, is_prefix: false }) => Ok(Self::DynamoDb(name)),
             _ => Err(QuotaError::Subject),
         }
     }
@@ -211,12 +218,13 @@ mod tests {
 
     #[test]
     fn subject_names_exactly_one_table_bucket_or_principal() {
-        for valid in ["table:a.cas", "bucket:photos", "principal:shop"] {
+        for valid in ["table:a.cas", "bucket:photos", "dynamodb:Orders", "principal:shop"] {
             assert_eq!(valid.parse::<QuotaSubject>().unwrap().to_string(), valid);
         }
         for invalid in ["a", "table:", "table:a*", "bucket:*", "principal:*", "principal:\x1b", "table:quorate.audit"] {
             assert_eq!(invalid.parse::<QuotaSubject>(), Err(QuotaError::Subject), "{invalid}");
         }
+        assert_eq!("dynamodb:Orders*".parse::<QuotaSubject>(), Err(QuotaError::Subject));
     }
 
     #[test]

@@ -46,7 +46,9 @@ impl TableOperation {
         let level = match self {
             Self::Scan if table.is_empty() => return Some((Resource::Everything, AccessLevel::Read)),
             Self::Read | Self::Scan => AccessLevel::Read,
-            _ if TableClass::of(table).grant == TableGrant::AllBucketsAdmin => AccessLevel::Admin,
+            _ if matches!(TableClass::of(table).grant, TableGrant::AllBucketsAdmin | TableGrant::AllDynamoDb) => {
+                AccessLevel::Admin
+            }
             Self::Put if !is_restore(put_has_preserved_time(rest)) => AccessLevel::Write,
             Self::Update => match update_restore_fields(rest) {
                 Some(fields) if fields.has_revision_floor || is_restore(Some(fields.has_preserved_time)) => {

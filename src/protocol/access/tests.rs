@@ -5,8 +5,11 @@ use proptest::prelude::*;
 
 use super::AccessLevel::{Admin, Read, Write};
 use super::*;
+use crate::formats::FormatLevel;
 use crate::register::{Change, Condition, Revision};
-use crate::types::{Address, Consistency, Expiry, Hlc, PartitionId, Strictness, WallTime, WriteId};
+use crate::types::{
+    Address, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc, PartitionId, Strictness, TableName, WallTime, WriteId,
+};
 use crate::wire::{
     AccessRule, Body, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanRequest, TableAdminCheck,
     TableChange, UpdateRequest, WriteMode, decode_control, encode_control,
@@ -48,6 +51,40 @@ fn table_patterns_never_match_internal_tables() {
     assert_eq!(levels(index(&[("bucket:*", Read)])), [Some(Read), None, None]);
     let open = GrantIndex::new(&AccessPolicy::full_access(&Principal::wildcard()));
     assert_eq!(levels(open), [Some(Admin), None, Some(Admin)]);
+}
+
+#[test]
+fn dynamodb_tables_match_only_their_own_kind_of_grant() {
+    let items = TableName::of_dynamodb(1);
+    let levels = |grants| {
+        let named = ["Orders", "orders", "Orders2"].map(Resource::DynamoDb);
+        let internal = [Resource::table(&items), Resource::Table(DYNAMODB_CATALOG_TABLE.as_bytes())];
+        (named.map(|it| highest(&index(grants), it)), internal.map(|it| highest(&index(grants), it)))
+    };
+    assert_eq!(levels(&[("table:*", Admin), ("bucket:*", Admin)]), ([None; 3], [None; 2]));
+    assert_eq!(levels(&[("dynamodb:Orders", Write)]), ([Some(Write), None, None], [None; 2]));
+    assert_eq!(
+        levels(&[("dynamodb:O*", Admin), ("dynamodb:q*", Admin)]),
+        ([Some(Admin), None, Some(Admin)], [None; 2])
+    );
+    assert_eq!(levels(&[("dynamodb:*", Read)]), ([Some(Read); 3], [Some(Read); 2]));
+    let all = index(&[("dynamodb:*", Admin)]);
+    assert_eq!([Resource::Table(b"orders"), Resource::Bucket("orders")].map(|it| highest(&all, it)), [None; 2]);
+}
+
+#[test]
+fn dynamodb_patterns_have_the_names_of_aws_and_need_level_2() {
+    let parse = |name: &str| format!("dynamodb:{name}").parse::<ResourcePattern>();
+    for name in ["*", "A*", "aB_", "quorate.audit", &"A".repeat(255), &("A".repeat(255) + "*")] {
+        let pattern = parse(name).unwrap();
+        assert_eq!((pattern.to_string(), pattern.format_level()), (format!("dynamodb:{name}"), FormatLevel::V2));
+    }
+    for name in ["", "ab", "**", "a*b", "a/bc", "ab\u{e9}", &"A".repeat(256)] {
+        assert_eq!(parse(name), Err(GrantSyntaxError::DynamoDbName), "{name}");
+    }
+    for level in [FormatLevel::V1, FormatLevel::V2] {
+        assert_eq!(AccessPolicy::full_access_at(&shop(), level).format_level(), level);
+    }
 }
 
 #[test]
@@ -193,13 +230,15 @@ fn sample_bodies() -> Vec<Bytes> {
 }
 
 #[test]
-fn only_the_admin_level_can_write_or_revive_a_bucket_configuration() {
+fn writes_to_bucket_configurations_and_dynamodb_tables_need_the_admin_level() {
     let backdated =
         Change::Put { value: "v".into(), expires_at: Expiry::NEVER, preserved_time: Some(Hlc::from_bits(1)) };
     for (table, expected) in [
         ("quorate.bucket-config.cas", [Admin, Admin, Admin]),
         ("quorate.buckets.cas", [Write, Write, Admin]),
         ("quorate.objects.cas", [Write, Write, Write]),
+        ("quorate.ddb-catalog.cas", [Admin, Admin, Admin]),
+        ("quorate.ddb.0123456789abcdef0123456789abcdef.cas", [Admin, Admin, Admin]),
     ] {
         let levels = [Change::put("v"), Change::Delete, backdated.clone()].map(|change| {
             let address = Address::new(table.into(), "all".into(), "photos".into()).unwrap();

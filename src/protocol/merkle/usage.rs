@@ -8,13 +8,15 @@
 //! A client can create a table by writing to it, so only [`USAGE_TABLES_MAX`] tables are tracked by name, and the
 //! others share one entry. While that entry has items, no further table is tracked, because some of them could belong
 //! to it. Every entry is therefore exact. A rebuild of the Merkle tree assigns the names afresh.
+//!
+//! All tables of the DynamoDB API are tracked under one name ([`counted_name`]).
 
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 
 use super::delta::UsageDelta;
-use crate::types::TableName;
+use crate::types::{TableName, counted_name};
 
 /// Maximum number of tables whose usage a partition tracks by name. With the longest names, they add 89 KiB to a
 /// checkpoint.
@@ -107,6 +109,7 @@ impl PartitionUsage {
     }
 
     pub(super) fn apply(&mut self, table: &[u8], delta: UsageDelta) {
+        let table = counted_name(table);
         if let Some(usage) = self.tables.get_mut(table) {
             usage.apply(delta);
             if usage.items == 0 {
@@ -159,6 +162,18 @@ impl PartitionUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dynamodb_tables_share_one_name_and_leave_room_for_others() {
+        let delta = UsageDelta { items: 1, live_items: 1, bytes: 10 };
+        let mut usage = PartitionUsage::default();
+        (0..10_000).for_each(|id| usage.apply(TableName::of_dynamodb(id).as_bytes(), delta));
+        usage.apply(crate::types::DYNAMODB_CATALOG_TABLE.as_bytes(), delta);
+        usage.apply(b"late", delta);
+        let items: Vec<_> = usage.tables.iter().map(|(name, usage)| (name.as_str(), usage.items)).collect();
+        assert_eq!(items, [("late", 1), ("quorate.ddb.cas", 10_001)]);
+        assert!(!usage.has_no_registers());
+    }
 
     #[test]
     fn tables_beyond_the_limit_share_an_entry_and_all_entries_stay_exact() {

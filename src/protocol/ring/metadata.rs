@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn access_policy_changes_the_digest_and_survives_layout_changes() {
-        let changed = initial().with_access(AccessPolicy::full_access(&"shop".parse().unwrap()));
+        let changed = initial().with_access(AccessPolicy::full_access_at(&"shop".parse().unwrap(), FormatLevel::V1));
         assert_ne!(changed.digests().0, initial().digests().0);
         assert_eq!(ClusterMetadata::from_record(&changed.to_record()), Ok(changed.clone()));
         for later in [grown(&changed, 4), grown(&initial(), 4).join(changed.clone())] {

@@ -504,7 +504,7 @@ fn format_levels() {
     let layout = Layout::initial(&spec.roster, spec.parameters).unwrap();
     let first = ClusterMetadata::initial(&spec.roster, layout.clone()).unwrap();
     let paused = first.next(first.registry().clone(), layout.with_pause(true, "ann").unwrap()).unwrap();
-    let metadata = paused.with_access(AccessPolicy::full_access(&"app".parse().unwrap()));
+    let metadata = paused.with_access(AccessPolicy::full_access_at(&"app".parse().unwrap(), FormatLevel::V1));
     let create = wire::CreateRequest { spec, level: FormatLevel::V1, layout: &layout.to_record() };
     assert_eq!(create.encode(7), encode_with_layout(&create.spec, &layout));
     let phases = [FormatPhase::Prepare(FormatLevel::V2), FormatPhase::Enable(FormatLevel::V2)];

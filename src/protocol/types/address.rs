@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::TableOwner;
 use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
+use super::table_class::{dynamodb_digits, dynamodb_table};
 
 /// An invalid table name, key or sort key. Nothing was changed, and a retry cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +46,9 @@ pub enum TableKindError {
          `quorate object` or another table"
     )]
     ObjectTable(TableName),
+    /// The table belongs to the DynamoDB API, and the write does not.
+    #[error("table {0:?} is reserved for the DynamoDB API; use that API or another table")]
+    DynamoDbTable(TableName),
 }
 
 /// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.
@@ -70,6 +74,18 @@ impl TableName {
         }
     }
 
+    /// Returns the internal table that holds the items of the DynamoDB table with this ID.
+    #[must_use]
+    pub fn of_dynamodb(id: u128) -> Self {
+        Self(dynamodb_table(id).into())
+    }
+
+    /// Returns the ID of the DynamoDB table whose items this table holds, if it is such a table.
+    #[must_use]
+    pub fn dynamodb_id(&self) -> Option<u128> {
+        u128::from_str_radix(str::from_utf8(dynamodb_digits(&self.0)?).ok()?, 16).ok()
+    }
+
     /// Returns whether the table is internal to a data model, such as the object store. Plain writes to such tables are
     /// rejected.
     #[must_use]
@@ -77,14 +93,15 @@ impl TableName {
         TableOwner::of(&self.0) != TableOwner::Application
     }
 
-    /// Checks that a single item of the table can be written without corrupting an object. This prevents accidents;
-    /// only grants restrict what a client can do.
+    /// Checks that a single item of the table can be written without corrupting a data model. This prevents
+    /// accidents; only grants restrict what a client can do.
     ///
     /// # Errors
-    /// Fails for the tables of the object store.
+    /// Fails for the tables of the object store and of the DynamoDB API.
     pub fn require_directly_writable(&self) -> Result<(), TableKindError> {
         match TableOwner::of(&self.0) {
             TableOwner::ObjectStore => Err(TableKindError::ObjectTable(self.clone())),
+            TableOwner::DynamoDb => Err(TableKindError::DynamoDbTable(self.clone())),
             TableOwner::Application | TableOwner::Node | TableOwner::Unknown => Ok(()),
         }
     }

@@ -10,6 +10,8 @@ pub const SORT_KEY_BYTES_MAX: usize = 1024;
 pub const VALUE_BYTES_MAX_DEFAULT: usize = 1024 * 1024;
 /// The highest configurable limit on the size of a value in bytes.
 pub const VALUE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The size in bytes up to which the tables of the DynamoDB API accept a value, whatever the configured limit is.
+pub const DYNAMODB_VALUE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum number of siblings that client puts may accumulate in one item.
 pub const VERSIONS_MAX: usize = 64;
 /// The maximum total value size in bytes that client puts may accumulate in one item.
@@ -58,6 +60,7 @@ pub const TTL_MAX: std::time::Duration = std::time::Duration::from_secs(3_653 * 
 pub const HLC_AHEAD_MAX: std::time::Duration = std::time::Duration::from_secs(300);
 
 const _: () = assert!(VALUE_BYTES_MAX_DEFAULT <= VALUE_BYTES_MAX);
+const _: () = assert!(DYNAMODB_VALUE_BYTES_MAX <= VALUE_BYTES_MAX);
 const _: () = assert!(VALUE_BYTES_MAX < ITEM_BYTES_MAX);
 const _: () = assert!(IMPORTED_ITEM_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(VERSIONS_WARN < VERSIONS_MAX);

@@ -27,6 +27,8 @@ pub enum ClientInterface {
     Http,
     /// The S3 API.
     S3,
+    /// The DynamoDB API.
+    DynamoDb,
 }
 
 /// The result of a client request.
@@ -50,7 +52,7 @@ impl From<FailureCode> for RequestOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RequestCounts {
     /// The number of requests per [`ClientInterface`], including errors.
-    requests: [u64; 3],
+    requests: [u64; 4],
     failed: u64,
     invalid: u64,
     /// The number of served requests per latency bucket.

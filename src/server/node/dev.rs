@@ -332,7 +332,8 @@ impl DevRunner<'_> {
     fn ensure_access(&self) -> Result<(String, String), DevError> {
         let all = self.nodes.values().filter_map(Node::metadata);
         let metadata = all.reduce(ClusterMetadata::join).ok_or_else(|| DevError::Create(Failure::uninitialized()))?;
-        let (policy, mut change) = (metadata.access(), AccessPolicy::full_access(&Principal::wildcard()));
+        let policy = metadata.access();
+        let mut change = AccessPolicy::full_access_at(&Principal::wildcard(), metadata.formats().enabled());
         let now = Clock::start().now().wall_time;
         let mut own = policy.credentials().filter(|(_, credential)| credential.principal.as_str() == PRINCIPAL);
         let existing = own.find_map(|(id, _)| Some((id.to_owned(), policy.access_key(id, now)?.1.clone())));

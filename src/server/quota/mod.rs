@@ -53,12 +53,13 @@ thread_local! {
 struct Meters {
     tables: BTreeMap<String, Arc<StorageMeter>>,
     buckets: BTreeMap<String, Arc<StorageMeter>>,
+    dynamodb: BTreeMap<String, Arc<StorageMeter>>,
     principals: BTreeMap<String, Arc<RateMeter>>,
 }
 
 impl Meters {
     fn storage(&self) -> impl Iterator<Item = &Arc<StorageMeter>> {
-        self.tables.values().chain(self.buckets.values())
+        self.tables.values().chain(self.buckets.values()).chain(self.dynamodb.values())
     }
 
     /// Admits a write to a table. Deletes and resolves always pass, and the shard rejects a malformed request.
@@ -122,6 +123,7 @@ impl Meters {
             let meter = match subject {
                 QuotaSubject::Table(name) => self.tables.get(&name),
                 QuotaSubject::Bucket(name) => self.buckets.get(&name),
+                QuotaSubject::DynamoDb(name) => self.dynamodb.get(&name),
                 QuotaSubject::Principal(name) => {
                     let demand = demands.entry(name).or_default();
                     *demand = demand.saturating_add(local_demand);
@@ -161,6 +163,9 @@ impl QuotaControl {
             match subject {
                 QuotaSubject::Table(name) => drop(new.tables.insert(name.clone(), storage(old.tables.get(name)))),
                 QuotaSubject::Bucket(name) => drop(new.buckets.insert(name.clone(), storage(old.buckets.get(name)))),
+                QuotaSubject::DynamoDb(name) => {
+                    drop(new.dynamodb.insert(name.clone(), storage(old.dynamodb.get(name))))
+                }
                 QuotaSubject::Principal(name) => {
                     let kept = old.principals.get(name).filter(|meter| meter.limit == limit).cloned();
                     let meter = kept.unwrap_or_else(|| Arc::new(RateMeter::new(subject.clone(), limit)));

@@ -7,7 +7,8 @@
 //! | Merge from a peer | accepted | accepted | rejected if it enlarges the item |
 //!
 //! Deletes, reads, hint delivery, outgoing anti-entropy data and compaction continue at every level. So do the
-//! GC records of the object store, because deleting an object starts by writing one.
+//! GC records of the object store, because deleting an object starts by writing one, and the writes to the
+//! catalog of the DynamoDB API, because deleting a table is one of them.
 //!
 //! New data is rejected first, because a client can write through another node and a rejected hint does not count
 //! toward W. Copies of acknowledged writes are rejected last, because each missing copy reduces redundancy until
@@ -17,7 +18,7 @@
 //! To leave a level, free space must exceed its threshold by an eighth of the reserve. This keeps a single flush from
 //! making the level flap.
 
-use quorate_protocol::types::{Address, OBJECT_GC_TABLE};
+use quorate_protocol::types::{DYNAMODB_CATALOG_TABLE, OBJECT_GC_TABLE};
 
 /// The free disk space relative to the configured reserve, which decides the writes that a node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -76,10 +77,10 @@ pub(super) const TOMBSTONE_BYTES: usize = 512;
 /// Upper bound on the size of a GC record, which contains an object name of up to 1 KiB.
 const GC_RECORD_BYTES_MAX: usize = 2048;
 
-/// Returns whether a write that adds `bytes` bytes at `address` belongs to object GC, and is thus accepted at every
-/// disk level.
-pub(crate) fn is_object_gc_record(address: &Address, bytes: usize) -> bool {
-    bytes <= GC_RECORD_BYTES_MAX && address.table().as_bytes() == OBJECT_GC_TABLE
+/// Returns whether a write that adds `bytes` bytes to `table` may be the first step of a deletion, and is thus
+/// accepted at every disk level.
+pub(crate) fn may_start_deletion(table: &[u8], bytes: usize) -> bool {
+    table == DYNAMODB_CATALOG_TABLE.as_bytes() || bytes <= GC_RECORD_BYTES_MAX && table == OBJECT_GC_TABLE.as_bytes()
 }
 
 #[cfg(test)]

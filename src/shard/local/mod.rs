@@ -33,7 +33,7 @@ mod vote_check;
 mod vote_states;
 mod votes;
 
-pub(crate) use disk_space::is_object_gc_record;
+pub(crate) use disk_space::may_start_deletion;
 pub use disk_space::{DiskLevel, DiskSpace};
 pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;

@@ -14,7 +14,9 @@ use quorate_protocol::wire::{
 
 use super::request::validate_linearizable;
 use crate::env::{Destination, InjectedBug, ShardEnv, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, VoteState, latch_full_failure};
+use crate::local::{
+    ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, VoteState, latch_full_failure, may_start_deletion,
+};
 
 /// The decoded body of a request for a vote.
 #[derive(Debug)]
@@ -163,7 +165,12 @@ fn vote(
     };
     if let Some(changed) = changed {
         // Only the value counts, so that reads and deletes keep working on a nearly full disk.
-        cx.check_space_for_merge(stored.as_ref().map_or(0, StoredItem::stored_bytes), changed.item.value_bytes())?;
+        let bytes = changed.item.value_bytes();
+        if let Err(failure) = cx.check_space_for_merge(stored.as_ref().map_or(0, StoredItem::stored_bytes), bytes)
+            && !may_start_deletion(ItemKey::table_of(key.as_bytes()), bytes)
+        {
+            return Err(failure);
+        }
         cx.store(partition, key, stored.as_ref(), changed);
     }
     let bytes = Frame::encode(cx.env().response_header(Kind::Vote, header.correlation), &vote);

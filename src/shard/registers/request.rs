@@ -1,13 +1,14 @@
 //! A client's request for a linearizable item: its validation, evaluation and reply.
 
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::register::{Change, Condition, Evaluation, Outcome, RegisterClock, RegisterState, Revision};
-use quorate_protocol::types::{Address, Expiry, Instant, NodeId, PartitionId};
+use quorate_protocol::types::{Address, Expiry, Instant, NodeId, PartitionId, TableOwner};
 use quorate_protocol::version::Dot;
 use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Kind, UpdateReply, UpdateRequest};
 
 use super::RegisterResult;
 use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
-use crate::local::ShardContext;
+use crate::local::{ShardContext, may_start_deletion};
 use crate::requests::{RequestMonitor, Verb, checksum_mismatch, forward_after, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
@@ -202,6 +203,11 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
     if update.checksum != update.expected_checksum() {
         return Err(checksum_mismatch());
     }
+    let table = update.address.table().as_bytes();
+    // A node of release 0.2 would leave these tables out of scans, and so out of backups.
+    if TableOwner::of(table) == TableOwner::DynamoDb {
+        cx.env().view.formats.require(FormatLevel::V2, "the DynamoDB API")?;
+    }
     if let Some(floor) = update.revision_floor {
         if matches!(update.change, Change::Add { .. } | Change::Resolve) {
             return invalid("only a put or a delete can have a revision floor");
@@ -211,16 +217,16 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
             return Err(Failure::new(FailureCode::BadInput, message));
         }
     }
-    let (expires_at, preserved_time): (Expiry, _) = match &update.change {
+    let (expires_at, preserved_time, bytes): (Expiry, _, _) = match &update.change {
         Change::Put { value, expires_at, preserved_time } => {
             validate_value_size(cx, &update.address, value)?;
-            (*expires_at, *preserved_time)
+            (*expires_at, *preserved_time, value.len())
         }
         Change::Add { bounds, .. } if bounds.is_empty() => return invalid("the minimum is greater than the maximum"),
-        Change::Add { expires_at, .. } => (*expires_at, None),
+        Change::Add { expires_at, .. } => (*expires_at, None, 0),
         Change::Resolve if update.condition != Condition::None => return invalid("a resolve cannot have a condition"),
         Change::Delete | Change::Resolve => return Ok(()),
     };
     validate_times(cx, expires_at, preserved_time)?;
-    cx.check_space_for_new("new values")
+    if may_start_deletion(table, bytes) { Ok(()) } else { cx.check_space_for_new("new values") }
 }

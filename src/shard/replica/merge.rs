@@ -8,7 +8,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, K
 
 use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, is_object_gc_record, latch_full_failure, replaces_values,
+    ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure, may_start_deletion, replaces_values,
 };
 
 /// A peer's merge or hint request that is waiting for the local copy to be read from disk.
@@ -172,7 +172,7 @@ impl ReplicaWriter {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
             if let Err(failure) = cx.check_space_for_merge(before, after)
-                && !is_object_gc_record(address, after.saturating_sub(before))
+                && !may_start_deletion(address.table().as_bytes(), after.saturating_sub(before))
             {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }

@@ -178,7 +178,7 @@ use self::replicate::Replicator;
 use self::timers::TimerKind;
 use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, is_object_gc_record, latch_full_failure};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, latch_full_failure, may_start_deletion};
 
 /// The state machine that coordinates or forwards the gets and puts of one shard.
 #[derive(Debug)]
@@ -280,7 +280,7 @@ impl RequestCoordinator {
         hash: KeyHash,
     ) -> Result<(), Failure> {
         // Deletes are accepted on a nearly full disk, because they are the way to free space.
-        if !request.mode.is_delete() && !is_object_gc_record(&request.address, request.value.len()) {
+        if !request.mode.is_delete() && !may_start_deletion(request.address.table().as_bytes(), request.value.len()) {
             cx.check_space_for_new("new values")?;
         }
         // Zero selects the default. A put needs R only for a pre-read.

@@ -23,7 +23,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Histogram, Seconds, SiblingCounts, TableName};
+use quorate_protocol::types::{Histogram, Seconds, SiblingCounts, TableName, counted_name};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{FailureCode, Kind};
 
@@ -138,6 +138,7 @@ impl RequestStats {
 
     /// Counts a request that this shard has started to coordinate.
     pub(crate) fn record_start(&mut self, verb: Verb, table: &TableName) {
+        let table = counted_name(table.as_bytes());
         if let Some(counts) = self.tables.get_mut(table) {
             return counts.record(verb);
         }
@@ -145,7 +146,7 @@ impl RequestStats {
             return self.other_tables.record(verb);
         }
         // Copy the name. It is a slice of the request's frame, so a clone would keep the whole frame in memory.
-        let name = Bytes::copy_from_slice(table.as_bytes());
+        let name = Bytes::copy_from_slice(table);
         if let Ok(name) = TableName::new(name) {
             self.tables.entry(name).or_default().record(verb);
         }
@@ -204,6 +205,15 @@ mod tests {
         assert_eq!(stats.tables.len(), TABLES_MAX);
         assert_eq!(stats.tables[&table(0)], TableRequestStats { gets: 1, puts: 2 });
         assert_eq!(stats.other_tables, TableRequestStats { gets: 10, puts: 20 });
+    }
+
+    #[test]
+    fn dynamodb_tables_are_counted_under_one_name() {
+        let mut stats = RequestStats::default();
+        (0..10_000).for_each(|id| stats.record_start(Verb::Get, &TableName::of_dynamodb(id)));
+        stats.record_start(Verb::Get, &table(0));
+        let gets: Vec<_> = stats.tables.iter().map(|(name, counts)| (name.as_str(), counts.gets)).collect();
+        assert_eq!(gets, [("quorate.ddb.cas", 10_000), ("t0", 1)]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use quorate_client::{AdminClient, Client, ClientOptions, wall_clock_now};
 use quorate_pki::secrets::hash_token;
 use quorate_pki::{CertTime, CredentialFiles, Credentials};
 use quorate_protocol::access::AccessPolicy;
+use quorate_protocol::formats::FormatLevel;
 use serde_json::Value as Json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -180,12 +181,12 @@ impl TestCluster {
     }
 
     /// Runs `quorate cluster create` with only the first `nodes` nodes as members. If it succeeds, gives `app` full
-    /// access and [`TOKEN`].
+    /// access to tables and buckets, and [`TOKEN`].
     pub(crate) fn create_with_nodes(&self, nodes: usize, extra_args: &[&str]) -> super::command::CommandOutput {
         let output = self.create_without_grants(nodes, extra_args);
         if output.code == Some(0) {
             let app = "app".parse().expect("the name is valid");
-            let grants = AccessPolicy::full_access(&app);
+            let grants = AccessPolicy::full_access_at(&app, FormatLevel::V1);
             let change = grants.join(AccessPolicy::new_token(app, hash_token(TOKEN), wall_clock_now(), None));
             (0..nodes).for_each(|node| self.change_access(node, &change));
         }
