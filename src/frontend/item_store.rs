@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore};
-use quorate_model::registers::{RegisterSession, RegisterStore, WriteError};
+use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_pki::Role;
 use quorate_protocol::types::{Address, Instant, WallTime};
 use quorate_protocol::wire::{
@@ -165,6 +165,18 @@ impl RegisterStore for NodeItemStore {
 
     fn local_error(failure: Failure) -> Failure {
         failure
+    }
+}
+
+impl SpawningStore for NodeItemStore {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(task);
+    }
+
+    /// The worker threads of a node run until it stops, so they count as one executor. They then share the queue of an
+    /// item instead of competing for it.
+    fn executor_id(&self) -> u64 {
+        0
     }
 }
 

@@ -2,12 +2,13 @@
 //!
 //! [`write()`] sends one conditional write, and always reports one of four results: applied, condition failed, not
 //! applied or outcome unknown. Reads use [`ItemStore::get`], whose reply has the item's revision.
-//! [`update()`] and [`Lock`] are built on these two.
+//! [`run_queued`], [`update()`] and [`Lock`] are built on these two.
 
 mod callers;
 mod contender;
 mod lock;
 mod outcome;
+mod queue;
 mod recent_deletes;
 #[cfg(feature = "test-util")]
 pub mod test_util;
@@ -26,8 +27,9 @@ use self::callers::CallerPool;
 pub use self::contender::{is_held_lock, is_lock_value};
 pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
+use self::queue::UpdateQueues;
+pub use self::queue::{Draft, QueuedUpdate, UpdateDeadlines, run_queued};
 pub use self::recent_deletes::RecentDeletes;
-use self::update::UpdateQueues;
 pub use self::update::{Edit, UpdateResult, update};
 use crate::expiry::kept_expiry;
 use crate::item_store::{Attempt, ItemStore, TimedItemStore};
@@ -59,7 +61,7 @@ pub trait RegisterStore: ItemStore {
     }
 }
 
-/// A store whose owner runs the background tasks of [`update()`] and [`Lock`].
+/// A store whose owner runs the background tasks of [`run_queued`] and [`Lock`].
 pub trait SpawningStore: RegisterStore + TimedItemStore {
     /// Starts `task` on the executor of the calling task, without polling it.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static);
@@ -112,15 +114,19 @@ impl<E> WriteError<E> {
 }
 
 /// The value of a linearizable item at one revision.
-pub(crate) struct Snapshot {
-    pub(crate) value: Option<Bytes>,
-    pub(crate) revision: Revision,
+#[derive(Debug)]
+pub struct Snapshot {
+    /// The value, or `None` if the item is absent.
+    pub value: Option<Bytes>,
+    /// The revision, which an absent item has too.
+    pub revision: Revision,
     /// The expiry field of a write that keeps the expiry of `value`.
     expires_at: Expiry,
 }
 
 impl Snapshot {
-    pub(crate) async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
+    /// Reads a linearizable item.
+    pub async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
         let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
         Self::from_reply::<S>(store.get(request).await?)
     }
