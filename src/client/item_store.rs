@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore, drop_corrupt_items};
+use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_protocol::register::Change;
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{self, Address, WallTime};
 use quorate_protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
-    UpdateRequest,
+    Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply,
+    ScanRequest, UpdateReply, UpdateRequest,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -115,6 +116,19 @@ impl ItemStore for ClientItemStore {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).expect("the OS random number generator is available after boot");
         u128::from_be_bytes(bytes)
+    }
+}
+
+impl ScanStore for ClientItemStore {
+    fn scan_order(&self) -> Result<ScanOrder, ClientError> {
+        Ok(ScanOrder::of(self.shared.map().ring()))
+    }
+
+    async fn scan(&self, request: ScanRequest) -> Result<ScanReply, ClientError> {
+        let mut retrying =
+            RetryingRequest::for_partition(&self.shared, request.partition, Kind::Scan.into(), self.next_timeout());
+        let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
+        retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await
     }
 }
 

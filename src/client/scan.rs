@@ -12,13 +12,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use quorate_model::item_store::ScanStore as _;
 use quorate_protocol::replica::{Listing, ListingStep, ScanEntry};
 use quorate_protocol::types::Address;
-use quorate_protocol::wire::{Kind, ScanReply};
 
 use crate::error::ClientError;
-use crate::retry::{RequestSpec, RetryingRequest};
+use crate::item_store::ClientItemStore;
 use crate::shared::ClientInner;
 
 /// A cursor over the addresses (table, key and sort key) of stored items. Call [`next`](Scan::next) until it returns
@@ -65,15 +64,8 @@ impl Scan {
                 ListingStep::End => return Ok(None),
                 ListingStep::Fetch(request) => request,
             };
-            let mut retrying = RetryingRequest::for_partition(
-                &self.shared,
-                request.partition,
-                Kind::Scan.into(),
-                self.shared.timeouts.request,
-            );
-            let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
-            self.listing
-                .add_page(retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await?);
+            let store = ClientItemStore::new(&self.shared, self.shared.timeouts.request);
+            self.listing.add_page(store.scan(request).await?);
         }
     }
 }

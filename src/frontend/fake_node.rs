@@ -10,10 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_model::item_store::Attempt;
-use quorate_model::registers::test_util::evaluate;
+use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::ring::{LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, ClusterId, Consistency, Expiry, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
@@ -22,7 +23,8 @@ use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Ve
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
     Body, ClusterSpec, EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind,
-    PutReply, PutRequest, RangeRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode, encode_control,
+    PutReply, PutRequest, RangeRequest, ScanRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode,
+    encode_control,
 };
 use tokio::sync::oneshot;
 
@@ -269,6 +271,11 @@ impl FakeBackend {
                 let request = RangeRequest::decode(body).map_err(|error| bad(error.to_string()))?;
                 range(&state, &request).encode(&mut out);
                 Kind::RangeReply
+            }
+            Kind::Scan => {
+                let request = ScanRequest::decode(body).map_err(|error| bad(error.to_string()))?;
+                scan_page(&state.items, ScanOrder::of(&view.layout), &request).encode(&mut out);
+                Kind::ScanReply
             }
             other => return Err(Failure::new(FailureCode::Unsupported, format!("{other:?}"))),
         };

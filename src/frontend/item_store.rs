@@ -5,13 +5,14 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore};
+use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_pki::Role;
-use quorate_protocol::types::{Address, Instant, WallTime};
+use quorate_protocol::replica::ScanOrder;
+use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, UpdateReply,
-    UpdateRequest,
+    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
+    UpdateReply, UpdateRequest,
 };
 
 use crate::system::random;
@@ -88,10 +89,10 @@ impl NodeItemStore {
         Self { accounting: Some(accounting), ..self }
     }
 
-    /// Returns the time limit of the next request for `address`.
-    fn next_timeout(&self, address: &Address) -> Duration {
+    /// Returns the time limit of the next request for `table`.
+    fn next_timeout(&self, table: &[u8]) -> Duration {
         let remaining = self.deadline.map(|deadline| deadline.since(self.instant()));
-        let started = self.started.filter(|_| address.table().is_linearizable());
+        let started = self.started.filter(|_| TableName::is_linearizable_name(table));
         let earned = started.map(|started| self.instant().since(started).max(Self::INITIAL_TIMEOUT));
         remaining.into_iter().chain(earned).fold(self.timeout, Duration::min)
     }
@@ -107,7 +108,8 @@ impl ItemStore for NodeItemStore {
     const HAS_NODE_CLOCK: bool = true;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
-        let reply = self.shards.get(&self.client, &request, self.next_timeout(&request.address)).await?;
+        let reply =
+            self.shards.get(&self.client, &request, self.next_timeout(request.address.table().as_bytes())).await?;
         self.charge_reply(&reply)?;
         Ok(reply)
     }
@@ -117,7 +119,8 @@ impl ItemStore for NodeItemStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
-        let reply = self.shards.range(&self.client, &request, self.next_timeout(&request.first)).await?;
+        let reply =
+            self.shards.range(&self.client, &request, self.next_timeout(request.first.table().as_bytes())).await?;
         reply.items.iter().filter_map(|(_, item)| item.as_ref()).try_for_each(|item| self.charge_reply(item))?;
         Ok(reply)
     }
@@ -150,9 +153,19 @@ impl ItemStore for NodeItemStore {
     }
 }
 
+impl ScanStore for NodeItemStore {
+    fn scan_order(&self) -> Result<ScanOrder, Failure> {
+        Ok(ScanOrder::of(&self.shards.backend.view().ok_or_else(Failure::uninitialized)?.layout))
+    }
+
+    async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
+        self.shards.scan(&self.client, &request, self.next_timeout(&request.table)).await
+    }
+}
+
 impl RegisterStore for NodeItemStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
-        self.shards.update(&self.client, request, attempt, self.next_timeout(&request.address)).await
+        self.shards.update(&self.client, request, attempt, self.next_timeout(request.address.table().as_bytes())).await
     }
 
     fn session(&self) -> &RegisterSession {
@@ -186,7 +199,7 @@ impl TimedItemStore for NodeItemStore {
     }
 
     async fn put_attempt(&self, request: PutRequest, attempt: Attempt) -> Result<PutReply, Failure> {
-        let timeout = self.next_timeout(&request.address);
+        let timeout = self.next_timeout(request.address.table().as_bytes());
         self.shards.put(&self.client, request, attempt, timeout).await
     }
 

@@ -1,17 +1,21 @@
 //! The interface through which the data models read and write plain items.
 
 use std::future::Future;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::ring::Layout;
+use futures_util::{StreamExt as _, stream};
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Consistency, Expiry, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
     FailureCode, GetReply, GetRequest, Header, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
     WriteMode,
 };
+
+/// Maximum number of concurrent gets of one [`read_page`]. More would take much of a client's quota if the values are
+/// large.
+const REREADS_MAX: usize = 16;
 
 /// A marker of whether a write is a first attempt or a possible retry, which must be deduplicated (see
 /// `quorate_protocol::version::Receipts`).
@@ -116,8 +120,8 @@ pub trait TimedItemStore: ItemStore {
 
 /// An [`ItemStore`] that can list the items of a table.
 pub trait ScanStore: ItemStore {
-    /// Returns the ring layout, which decides the partitions and the order of a listing.
-    fn layout(&self) -> Result<Arc<Layout>, Self::Error>;
+    /// Returns the order of listings, which is fixed when a cluster is created.
+    fn scan_order(&self) -> Result<ScanOrder, Self::Error>;
 
     /// Lists a page of the items of one partition.
     fn scan(&self, request: ScanRequest) -> impl Future<Output = Result<ScanReply, Self::Error>> + Send;
@@ -195,33 +199,45 @@ pub struct ItemsPage {
     pub last_key: Option<Bytes>,
 }
 
-/// Reads a page of the items of one key, with the same consistency as individual reads. Items on which the replicas
-/// disagree are read again one by one.
+/// Reads a page of the items of one key, with the same consistency as individual reads.
+///
+/// Items on which the replicas disagree are read again, several at a time. The coordinator could not count their sizes,
+/// so the page ends early once they exceed its size limit on their own.
 ///
 /// # Panics
 /// Panics if the request has a grouping, because dropping an absent item could then hide its group.
 pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result<ItemsPage, I::Error> {
     assert!(request.grouping.is_none(), "grouped ranges need a reader that searches groups");
-    let RangeRequest { consistency, without_values, .. } = request;
-    let (table, key) = (request.first.table().as_bytes().clone(), request.first.key().clone());
-    let reply = items.range(request).await?;
+    let reply = items.range(request.clone()).await?;
+    let disputed: Vec<_> =
+        reply.items.iter().filter(|(_, item)| item.is_none()).map(|(sort, _)| sort.clone()).collect();
+    let mut rereads = stream::iter(disputed).map(|sort| reread(items, &request, sort)).buffered(REREADS_MAX);
+    let mut reread_bytes = 0;
     let mut page = ItemsPage { items: Vec::with_capacity(reply.items.len()), last_key: None };
-    for (sort, item) in reply.items {
-        let item = if let Some(item) = item {
-            item
-        } else {
-            // Nodes never return a sort key that is too long.
-            let Ok(address) = Address::new(table.clone(), key.clone(), sort.clone()) else { continue };
-            let mut item = items.get(GetRequest { address, consistency }).await?;
-            if without_values {
-                item.versions.iter_mut().for_each(|version| version.value = Bytes::new());
-            }
-            item
-        };
-        if !item.versions.is_empty() {
-            page.items.push((sort, item));
+    for (sort, mut item) in reply.items {
+        if reread_bytes > request.bytes as usize {
+            page.last_key = page.items.last().map(|(last, _)| last.clone());
+            return Ok(page);
         }
+        if item.is_none() {
+            item = rereads.next().await.expect("every disputed item is read again")?;
+            reread_bytes += item.iter().flat_map(|item| &item.versions).map(|it| it.value.len()).sum::<usize>();
+        }
+        page.items.extend(item.filter(|item| !item.versions.is_empty()).map(|item| (sort, item)));
     }
     page.last_key = (!reply.end).then_some(reply.last_sort_key);
     Ok(page)
+}
+
+/// Gets one item of `range`. Returns `None` if the sort key is too long, which no node would list.
+async fn reread<I: ItemStore>(items: &I, range: &RangeRequest, sort: Bytes) -> Result<Option<GetReply>, I::Error> {
+    let mut address = range.first.clone();
+    if address.set_sort(sort).is_err() {
+        return Ok(None);
+    }
+    let mut item = items.get(GetRequest { address, consistency: range.consistency }).await?;
+    if range.without_values {
+        item.versions.iter_mut().for_each(|version| version.value = Bytes::new());
+    }
+    Ok(Some(item))
 }

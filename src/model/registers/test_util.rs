@@ -1,11 +1,33 @@
-//! Writes to a linearizable item without Paxos, for the fake nodes in tests.
+//! Writes to a linearizable item without Paxos, and listings, for the fake nodes in tests.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_protocol::merkle::{ListedItem, index_order};
 use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
-use quorate_protocol::types::{Expiry, Hlc, NodeId, WallTime};
+use quorate_protocol::replica::{ItemKey, ScanOrder};
+use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::{Address, Expiry, Hlc, NodeId, WallTime};
 use quorate_protocol::version::Siblings;
-use quorate_protocol::wire::{Decision, FailureCode, UpdateReply, UpdateRequest};
+use quorate_protocol::wire::{Decision, FailureCode, ScanReply, ScanRequest, ScannedItem, UpdateReply, UpdateRequest};
+
+/// Returns the page of `items` that a node would list for a scan of one table.
+#[must_use]
+pub fn scan_page(items: &BTreeMap<Address, Siblings>, order: ScanOrder, request: &ScanRequest) -> ScanReply {
+    let mut listed: Vec<_> = items
+        .iter()
+        .filter(|(at, _)| *at.table().as_bytes() == request.table && order.partition(at) == request.partition)
+        .map(|(at, item)| (ItemKey::new(at, KeyHash::of(at, order.hash_seed)).as_bytes().clone(), item))
+        .filter(|(key, _)| index_order(key) > index_order(&request.after))
+        .collect();
+    listed.sort_by(|(a, _), (b, _)| a.cmp(b));
+    let more = listed.len() > request.limit.into();
+    let items = listed.into_iter().take(request.limit.into()).map(|(key, item)| {
+        let ListedItem { key, hash, bytes, live } = ListedItem::of(key, &item.to_record());
+        ScannedItem { key, hash: Some(hash), bytes, live }
+    });
+    ScanReply { more, items: items.collect() }
+}
 
 /// Applies `request` to the only copy of an item, and returns the reply or the failure code that a node would send.
 pub fn evaluate(
