@@ -29,8 +29,8 @@ use crate::error::ConfigError;
 use crate::field;
 
 pub use checked::{
-    BLOCK_CACHE_MIN, DERIVED_SHARDS_MAX, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat,
-    LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig,
+    BLOCK_CACHE_MIN, DERIVED_SHARDS_MAX, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, ListenerTls, LogConfig,
+    LogFormat, LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, SHARDS_MAX, ServerConfig,
     StorageConfig, WRITE_BUFFERS_MIN,
 };
 

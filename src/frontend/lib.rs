@@ -15,9 +15,10 @@
 //! | `backend` | The interface to the node |
 //! | `shard_client` | Requests to the node's shards, with their checks and retries |
 //! | `item_store` | The `ItemStore` on which the data models run inside a node |
-//! | `listener`, `limits` | Sockets, connections, worker threads, and their memory budgets, limits and timeouts |
+//! | `listener`, `limits` | Sockets, TLS, connections, worker threads, and their memory budgets, limits and timeouts |
 //! | [`body`] | Reading of request bodies within size and time limits |
 //! | `identity` | The client identity, to which quotas apply |
+//! | [`sigv4`] | The signing keys of AWS Signature Version 4 |
 //! | `client_certificates` | The client certificates that are in use |
 //! | `storage_meter` | The usage of a table or bucket that has a storage quota |
 //! | [`audit`] | Administrative actions in progress |
@@ -37,6 +38,7 @@ mod limits;
 mod listener;
 mod log_limit;
 mod shard_client;
+pub mod sigv4;
 mod stats;
 mod storage_meter;
 pub mod system;
@@ -50,6 +52,7 @@ pub use listener::bind_error::BindError;
 pub use listener::body_budget::BodyBudget;
 pub use listener::connection::{LINGER, Listener};
 pub use listener::memory_budget::{HttpMemoryBudget, MemoryCharge, REPLY_BYTES_TOTAL_MAX, VALUE_BYTES_TOTAL_MAX};
+pub use listener::tls::{CertificateStatus, tls_source};
 pub use listener::workers::{Worker, WorkerThreads, Workers};
 pub use listener::{BoundSocket, ListenerOptions, Router, Service, TlsSource};
 pub use log_limit::RateLimitedLog;

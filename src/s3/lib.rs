@@ -38,13 +38,11 @@ mod service;
 mod state;
 mod stats;
 mod tasks;
-mod tls;
 mod transfer;
 mod xml;
 
 pub use state::S3Shared;
 pub use stats::ObjectStats;
-pub use tls::{CertificateStatus, tls_source};
 
 #[cfg(test)]
 mod tests;

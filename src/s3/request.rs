@@ -8,7 +8,7 @@ use axum::http::header::{AsHeaderName, CONTENT_LENGTH, HOST};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
-use quorate_config::server::S3Tls;
+use quorate_config::server::ListenerTls;
 use quorate_frontend::NodeItemStore;
 use quorate_model::item_store::Attempt;
 use quorate_model::objects::{BucketName, Invocation, ObjectName, ObjectStore};
@@ -91,8 +91,11 @@ impl S3Request {
 
     /// Returns the URL of the request's object, in the addressing style of the request.
     pub(super) fn object_url(&self) -> String {
-        let has_tls =
-            self.shared.config.as_ref().is_some_and(|config| matches!(config.tls, S3Tls::Node | S3Tls::Files { .. }));
+        let has_tls = self
+            .shared
+            .config
+            .as_ref()
+            .is_some_and(|config| matches!(config.tls, ListenerTls::Node | ListenerTls::Files { .. }));
         let scheme = if has_tls || self.header("x-forwarded-proto") == Some("https") { "https" } else { "http" };
         let (host, key) = (self.header(HOST).unwrap_or_default(), url_encode(self.key().as_str()));
         match self.address.style {

@@ -8,7 +8,7 @@ use axum::http::{Request, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_config::ByteSize;
-use quorate_config::server::{S3Config, S3Tls};
+use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::HttpPeer;
 use quorate_frontend::audit::AuditOutcome;
 use quorate_frontend::fake_node::{FakeBackend, SECRET, TOKEN};
@@ -23,7 +23,7 @@ use crate::response::url_encode;
 
 fn open() -> (FakeBackend, Arc<S3Shared>) {
     let listen = (Ipv4Addr::LOCALHOST, 0).into();
-    let config = S3Config { listen, tls: S3Tls::Off, domain: None, transfer_memory: ByteSize::new(32 << 20) };
+    let config = S3Config { listen, tls: ListenerTls::Off, domain: None, transfer_memory: ByteSize::new(32 << 20) };
     let node = FakeBackend::new();
     (node.clone(), S3Shared::new(Arc::new(node), Some(config)))
 }

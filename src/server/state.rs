@@ -7,8 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate_config::ServerConfig;
-use quorate_config::server::S3Config;
-use quorate_frontend::{ClientCertificates, ClientHandshake, HttpCounters};
+use quorate_frontend::{CertificateStatus, ClientCertificates, ClientHandshake, HttpCounters};
 use quorate_pki::{CertTime, ReloadableCredentials, Role};
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
@@ -22,7 +21,6 @@ use quorate_protocol::wire::{
     NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
 };
 use quorate_report::findings::expiring_credentials;
-use quorate_s3::CertificateStatus;
 use quorate_shard::DiskLevel;
 use quorate_storage::{CompactionControl, SharedStats};
 use quorate_transport::client_quota::ClientUsage;
@@ -466,7 +464,7 @@ impl NodeShared {
                 cluster: view.as_ref().map(|view| view.formats).unwrap_or_default(),
             },
             peers: view.map(|view| self.peers(&view)).unwrap_or_default(),
-            s3_plain_http: self.config.s3.as_ref().is_some_and(S3Config::exposes_plain_http),
+            s3_plain_http: self.config.s3.as_ref().is_some_and(|s3| s3.tls.exposes_plain_http(s3.listen)),
             resolve_errors: self.resolve_errors.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             backups: self.backups.status(self.peer_clocks.corrected_wall_time(self.clock.now())),
             purge: self.purge.lock().unwrap_or_else(PoisonError::into_inner).clone(),

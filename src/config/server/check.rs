@@ -11,9 +11,9 @@ use quorate_protocol::types::{Durability, HostPort, HostPortError};
 use toml::Spanned;
 
 use super::checked::{
-    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, LogConfig, LogFormat, LogLevel, MEMORY_MAX,
-    NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, S3Tls, SHARDS_MAX, ServerConfig, StorageConfig, WRITE_BUFFERS_MIN,
-    shard_port,
+    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, ListenerTls, LogConfig, LogFormat, LogLevel,
+    MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, SHARDS_MAX, ServerConfig, StorageConfig,
+    WRITE_BUFFERS_MIN, shard_port,
 };
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
@@ -325,10 +325,10 @@ fn s3(document: &ConfigDocument, s3: &raw::S3, memory: ByteSize) -> Result<Optio
         return Err(document.reject(unused.span(), reason));
     }
     let tls = match (word, &s3.certificate, &s3.key) {
-        ("off", ..) => S3Tls::Off,
-        ("node", ..) => S3Tls::Node,
+        ("off", ..) => ListenerTls::Off,
+        ("node", ..) => ListenerTls::Node,
         ("files", Some(certificate), Some(key)) => {
-            S3Tls::Files { certificate: path(document, certificate)?, key: path(document, key)? }
+            ListenerTls::Files { certificate: path(document, certificate)?, key: path(document, key)? }
         }
         ("files", ..) => {
             let reason =

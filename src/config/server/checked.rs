@@ -113,7 +113,7 @@ pub struct S3Config {
     /// `listen`: the TCP address of the S3 API. Setting it enables the API.
     pub listen: SocketAddr,
     /// `tls`, `certificate` and `key`: the certificate that the S3 listener presents.
-    pub tls: S3Tls,
+    pub tls: ListenerTls,
     /// `domain`: the lower-case DNS name whose subdomains address buckets. Unset by default.
     pub domain: Option<String>,
     /// `transfer_memory`: the memory for the buffers of uploads and downloads, from 32 MiB to `storage.memory`.
@@ -121,20 +121,12 @@ pub struct S3Config {
     pub transfer_memory: ByteSize,
 }
 
-impl S3Config {
-    /// Returns whether the listener serves plain HTTP on an address other than loopback.
-    #[must_use]
-    pub fn exposes_plain_http(&self) -> bool {
-        self.tls == S3Tls::Off && !self.listen.ip().to_canonical().is_loopback()
-    }
-}
-
-/// The TLS mode of the S3 listener. The default is to use the node's certificate.
+/// The TLS mode of a listener whose requests are signed. The default is to use the node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum S3Tls {
+pub enum ListenerTls {
     /// `"off"`: plain HTTP.
     Off,
-    /// `"node"`: uses the node's certificate, so S3 clients must trust the cluster CA.
+    /// `"node"`: uses the node's certificate, so clients must trust the cluster CA.
     Node,
     /// `"files"`: uses a separate certificate, typically from a public CA.
     Files {
@@ -143,6 +135,14 @@ pub enum S3Tls {
         /// `key`: the path of the private key.
         key: PathBuf,
     },
+}
+
+impl ListenerTls {
+    /// Returns whether a listener on `listen` serves plain HTTP to other hosts.
+    #[must_use]
+    pub fn exposes_plain_http(&self, listen: SocketAddr) -> bool {
+        *self == Self::Off && !listen.ip().to_canonical().is_loopback()
+    }
 }
 
 /// The `[storage]` section: node-wide cache sizes, read threads and disk limits.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_protocol::settings::Setting;
 use quorate_protocol::types::Durability;
 
-use super::checked::{S3Tls, ServerConfig};
+use super::checked::{ListenerTls, ServerConfig};
 
 /// The full name of a configuration field and its effective value as TOML.
 pub type EffectiveField = (&'static str, String);
@@ -18,9 +18,9 @@ impl ServerConfig {
         let interval = (self.durability == Durability::Interval).then(|| time(self.interval));
         let (s3_tls, s3_certificate, s3_key) = match self.s3.as_ref().map(|s3| &s3.tls) {
             None => (None, None, None),
-            Some(S3Tls::Off) => (Some("off"), None, None),
-            Some(S3Tls::Node) => (Some("node"), None, None),
-            Some(S3Tls::Files { certificate, key }) => (Some("files"), Some(path(certificate)), Some(path(key))),
+            Some(ListenerTls::Off) => (Some("off"), None, None),
+            Some(ListenerTls::Node) => (Some("node"), None, None),
+            Some(ListenerTls::Files { certificate, key }) => (Some("files"), Some(path(certificate)), Some(path(key))),
         };
         let hosts: Vec<String> = self.http.hosts.iter().map(text).collect();
         let moved = |setting| self.moved.get(&setting).copied();

@@ -174,7 +174,7 @@ fn full_file_sets_every_field() {
         },
         s3: Some(S3Config {
             listen: "10.0.0.2:7490".parse().unwrap(),
-            tls: S3Tls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
+            tls: ListenerTls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
             domain: Some("s3.example.org".to_owned()),
             transfer_memory: ByteSize::new(1 << 30),
         }),
@@ -456,14 +456,14 @@ fn s3_rejects_invalid_and_unused_fields() {
     let section = |text: &str| with_section(&format!("[storage]\nmemory = \"1 GiB\"\n[s3]\n{text}"));
     let own = S3Config {
         listen: "10.0.0.1:7490".parse().unwrap(),
-        tls: S3Tls::Node,
+        tls: ListenerTls::Node,
         domain: None,
         transfer_memory: ByteSize::new(256 << 20),
     };
     assert_eq!(parse(&section("listen = \"10.0.0.1:7490\"")).unwrap().s3, Some(own));
     for (ip, tls, expected) in [("127.0.0.1", "off", false), ("0.0.0.0", "off", true), ("0.0.0.0", "node", false)] {
         let s3 = parse(&section(&format!("listen = \"{ip}:7490\"\ntls = \"{tls}\""))).unwrap().s3.unwrap();
-        assert_eq!(s3.exposes_plain_http(), expected, "{s3:?}");
+        assert_eq!(s3.tls.exposes_plain_http(s3.listen), expected, "{s3:?}");
     }
     for domain in ["", ".s3", "s3.", "*.s3", "s3:7490", "http://s3", "10.0.0.1", "[::1]"] {
         let error = parse(&section(&format!("listen = \"10.0.0.1:7490\"\ndomain = \"{domain}\""))).unwrap_err();

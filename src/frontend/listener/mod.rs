@@ -15,6 +15,7 @@ pub(crate) mod connection;
 mod connection_limit;
 mod header_budget;
 pub(crate) mod memory_budget;
+pub(crate) mod tls;
 mod unix_socket;
 pub(crate) mod workers;
 mod write_timeout;

@@ -12,8 +12,8 @@ use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use multer::{Field, Multipart};
+use quorate_frontend::sigv4::SigningKey;
 use quorate_frontend::system::wall_clock;
-use ring::hmac;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{S3Error, S3Result, s3_error};
 use tokio::sync::oneshot;
@@ -22,7 +22,6 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header, wrong_signature};
 use super::{find_key, presigned_v2, unsigned};
 use crate::address::{S3Address, object_name};
-use crate::checksum::unhex;
 use crate::objects::STORED_HEADERS;
 use crate::query::Query;
 use crate::request::{BodyStream, header_text};
@@ -164,11 +163,10 @@ fn verify_signature(shared: &S3Shared, fields: &Query) -> S3Result<String> {
     if !matches!(scope, [_, _, "s3", "aws4_request"]) {
         return Err(s3_error!(InvalidArgument, "x-amz-credential must be KEY/DATE/REGION/s3/aws4_request"));
     }
-    let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
-    let root = key(format!("AWS4{}", find_key(shared, key_id)?.1.expose()).as_bytes());
-    let signing_key = scope.iter().fold(root, |parent, part| key(hmac::sign(&parent, part.as_bytes()).as_ref()));
-    let signature = unhex(required(fields, "x-amz-signature")?).unwrap_or_default();
-    hmac::verify(&signing_key, policy, &signature).map_err(|_| wrong_signature())?;
+    let key = SigningKey::derive(&find_key(shared, key_id)?.1, &scope.join("/"));
+    if !key.verify(policy, required(fields, "x-amz-signature")?) {
+        return Err(wrong_signature());
+    }
     Ok((*key_id).to_owned())
 }
 

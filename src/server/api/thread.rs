@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads};
+use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, tls_source};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
 use quorate_s3::S3Shared;
@@ -51,7 +51,7 @@ impl HttpThread {
         http.default_principal = default_principal;
         let mut services = http.bind(shared.clone(), monitor.clone())?;
         if let Some(config) = &config.s3 {
-            let tls = quorate_s3::tls_source(config, &cx.credentials, shared.s3_certificate.clone())?;
+            let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, shared.s3_certificate.clone())?;
             let socket = BoundSocket::tcp(config.listen, tls, "[s3] listen")?;
             services.push(Service { socket, router: s3.router(Box::new(move || monitor.readiness().is_ok())) });
         }

@@ -24,7 +24,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_config::ByteSize;
-use quorate_config::server::{S3Config, S3Tls};
+use quorate_config::server::{ListenerTls, S3Config};
 use quorate_frontend::fake_node::FakeBackend;
 use quorate_frontend::{HEADER_BYTES_MAX, HttpPeer};
 use quorate_s3::S3Shared;
@@ -52,7 +52,7 @@ pub(crate) fn run_script(script: &[u8]) -> Vec<Option<StatusCode>> {
     runtime.expect("a runtime can be created").block_on(async {
         let listen = (Ipv4Addr::LOCALHOST, 0).into();
         let domain = Some("s3.example".to_owned());
-        let config = S3Config { listen, tls: S3Tls::Off, domain, transfer_memory: ByteSize::new(256 << 20) };
+        let config = S3Config { listen, tls: ListenerTls::Off, domain, transfer_memory: ByteSize::new(256 << 20) };
         let shared = S3Shared::new(Arc::new(FakeBackend::new()), Some(config));
         let mut client =
             ScriptClient { router: shared.router(Box::new(|| true)), upload: Vec::new(), etag: Vec::new() };
