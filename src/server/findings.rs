@@ -164,7 +164,8 @@ struct LogEntry {
 impl FindingLog {
     fn select<'a>(&mut self, counts: &'a [FindingCount], now: Instant) -> Vec<&'a FindingCount> {
         use FindingKind::{
-            CaExpiring, ClientCertificateExpiring, CredentialsExpiring, NodeCertificateExpiring, S3CertificateExpiring,
+            CaExpiring, ClientCertificateExpiring, CredentialsExpiring, DynamoDbCertificateExpiring,
+            NodeCertificateExpiring, S3CertificateExpiring,
         };
         let previous = std::mem::take(&mut self.0);
         let mut selected = Vec::new();
@@ -176,6 +177,7 @@ impl FindingLog {
                     CaExpiring
                         | NodeCertificateExpiring
                         | S3CertificateExpiring
+                        | DynamoDbCertificateExpiring
                         | ClientCertificateExpiring
                         | CredentialsExpiring
                 )

@@ -60,6 +60,9 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "drain_time",
     "s3.tls",
     "s3.transfer_memory",
+    "dynamodb.tls",
+    "dynamodb.region",
+    "dynamodb.account",
     "storage.memory",
     "storage.block_cache",
     "storage.item_cache",
@@ -120,6 +123,8 @@ pub(crate) struct NodeShared {
     pub(crate) credentials: Option<ReloadableCredentials>,
     /// The state of `s3.certificate`, if the node has one.
     pub(crate) s3_certificate: watch::Sender<Option<CertificateStatus>>,
+    /// The state of `dynamodb.certificate`, if the node has one.
+    pub(crate) dynamodb_certificate: watch::Sender<Option<CertificateStatus>>,
     /// The certificates with which clients have connected.
     pub(crate) client_certificates: Arc<ClientCertificates>,
     /// The cluster's findings, for the metrics and for other members.
@@ -195,6 +200,7 @@ impl NodeShared {
             cert_reload: Arc::default(),
             credentials: None,
             s3_certificate: watch::Sender::new(None),
+            dynamodb_certificate: watch::Sender::new(None),
             client_certificates: Arc::default(),
             findings: FindingsCache::default(),
             storage_stats: Arc::default(),
@@ -488,6 +494,7 @@ impl NodeShared {
 
     fn health(&self, reader: Option<&Role>) -> NodeHealth {
         let s3 = *self.s3_certificate.borrow();
+        let dynamodb = *self.dynamodb_certificate.borrow();
         let credentials = self.credentials.as_ref().map(ReloadableCredentials::current);
         let until = |time: CertTime| time.remaining(CertTime::now());
         let now = self.peer_clocks.corrected_wall_time(self.clock.now());
@@ -502,13 +509,16 @@ impl NodeShared {
         NodeHealth {
             certificate_expires_in: credentials.as_ref().map(|it| until(it.not_after())),
             ca_expires_in: credentials.as_ref().map(|it| until(it.authority_not_after())),
-            certificate_reload_failing: self.cert_reload.is_failing() || s3.is_some_and(|it| it.is_reload_failing),
+            certificate_reload_failing: self.cert_reload.is_failing()
+                || s3.iter().chain(&dynamodb).any(|it| it.is_reload_failing),
             expiring_credentials,
             down_for: self.gossip().map(Gossip::down_for).unwrap_or_default(),
             has_seeds: !self.config.seeds.is_empty(),
             failed_shard_links: failed.map(|(node, _)| *node).collect(),
             derived_shards: self.derived_shards,
             s3_certificate_expires_in: s3.and_then(|it| it.not_after).map(until),
+            dynamodb_certificate_expires_in: dynamodb.and_then(|it| it.not_after).map(until),
+            dynamodb_plain_http: self.config.dynamodb.as_ref().is_some_and(|it| it.tls.exposes_plain_http(it.listen)),
             client_certificates: self.client_certificates(reader),
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),

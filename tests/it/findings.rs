@@ -24,6 +24,7 @@ const NEGLECT: &[FindingKind] = &[
     CaExpiring,
     NodeCertificateExpiring,
     S3CertificateExpiring,
+    DynamoDbCertificateExpiring,
     ClientCertificateExpiring,
     OwnCertificateExpiring,
     CertificateReloadFailing,
@@ -32,6 +33,7 @@ const NEGLECT: &[FindingKind] = &[
     BackupCorrupt,
     RebalancePaused,
     S3WithoutTls,
+    DynamoDbWithoutTls,
     ResolveFailure,
     ClockSkew,
     DiskFull,
@@ -187,14 +189,21 @@ fn expiring_certificates_and_other_neglect_are_reported() {
     for line in ["ca --days 20", "node n1 --days 2", "node n2", "node n3", "client app", "admin ops"] {
         cluster.quorate().arg("cert").args(line.split(' ')).arg("--force").run().expect_code(0);
     }
-    let s3 = format!("0.0.0.0:{}", cluster.s3_address(0).port());
-    for (name, value) in [("S3_LISTEN", &*s3), ("S3_TLS", "off"), ("DURABILITY", "sync"), ("READ_QUORUM", "2")] {
-        cluster.nodes[0].set_env(format!("QUORATE_{name}"), value);
-    }
-    let s3 = cluster.s3_address(1).to_string();
+    cluster.nodes[0].set_env("QUORATE_DURABILITY", "sync");
+    cluster.nodes[0].set_env("QUORATE_READ_QUORUM", "2");
     let [certificate, key] = ["certs/n2.crt", "certs/n2.key"].map(|file| cluster.path(file).display().to_string());
-    for (name, value) in [("LISTEN", &*s3), ("TLS", "files"), ("CERTIFICATE", &*certificate), ("KEY", &*key)] {
-        cluster.nodes[1].set_env(format!("QUORATE_S3_{name}"), value);
+    for (api, [first, second]) in [
+        ("S3", [0, 1].map(|node| cluster.s3_address(node))),
+        ("DYNAMODB", [0, 1].map(|node| cluster.dynamodb_address(node))),
+    ] {
+        let exposed = format!("0.0.0.0:{}", first.port());
+        for (name, value) in [("LISTEN", &*exposed), ("TLS", "off")] {
+            cluster.nodes[0].set_env(format!("QUORATE_{api}_{name}"), value);
+        }
+        let listen = second.to_string();
+        for (name, value) in [("LISTEN", &*listen), ("TLS", "files"), ("CERTIFICATE", &*certificate), ("KEY", &*key)] {
+            cluster.nodes[1].set_env(format!("QUORATE_{api}_{name}"), value);
+        }
     }
     cluster.launch();
     record(&cluster, "ops", "/stale", "first", 30).unwrap();

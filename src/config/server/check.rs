@@ -1,6 +1,7 @@
 //! Converts the raw configuration fields to a [`ServerConfig`]: applies defaults, and checks ranges and combinations.
 
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use quorate_protocol::types::{Durability, HostPort, HostPortError};
 use toml::Spanned;
 
 use super::checked::{
-    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, HttpConfig, HttpData, INTERVAL_MAX, ListenerTls, LogConfig, LogFormat, LogLevel,
-    MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, SHARDS_MAX, ServerConfig, StorageConfig,
-    WRITE_BUFFERS_MIN, shard_port,
+    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, DynamoDbConfig, HttpConfig, HttpData, INTERVAL_MAX, ListenerTls, LogConfig,
+    LogFormat, LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, SHARDS_MAX, ServerConfig,
+    StorageConfig, WRITE_BUFFERS_MIN, shard_port,
 };
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
@@ -40,6 +41,8 @@ const HINTS_DEFAULT: ByteSize = ByteSize::new(1 << 30);
 const HINTS_MIN: ByteSize = ByteSize::new(0);
 const READ_THREADS_DEFAULT: usize = 2;
 const MILLISECOND: Duration = Duration::from_millis(1);
+/// Maximum length of `dynamodb.region`, in bytes. AWS's longest name has half as many.
+const REGION_BYTES_MAX: usize = 32;
 /// Maximum length of a DNS host name, in bytes.
 const HOST_BYTES_MAX: usize = 253;
 
@@ -53,6 +56,23 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
     let (durability, interval) = durability(document, file.durability.as_ref(), &file.interval)?;
     let storage = storage(document, &file.storage)?;
+    let http = http(document, &file.http)?;
+    let s3 = s3(document, &file.s3, storage.memory)?;
+    let dynamodb = dynamodb(document, &file.dynamodb)?;
+    let listeners = [
+        ("http.listen", file.http.listen.as_ref(), Some(http.listen)),
+        ("http.data.listen", file.http.data.listen.as_ref(), http.data.listen),
+        ("s3.listen", file.s3.listen.as_ref(), s3.as_ref().map(|s3| s3.listen)),
+        ("dynamodb.listen", file.dynamodb.listen.as_ref(), dynamodb.as_ref().map(|dynamodb| dynamodb.listen)),
+    ];
+    let mut taken: Vec<(&str, SocketAddr)> = Vec::new();
+    for (field, text, address) in listeners {
+        let Some(address) = address else { continue };
+        if let (Some(text), Some((other, _))) = (text, taken.iter().find(|(_, other)| overlap(address, *other))) {
+            return Err(document.reject(text.span(), format!("{other} already uses this address; choose another port")));
+        }
+        taken.push((field, address));
+    }
     Ok(ServerConfig {
         name,
         data_dir,
@@ -66,11 +86,18 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         request_timeout: request_timeout(document, &file.request_timeout)?,
         drain_time: drain_time(document, &file.drain_time)?,
         tls: tls(document, file.tls)?,
-        http: http(document, &file.http)?,
-        s3: s3(document, &file.s3, storage.memory)?,
+        http,
+        s3,
+        dynamodb,
         storage,
         log: log(document, &file.log)?,
     })
+}
+
+/// Returns whether two TCP listeners cannot both be bound.
+fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+    let has_wildcard = a.is_ipv4() == b.is_ipv4() && (a.ip().is_unspecified() || b.ip().is_unspecified());
+    a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || has_wildcard)
 }
 
 fn node_name(document: &ConfigDocument, name: &Spanned<String>) -> Result<String, ConfigError> {
@@ -262,7 +289,7 @@ fn http(document: &ConfigDocument, http: &raw::Http) -> Result<HttpConfig, Confi
         Some(text) => address(document, text)?,
         None => SocketAddr::from((Ipv4Addr::LOCALHOST, HTTP_PORT_DEFAULT)),
     };
-    let data = http_data(document, &http.data, listen)?;
+    let data = http_data(document, &http.data)?;
     let expose = http.expose.as_ref().is_some_and(|expose| *expose.get_ref());
     if let Some(text) = &http.listen
         && !listen.ip().is_loopback()
@@ -291,54 +318,70 @@ fn host_name(document: &ConfigDocument, host: &Spanned<String>) -> Result<String
     Err(document.reject(host.span(), reason))
 }
 
-fn http_data(document: &ConfigDocument, data: &raw::Data, http_listen: SocketAddr) -> Result<HttpData, ConfigError> {
-    let listen = data.listen.as_ref().map(|text| match address(document, text)? {
-        listen if listen == http_listen => {
-            Err(document.reject(text.span(), "http.listen already uses this address; choose another port"))
-        }
-        listen => Ok(listen),
-    });
+fn http_data(document: &ConfigDocument, data: &raw::Data) -> Result<HttpData, ConfigError> {
+    let listen = data.listen.as_ref().map(|text| address(document, text));
     let socket = data.socket.as_ref().map(|socket| path(document, socket));
     Ok(HttpData { listen: listen.transpose()?, socket: socket.transpose()? })
 }
 
-fn s3(document: &ConfigDocument, s3: &raw::S3, memory: ByteSize) -> Result<Option<S3Config>, ConfigError> {
-    let Some(text) = &s3.listen else {
-        // Spelling out the default is allowed even if the S3 API is disabled.
-        let tls = s3.tls.as_ref().filter(|tls| tls.get_ref() != "node");
-        let unused = tls.or(s3.certificate.as_ref()).or(s3.key.as_ref()).or(s3.domain.as_ref()).map(Spanned::span);
-        return match unused.or(s3.transfer_memory.as_ref().map(Spanned::span)) {
-            None => Ok(None),
-            Some(unused) => {
-                Err(document.reject(unused, "this field has no effect without s3.listen; remove it or set s3.listen"))
-            }
-        };
-    };
-    let listen = address(document, text)?;
-    let word = s3.tls.as_ref().map_or("node", |tls| tls.get_ref().as_str());
-    let origin = s3.tls.as_ref().unwrap_or(text);
-    if word != "files"
-        && matches!(word, "node" | "off")
-        && let Some(unused) = s3.certificate.as_ref().or(s3.key.as_ref())
-    {
-        let reason = format!("this field has no effect with tls = \"{word}\"; remove it or set tls = \"files\"");
-        return Err(document.reject(unused.span(), reason));
-    }
-    let tls = match (word, &s3.certificate, &s3.key) {
-        ("off", ..) => ListenerTls::Off,
-        ("node", ..) => ListenerTls::Node,
-        ("files", Some(certificate), Some(key)) => {
-            ListenerTls::Files { certificate: path(document, certificate)?, key: path(document, key)? }
-        }
-        ("files", ..) => {
+/// The fields that the sections `[s3]` and `[dynamodb]` have in common.
+struct ListenerFields<'a> {
+    section: &'static str,
+    listen: &'a Text,
+    tls: &'a Text,
+    certificate: &'a Text,
+    key: &'a Text,
+    /// The position of another field of the section that is set to something other than its default.
+    other: Option<Range<usize>>,
+}
+
+impl ListenerFields<'_> {
+    /// Returns the address and the TLS mode, or `None` if the listener is disabled.
+    fn check(self, document: &ConfigDocument) -> Result<Option<(SocketAddr, ListenerTls)>, ConfigError> {
+        let section = self.section;
+        let file = self.certificate.as_ref().or(self.key.as_ref());
+        let Some(text) = self.listen else {
             let reason =
-                "this mode requires a certificate and a key; add certificate = \"s3.crt\" and key = \"s3.key\"";
-            return Err(document.reject(origin.span(), reason));
+                format!("this field has no effect without {section}.listen; remove it or set {section}.listen");
+            let unused = unless_default(self.tls, "node").or(file).map(Spanned::span).or(self.other);
+            return unused.map_or(Ok(None), |unused| Err(document.reject(unused, reason)));
+        };
+        let listen = address(document, text)?;
+        let word = self.tls.as_ref().map_or("node", |tls| tls.get_ref().as_str());
+        let origin = self.tls.as_ref().unwrap_or(text).span();
+        if let ("node" | "off", Some(unused)) = (word, file) {
+            let reason = format!("this field has no effect with tls = \"{word}\"; remove it or set tls = \"files\"");
+            return Err(document.reject(unused.span(), reason));
         }
-        _ => {
-            return Err(document.reject(origin.span(), suggest::unknown_value_message(word, &["node", "files", "off"])));
-        }
-    };
+        let tls = match (word, self.certificate, self.key) {
+            ("off", ..) => ListenerTls::Off,
+            ("node", ..) => ListenerTls::Node,
+            ("files", Some(certificate), Some(key)) => {
+                ListenerTls::Files { certificate: path(document, certificate)?, key: path(document, key)? }
+            }
+            ("files", ..) => {
+                let reason = format!(
+                    "this mode requires a certificate and a key; add certificate = \"{section}.crt\" and key = \
+                     \"{section}.key\""
+                );
+                return Err(document.reject(origin, reason));
+            }
+            _ => return Err(document.reject(origin, suggest::unknown_value_message(word, &["node", "files", "off"]))),
+        };
+        Ok(Some((listen, tls)))
+    }
+}
+
+/// Returns `field` unless it only spells out its default, which is allowed even where the field has no effect.
+fn unless_default<'a>(field: &'a Text, default: &str) -> Option<&'a Spanned<String>> {
+    field.as_ref().filter(|text| text.get_ref() != default)
+}
+
+fn s3(document: &ConfigDocument, s3: &raw::S3, memory: ByteSize) -> Result<Option<S3Config>, ConfigError> {
+    let raw::S3 { listen, tls, certificate, key, .. } = s3;
+    let other = s3.domain.as_ref().map(Spanned::span).or(s3.transfer_memory.as_ref().map(Spanned::span));
+    let fields = ListenerFields { section: "s3", listen, tls, certificate, key, other };
+    let Some((listen, tls)) = fields.check(document)? else { return Ok(None) };
     let domain = s3.domain.as_ref().map(|domain| s3_domain(document, domain)).transpose()?;
     let default = memory::share(memory, 4).clamp(TRANSFER_MEMORY_MIN, TRANSFER_MEMORY_DEFAULT_MAX);
     let transfer_memory = size_in_range(document, &s3.transfer_memory, default, TRANSFER_MEMORY_MIN, memory)?;
@@ -356,6 +399,30 @@ fn s3_domain(document: &ConfigDocument, domain: &Spanned<String>) -> Result<Stri
     }
     let reason = "expected a DNS name without scheme, port or wildcard, such as \"s3.example.org\"";
     Err(document.reject(domain.span(), reason))
+}
+
+fn dynamodb(document: &ConfigDocument, dynamodb: &raw::DynamoDb) -> Result<Option<DynamoDbConfig>, ConfigError> {
+    let raw::DynamoDb { listen, tls, certificate, key, region, account } = dynamodb;
+    let region = unless_default(region, DynamoDbConfig::REGION_DEFAULT);
+    let account = unless_default(account, DynamoDbConfig::ACCOUNT_DEFAULT);
+    let other = region.or(account).map(Spanned::span);
+    let fields = ListenerFields { section: "dynamodb", listen, tls, certificate, key, other };
+    let Some((listen, tls)) = fields.check(document)? else { return Ok(None) };
+    let is_region = |text: &str| {
+        (1..=REGION_BYTES_MAX).contains(&text.len())
+            && text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+    };
+    if let Some(invalid) = region.filter(|region| !is_region(region.get_ref())) {
+        let reason = format!("must be 1 to {REGION_BYTES_MAX} characters from a-z, 0-9 and -, such as \"eu-west-1\"");
+        return Err(document.reject(invalid.span(), reason));
+    }
+    let is_account = |text: &str| text.len() == 12 && text.bytes().all(|b| b.is_ascii_digit());
+    if let Some(invalid) = account.filter(|account| !is_account(account.get_ref())) {
+        return Err(document.reject(invalid.span(), "must be twelve digits, such as \"123456789012\""));
+    }
+    let region = region.map_or(DynamoDbConfig::REGION_DEFAULT, |text| text.get_ref().as_str()).to_owned();
+    let account = account.map_or(DynamoDbConfig::ACCOUNT_DEFAULT, |text| text.get_ref().as_str()).to_owned();
+    Ok(Some(DynamoDbConfig { listen, tls, region, account }))
 }
 
 fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {

@@ -77,6 +77,8 @@ pub struct ServerConfig {
     pub http: HttpConfig,
     /// `[s3]`: the S3 API, or `None` if it is disabled.
     pub s3: Option<S3Config>,
+    /// `[dynamodb]`: the DynamoDB API, or `None` if it is disabled.
+    pub dynamodb: Option<DynamoDbConfig>,
     /// `[storage]`: the caches, threads and disk limits of the storage engine.
     pub storage: StorageConfig,
     /// `[log]`: logging to standard error.
@@ -119,6 +121,26 @@ pub struct S3Config {
     /// `transfer_memory`: the memory for the buffers of uploads and downloads, from 32 MiB to `storage.memory`.
     /// Default 1/4 of `storage.memory`, at most 768 MiB.
     pub transfer_memory: ByteSize,
+}
+
+/// The `[dynamodb]` section, which configures the DynamoDB API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DynamoDbConfig {
+    /// `listen`: the TCP address of the DynamoDB API. Setting it enables the API.
+    pub listen: SocketAddr,
+    /// `tls`, `certificate` and `key`: the certificate that the listener presents.
+    pub tls: ListenerTls,
+    /// `region`: the region in the ARNs of tables.
+    pub region: String,
+    /// `account`: the account ID in the ARNs of tables, twelve digits.
+    pub account: String,
+}
+
+impl DynamoDbConfig {
+    /// The default of `region`.
+    pub const REGION_DEFAULT: &str = "us-east-1";
+    /// The default of `account`.
+    pub const ACCOUNT_DEFAULT: &str = "000000000000";
 }
 
 /// The TLS mode of a listener whose requests are signed. The default is to use the node's certificate.

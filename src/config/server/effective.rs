@@ -16,12 +16,9 @@ impl ServerConfig {
     #[must_use]
     pub fn effective(&self) -> Vec<EffectiveField> {
         let interval = (self.durability == Durability::Interval).then(|| time(self.interval));
-        let (s3_tls, s3_certificate, s3_key) = match self.s3.as_ref().map(|s3| &s3.tls) {
-            None => (None, None, None),
-            Some(ListenerTls::Off) => (Some("off"), None, None),
-            Some(ListenerTls::Node) => (Some("node"), None, None),
-            Some(ListenerTls::Files { certificate, key }) => (Some("files"), Some(path(certificate)), Some(path(key))),
-        };
+        let [s3_tls, s3_certificate, s3_key] = tls_fields(self.s3.as_ref().map(|s3| &s3.tls));
+        let dynamodb = self.dynamodb.as_ref();
+        let [dynamodb_tls, dynamodb_certificate, dynamodb_key] = tls_fields(dynamodb.map(|it| &it.tls));
         let hosts: Vec<String> = self.http.hosts.iter().map(text).collect();
         let moved = |setting| self.moved.get(&setting).copied();
         let fields = [
@@ -50,10 +47,16 @@ impl ServerConfig {
             ("http.data.socket", self.http.data.socket.as_deref().map(path)),
             ("s3.listen", self.s3.as_ref().map(|s3| text(&s3.listen))),
             ("s3.domain", self.s3.as_ref().and_then(|s3| s3.domain.as_ref()).map(text)),
-            ("s3.tls", s3_tls.map(|word| text(&word))),
+            ("s3.tls", s3_tls),
             ("s3.certificate", s3_certificate),
             ("s3.key", s3_key),
             ("s3.transfer_memory", self.s3.as_ref().map(|s3| text(&s3.transfer_memory))),
+            ("dynamodb.listen", dynamodb.map(|it| text(&it.listen))),
+            ("dynamodb.tls", dynamodb_tls),
+            ("dynamodb.certificate", dynamodb_certificate),
+            ("dynamodb.key", dynamodb_key),
+            ("dynamodb.region", dynamodb.map(|it| text(&it.region))),
+            ("dynamodb.account", dynamodb.map(|it| text(&it.account))),
             ("storage.memory", Some(text(&self.storage.memory))),
             ("storage.block_cache", Some(text(&self.storage.block_cache))),
             ("storage.item_cache", Some(text(&self.storage.item_cache))),
@@ -78,6 +81,8 @@ impl ServerConfig {
             ("request_timeout", Some(duration(self.request_timeout))),
             ("tls.crl", Some(if self.tls.crl.is_some() { "set" } else { "unset" }.to_owned())),
             ("s3.domain", self.s3.as_ref().map(|s3| s3.domain.clone().unwrap_or_else(|| "unset".to_owned()))),
+            ("dynamodb.region", self.dynamodb.as_ref().map(|it| it.region.clone())),
+            ("dynamodb.account", self.dynamodb.as_ref().map(|it| it.account.clone())),
         ];
         fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))).collect()
     }
@@ -93,6 +98,16 @@ impl ServerConfig {
         let removed: Vec<_> = only(&theirs, &ours).into_iter().filter(|field| !fields.contains(field)).collect();
         fields.extend(removed);
         fields
+    }
+}
+
+/// Returns the values of the fields `tls`, `certificate` and `key` of a listener's section.
+fn tls_fields(tls: Option<&ListenerTls>) -> [Option<String>; 3] {
+    match tls {
+        None => [None, None, None],
+        Some(ListenerTls::Off) => [Some(text(&"off")), None, None],
+        Some(ListenerTls::Node) => [Some(text(&"node")), None, None],
+        Some(ListenerTls::Files { certificate, key }) => [text(&"files"), path(certificate), path(key)].map(Some),
     }
 }
 

@@ -139,6 +139,7 @@ section! {
         + tls: Tls,
         + http: Http,
         + s3: S3,
+        + dynamodb: DynamoDb,
         + storage: Storage,
         + log: Log,
     }
@@ -220,6 +221,29 @@ section! {
 }
 
 section! {
+    /// DynamoDB-compatible API. Create access keys with `quorate access key add`.
+    DynamoDb "dynamodb" {
+        /// TCP address of the DynamoDB listener. If unset, the DynamoDB API is disabled.
+        listen: Text = Example "\"10.0.0.1:7491\"",
+
+        /// TLS mode: "node", "files" or "off", as under [s3].
+        tls: Text = Default "\"node\"",
+
+        /// Required with tls = "files": a certificate chain that the clients trust. It is reloaded when it changes.
+        certificate: Text = Example "\"/etc/quorate/dynamodb.crt\"",
+
+        /// Required with tls = "files": the certificate's private key, protected like key under [tls].
+        key: Text = Example "\"/etc/quorate/dynamodb.key\"",
+
+        /// Region in the ARNs of tables, the same on all nodes. Clients may sign their requests for any region.
+        region: Text = Default "\"us-east-1\"",
+
+        /// Account ID in the ARNs of tables, twelve digits, the same on all nodes.
+        account: Text = Default "\"000000000000\"",
+    }
+}
+
+section! {
     /// Caches, threads and disk limits of the storage engine. Sizes apply to the node, not to each shard.
     Storage "storage" {
         /// Memory from which the next three defaults are derived; it is not a limit. Defaults to the machine's memory
@@ -272,5 +296,13 @@ section! {
 }
 
 /// All configuration sections, in the order of the reference configuration.
-pub(super) const SECTIONS: [SectionSpec; 7] =
-    [Server::SECTION, Tls::SECTION, Http::SECTION, Data::SECTION, S3::SECTION, Storage::SECTION, Log::SECTION];
+pub(super) const SECTIONS: [SectionSpec; 8] = [
+    Server::SECTION,
+    Tls::SECTION,
+    Http::SECTION,
+    Data::SECTION,
+    S3::SECTION,
+    DynamoDb::SECTION,
+    Storage::SECTION,
+    Log::SECTION,
+];

@@ -61,6 +61,14 @@ key = "/etc/quorate/s3.key"
 domain = "S3.Example.org"
 transfer_memory = "1 GiB"
 
+[dynamodb]
+listen = "10.0.0.2:7491"
+tls = "files"
+certificate = "/etc/quorate/dynamodb.crt"
+key = "/etc/quorate/dynamodb.key"
+region = "eu-west-1"
+account = "012345678901"
+
 [storage]
 memory = "3 GiB"
 block_cache = "1 GiB"
@@ -129,6 +137,7 @@ fn minimal_file_uses_all_defaults() {
             data: HttpData::default(),
         },
         s3: None,
+        dynamodb: None,
         storage: StorageConfig {
             memory: crate::memory::detect().unwrap().min(MEMORY_MAX),
             read_threads: 2,
@@ -177,6 +186,15 @@ fn full_file_sets_every_field() {
             tls: ListenerTls::Files { certificate: "/etc/quorate/s3.crt".into(), key: "/etc/quorate/s3.key".into() },
             domain: Some("s3.example.org".to_owned()),
             transfer_memory: ByteSize::new(1 << 30),
+        }),
+        dynamodb: Some(DynamoDbConfig {
+            listen: "10.0.0.2:7491".parse().unwrap(),
+            tls: ListenerTls::Files {
+                certificate: "/etc/quorate/dynamodb.crt".into(),
+                key: "/etc/quorate/dynamodb.key".into(),
+            },
+            region: "eu-west-1".to_owned(),
+            account: "012345678901".to_owned(),
         }),
         storage: StorageConfig {
             memory: ByteSize::new(3 << 30),
@@ -449,6 +467,24 @@ fn tls_listener_cannot_share_the_address_of_the_plain_one() {
         &with_section("[http.data]\nlisten = \"127.0.0.1:7480\""),
         "11: http.data.listen = \"127.0.0.1:7480\": http.listen already uses this address; choose another port",
     );
+}
+
+#[test]
+fn dynamodb_rejects_invalid_fields_and_ports_of_other_listeners() {
+    let section = |text: &str| with_section(&format!("[s3]\nlisten = \"10.0.0.1:7490\"\n[dynamodb]\n{text}"));
+    assert_eq!(parse(&section("region = \"us-east-1\"")).unwrap().dynamodb, None);
+    assert!(parse(&section("listen = \"10.0.0.2:7490\"")).unwrap().dynamodb.is_some());
+    for (text, expected) in [
+        ("region = \"eu-west-1\"", "no effect without dynamodb.listen"),
+        ("listen = \"10.0.0.1:7490\"", "s3.listen already uses this address"),
+        ("listen = \"0.0.0.0:7480\"", "http.listen already uses this address"),
+        ("listen = \"10.0.0.1:7491\"\ntls = \"files\"", "add certificate = \"dynamodb.crt\""),
+        ("listen = \"10.0.0.1:7491\"\nregion = \"eu:west\"", "must be 1 to 32 characters"),
+        ("listen = \"10.0.0.1:7491\"\naccount = \"123\"", "must be twelve digits"),
+    ] {
+        let error = parse(&section(text)).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
 }
 
 #[test]

@@ -20,8 +20,14 @@ const CURRENT_SAMPLES: usize = 3;
 /// Maximum number of nodes that a list names.
 const NAMES_MAX: usize = 4;
 /// The names and CSS classes of the series in the requests chart, followed by those in the errors chart.
-const RATES: [(&str, &str); 5] =
-    [("QUIC", "s1"), ("HTTP", "s2"), ("S3", "s3"), ("Failed or overloaded", "bad"), ("Invalid or denied", "s4")];
+const RATES: [(&str, &str); 6] = [
+    ("QUIC", "s1"),
+    ("HTTP", "s2"),
+    ("S3", "s3"),
+    ("DynamoDB", "s5"),
+    ("Failed or overloaded", "bad"),
+    ("Invalid or denied", "s4"),
+];
 
 /// The sum of the nodes' samples of the same age.
 #[derive(Clone, Default)]
@@ -39,6 +45,7 @@ fn rate_counts(counts: &RequestCounts) -> [u64; RATES.len()] {
         requests(ClientInterface::Quic),
         requests(ClientInterface::Http),
         requests(ClientInterface::S3),
+        requests(ClientInterface::DynamoDb),
         counts.failed(),
         counts.invalid(),
     ]
@@ -107,8 +114,8 @@ impl History {
     }
 
     fn error_chart(&self) -> Chart {
-        let mut chart = self.rate_chart("Errors", 3..5);
-        if let (Some(errors), Some(requests)) = (self.current_rate(3..5), self.current_rate(0..3))
+        let mut chart = self.rate_chart("Errors", 4..6);
+        if let (Some(errors), Some(requests)) = (self.current_rate(4..6), self.current_rate(0..4))
             && errors > 0.0
         {
             let share = 100.0 * errors / requests;
@@ -188,7 +195,7 @@ pub(super) fn name_list(names: &[String]) -> String {
 /// Returns the charts of the requests that clients sent to `members`.
 pub(super) fn panel(members: &[MemberStatus], activity: &BTreeMap<NodeId, NodeActivity>) -> Panel {
     let history = History::new(members, activity);
-    let charts = [history.rate_chart("Requests", 0..3), history.error_chart(), history.latency_chart()];
+    let charts = [history.rate_chart("Requests", 0..4), history.error_chart(), history.latency_chart()];
     let mut elements: Vec<_> = charts.into_iter().map(Element::Chart).collect();
     elements.extend(history.note(members, activity).map(|text| Element::note(&text)));
     Panel::new("", elements).with_class("bare charts")
@@ -215,7 +222,7 @@ mod tests {
         let slow = activity(11, 6_000, 6, Duration::from_secs(1));
         let activity = BTreeMap::from([(NodeId::new(1), busy), (NodeId::new(2), slow)]);
         let history = History::new(&members, &activity);
-        assert_eq!(history.rate_chart("", 0..3).current, "201");
+        assert_eq!(history.rate_chart("", 0..4).current, "201");
         assert_eq!(history.latency_chart().current, "998 us");
         assert_eq!(history.is_partial, [false; 10]);
         assert_eq!(history.note(&members, &activity), None);

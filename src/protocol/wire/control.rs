@@ -466,6 +466,10 @@ pub struct NodeHealth {
     pub derived_shards: Option<u16>,
     /// The time until the certificate in `s3.certificate` expires.
     pub s3_certificate_expires_in: Option<Duration>,
+    /// The time until the certificate in `dynamodb.certificate` expires.
+    pub dynamodb_certificate_expires_in: Option<Duration>,
+    /// Whether the node serves the DynamoDB API without TLS on an address other than loopback.
+    pub dynamodb_plain_http: bool,
     /// The certificates with which clients and administrators have recently connected, one for each identity.
     pub client_certificates: Vec<ClientCertificate>,
     /// The time since this process began to connect to the other members. Release 0.2 does not report it.

@@ -89,6 +89,9 @@ kinds! {
     S3CertificateExpiring = "s3_certificate_expiring", Warning,
         "when it expires, S3 clients refuse to connect to the node",
         ["renew it with its issuer, and replace the files in `s3.certificate` and `s3.key`; no restart is needed"];
+    DynamoDbCertificateExpiring = "dynamodb_certificate_expiring", Warning,
+        "when it expires, DynamoDB clients refuse to connect to the node",
+        ["renew it with its issuer, and replace the files in `dynamodb.certificate` and `dynamodb.key`"];
     ClientCertificateExpiring = "client_certificate_expiring", Warning,
         "when a certificate expires, the applications that use it cannot connect",
         ["run `quorate cert renew NAME`, and install the files; `quorate status` shows administrators the names"];
@@ -149,6 +152,9 @@ kinds! {
     S3WithoutTls = "s3_without_tls", Warning,
         "objects can be read and changed on the network",
         ["enable `s3.tls`, or listen only on loopback behind a proxy that terminates TLS"];
+    DynamoDbWithoutTls = "dynamodb_without_tls", Warning,
+        "items can be read, and requests repeated, on the network",
+        ["enable `dynamodb.tls`, or listen only on loopback behind a proxy that terminates TLS"];
     NodeWaiting = "node_waiting", Warning,
         "the node serves no data",
         ["if it is a new node, add it with `quorate cluster change --add NAME=ADDR`"];

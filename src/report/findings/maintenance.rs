@@ -61,12 +61,15 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
 
 fn check_certificates(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     for (member, status) in observation.responding() {
-        let subject = format!("the certificate of {}", status.name);
-        let finding = expiry(FindingKind::NodeCertificateExpiring, &subject, status.health.certificate_expires_in);
-        found.extend(finding.map(|finding| finding.about(member)));
-        let subject = format!("the S3 certificate of {}", status.name);
-        let finding = expiry(FindingKind::S3CertificateExpiring, &subject, status.health.s3_certificate_expires_in);
-        found.extend(finding.map(|finding| finding.about(member)));
+        let health = &status.health;
+        for (kind, certificate, expires_in) in [
+            (FindingKind::NodeCertificateExpiring, "certificate", health.certificate_expires_in),
+            (FindingKind::S3CertificateExpiring, "S3 certificate", health.s3_certificate_expires_in),
+            (FindingKind::DynamoDbCertificateExpiring, "DynamoDB certificate", health.dynamodb_certificate_expires_in),
+        ] {
+            let finding = expiry(kind, &format!("the {certificate} of {}", status.name), expires_in);
+            found.extend(finding.map(|finding| finding.about(member)));
+        }
     }
     let authority = observation.responding().filter_map(|(_, status)| status.health.ca_expires_in).min();
     found.extend(expiry(FindingKind::CaExpiring, "the CA certificate", authority));

@@ -179,6 +179,9 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
     if status.s3_plain_http {
         add(FindingKind::S3WithoutTls, format!("{name} serves the S3 API to other hosts without TLS"));
     }
+    if status.health.dynamodb_plain_http {
+        add(FindingKind::DynamoDbWithoutTls, format!("{name} serves the DynamoDB API to other hosts without TLS"));
+    }
     if status.unverified {
         add(FindingKind::NodeUnverified, format!("{name} may be missing acknowledged writes"));
     }

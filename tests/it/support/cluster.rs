@@ -149,6 +149,12 @@ impl TestCluster {
         self.ports.control(node)
     }
 
+    /// Returns the address for a node's DynamoDB listener: the TCP port after that for S3.
+    pub(crate) fn dynamodb_address(&self, node: usize) -> SocketAddr {
+        let s3 = self.s3_address(node);
+        (s3.ip(), s3.port() + 1).into()
+    }
+
     pub(crate) fn write_profile(&self, file: &str, identity: &str) {
         let nodes = (0..self.options.nodes).map(|node| format!("\"{}\"", self.address(node))).collect::<Vec<_>>();
         let text = format!(
