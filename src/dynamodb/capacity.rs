@@ -1,10 +1,20 @@
-//! Consumed capacity, by AWS's formulas.
+//! Consumed capacity, by AWS's formulas. It is only reported, and throttles nothing.
 
-use serde::{Deserialize, Serialize};
+use std::iter::Sum;
+use std::ops::{Add, AddAssign};
+
+use serde::{Deserialize, Serialize, Serializer, ser};
+use serde_json::value::RawValue;
 
 use crate::tables::TableName;
 
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
+/// The bytes that one unit pays for.
+const READ_UNIT_BYTES: usize = 4096;
+const WRITE_UNIT_BYTES: usize = 1024;
+
+/// The parameter that asks for a [`ConsumedCapacity`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
 pub(crate) enum ReturnConsumedCapacity {
     Indexes,
     Total,
@@ -12,27 +22,109 @@ pub(crate) enum ReturnConsumedCapacity {
     None,
 }
 
-/// Capacity units. Also: `Default`, `Add`, `AddAssign`, `Sum`.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Capacity;
-
+/// The consistency that a read asks for. It changes only the price, because every read is linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadConsistency {
     Eventual,
     Strong,
-} // also From<Option<bool>>, for `ConsistentRead`
+}
 
-impl Capacity {
-    pub(crate) fn read(_bytes: usize, _consistency: ReadConsistency) -> Self {
-        todo!()
-    }
-    pub(crate) fn write(_bytes: usize) -> Self {
-        todo!()
-    }
-    pub(crate) fn report(self, _table: &TableName, _mode: Option<ReturnConsumedCapacity>) -> Option<ConsumedCapacity> {
-        todo!()
+impl From<Option<bool>> for ReadConsistency {
+    /// Converts the parameter `ConsistentRead`.
+    fn from(consistent_read: Option<bool>) -> Self {
+        if consistent_read == Some(true) { Self::Strong } else { Self::Eventual }
     }
 }
 
+/// A number of capacity units, which is a multiple of one half.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Capacity {
+    halves: usize,
+}
+
+impl Capacity {
+    /// Returns the price of reading `bytes`. Reading nothing costs as much as reading one byte.
+    pub(crate) fn read(bytes: usize, consistency: ReadConsistency) -> Self {
+        let units = bytes.div_ceil(READ_UNIT_BYTES).max(1);
+        Self { halves: if consistency == ReadConsistency::Strong { 2 * units } else { units } }
+    }
+
+    /// Returns the price of a write. `bytes` is the larger of the item's sizes before and after it.
+    pub(crate) fn write(bytes: usize) -> Self {
+        Self { halves: 2 * bytes.div_ceil(WRITE_UNIT_BYTES).max(1) }
+    }
+
+    /// Returns the part of the response that `mode` asks for.
+    pub(crate) fn report(self, table: &TableName, mode: Option<ReturnConsumedCapacity>) -> Option<ConsumedCapacity> {
+        let share = match mode? {
+            ReturnConsumedCapacity::None => return None,
+            ReturnConsumedCapacity::Total => None,
+            ReturnConsumedCapacity::Indexes => Some(CapacityShare { capacity_units: self }),
+        };
+        Some(ConsumedCapacity { table_name: table.clone(), capacity_units: self, table: share })
+    }
+}
+
+impl Add for Capacity {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { halves: self.halves + other.halves }
+    }
+}
+
+impl AddAssign for Capacity {
+    fn add_assign(&mut self, other: Self) {
+        *self = *self + other;
+    }
+}
+
+impl Sum for Capacity {
+    fn sum<I: Iterator<Item = Self>>(capacities: I) -> Self {
+        capacities.fold(Self::default(), Add::add)
+    }
+}
+
+impl Serialize for Capacity {
+    /// Writes a JSON number with one decimal, as AWS does.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let number = RawValue::from_string(format!("{}.{}", self.halves / 2, self.halves % 2 * 5));
+        number.map_err(<S::Error as ser::Error>::custom)?.serialize(serializer)
+    }
+}
+
+/// The capacity that a request has consumed in one table.
 #[derive(Debug, Serialize)]
-pub(crate) struct ConsumedCapacity;
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ConsumedCapacity {
+    table_name: TableName,
+    capacity_units: Capacity,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    table: Option<CapacityShare>,
+}
+
+/// The part of a [`ConsumedCapacity`] that the table itself accounts for.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct CapacityShare {
+    capacity_units: Capacity,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_round_up_and_eventual_reads_cost_half() {
+        let cases = [
+            (Capacity::read(0, ReadConsistency::Eventual), "0.5"),
+            (Capacity::read(4096, ReadConsistency::Strong), "1.0"),
+            (Capacity::read(8193, ReadConsistency::Eventual), "1.5"),
+            (Capacity::write(0), "1.0"),
+            (Capacity::write(1024) + Capacity::write(1025), "3.0"),
+        ];
+        for (capacity, expected) in cases {
+            assert_eq!(serde_json::to_string(&capacity).unwrap(), expected);
+        }
+    }
+}

@@ -1,10 +1,17 @@
 //! The errors of the API, with AWS's types and status codes.
 
+use std::fmt::{self, Display};
+use std::ops::RangeInclusive;
+
 use quorate_model::item_store::TimedItemStore;
 use quorate_model::registers::WriteError;
 use quorate_protocol::wire::FailureCode;
+use serde::Serialize;
 
 use crate::value::Item;
+
+/// Maximum number of bytes of one input that a message repeats. The longest key fits.
+const EXCERPT_BYTES_MAX: usize = 2048;
 
 /// The type of an [`Error`]. Only [`Self::InternalServerError`] leaves the outcome of a write to one item open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +36,8 @@ pub enum ErrorKind {
     Throttling,
     /// Too few owners replied. A retry is safe.
     ServiceUnavailable,
+    /// A disk is too full for the write. AWS has no such error. SDKs do not retry its status, 507.
+    InsufficientStorage,
     /// A write may have been applied or may still be, or stored data cannot be decoded.
     InternalServerError,
 }
@@ -36,14 +45,65 @@ pub enum ErrorKind {
 impl ErrorKind {
     /// Returns the name by which SDKs know the error, such as `ValidationException`.
     #[must_use]
-    pub fn name(self) -> &'static str {
-        todo!()
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Validation => "ValidationException",
+            Self::Serialization => "SerializationException",
+            Self::UnknownOperation => "UnknownOperationException",
+            Self::AccessDenied => "AccessDeniedException",
+            Self::ResourceNotFound => "ResourceNotFoundException",
+            Self::ResourceInUse => "ResourceInUseException",
+            Self::LimitExceeded => "LimitExceededException",
+            Self::ConditionalCheckFailed => "ConditionalCheckFailedException",
+            Self::Throttling => "ThrottlingException",
+            Self::ServiceUnavailable => "ServiceUnavailable",
+            Self::InsufficientStorage => "InsufficientStorage",
+            Self::InternalServerError => "InternalServerError",
+        }
     }
 
     /// Returns the HTTP status.
     #[must_use]
-    pub fn status(self) -> u16 {
-        todo!()
+    pub const fn status(self) -> u16 {
+        match self {
+            Self::InternalServerError => 500,
+            Self::ServiceUnavailable => 503,
+            Self::InsufficientStorage => 507,
+            _ => 400,
+        }
+    }
+
+    /// Returns the part of `__type` that precedes the name.
+    const fn namespace(self) -> &'static str {
+        match self {
+            Self::Validation => "com.amazon.coral.validate",
+            Self::Serialization | Self::UnknownOperation | Self::AccessDenied => "com.amazon.coral.service",
+            Self::Throttling => "com.amazon.coral.availability",
+            _ => "com.amazonaws.dynamodb.v20120810",
+        }
+    }
+}
+
+impl From<FailureCode> for ErrorKind {
+    /// Converts the code of a request that had no effect. SDKs retry the result only if waiting can help.
+    fn from(code: FailureCode) -> Self {
+        match code {
+            FailureCode::BadInput | FailureCode::TooLarge | FailureCode::TooManySiblings | FailureCode::Unsupported => {
+                Self::Validation
+            }
+            FailureCode::NotAllowed => Self::AccessDenied,
+            FailureCode::Overloaded => Self::Throttling,
+            FailureCode::DiskFull => Self::InsufficientStorage,
+            FailureCode::QuorumNotMet
+            | FailureCode::TimedOut
+            | FailureCode::Stale
+            | FailureCode::Uninitialized
+            | FailureCode::Unreadable
+            | FailureCode::Stopping
+            | FailureCode::NotApplied => Self::ServiceUnavailable,
+            // The node generates the write IDs, so a conflict between them is not the client's fault.
+            FailureCode::Conflict | FailureCode::OutcomeUnknown => Self::InternalServerError,
+        }
     }
 }
 
@@ -71,8 +131,18 @@ impl Error {
     }
 
     /// Creates the `ValidationException` that AWS gives for most invalid values.
-    pub(crate) fn invalid_parameter(detail: impl std::fmt::Display) -> Self {
+    pub(crate) fn invalid_parameter(detail: impl Display) -> Self {
         Self::validation(format!("One or more parameter values were invalid: {detail}"))
+    }
+
+    /// Creates the error for one violated constraint of AWS's API model, as [`Violations::add`] describes it.
+    pub(crate) fn constraint(value: impl Display, path: &str, rule: impl Display) -> Self {
+        Violations(vec![describe_violation(Some(&value), path, &rule)]).into_error()
+    }
+
+    /// Creates the error for a required parameter that is absent. `path` is like `tableName`.
+    pub(crate) fn missing(path: &str) -> Self {
+        Violations(vec![describe_violation(None, path, &"not be null")]).into_error()
     }
 
     /// Refuses a parameter or an operation that AWS has and Quorate lacks.
@@ -82,11 +152,7 @@ impl Error {
 
     /// Converts the failure of a read, or of a write that was not applied.
     pub fn from_store<S: TimedItemStore>(error: &S::Error) -> Self {
-        let kind = match S::failure_code(error) {
-            Some(FailureCode::Overloaded) => ErrorKind::Throttling,
-            _ => ErrorKind::ServiceUnavailable,
-        };
-        Self::new(kind, error.to_string())
+        Self::new(S::failure_code(error).map_or(ErrorKind::ServiceUnavailable, ErrorKind::from), error.to_string())
     }
 
     /// Converts the failure of a write.
@@ -100,6 +166,125 @@ impl Error {
     /// Returns the body of the response, with AWS's `__type`.
     #[must_use]
     pub fn to_json(&self) -> Vec<u8> {
-        todo!()
+        #[derive(Serialize)]
+        struct Body<'a> {
+            #[serde(rename = "__type")]
+            kind: String,
+            message: &'a str,
+            #[serde(rename = "Item", skip_serializing_if = "Option::is_none")]
+            item: Option<&'a Item>,
+        }
+        let kind = format!("{}#{}", self.kind.namespace(), self.kind.name());
+        serde_json::to_vec(&Body { kind, message: &self.message, item: self.item.as_ref() })
+            .expect("strings and items can always be serialized")
+    }
+}
+
+/// The constraints of AWS's API model that a request violates. AWS reports all of them in one error.
+#[derive(Debug, Default)]
+pub(crate) struct Violations(Vec<String>);
+
+impl Violations {
+    /// Adds "Value '`value`' at '`path`' failed to satisfy constraint: Member must `rule`".
+    pub(crate) fn add(&mut self, value: impl Display, path: &str, rule: impl Display) {
+        self.0.push(describe_violation(Some(&value), path, &rule));
+    }
+
+    /// Checks the `length` of a string, a list or a map, which the message shows as `value`.
+    pub(crate) fn check_length(
+        &mut self,
+        value: impl Display,
+        path: &str,
+        length: usize,
+        bounds: RangeInclusive<usize>,
+    ) {
+        if length < *bounds.start() {
+            self.add(value, path, format_args!("have length greater than or equal to {}", bounds.start()));
+        } else if length > *bounds.end() {
+            self.add(value, path, format_args!("have length less than or equal to {}", bounds.end()));
+        }
+    }
+
+    /// Checks an integer parameter.
+    pub(crate) fn check_range(&mut self, value: i64, path: &str, bounds: RangeInclusive<i64>) {
+        if value < *bounds.start() {
+            self.add(value, path, format_args!("have value greater than or equal to {}", bounds.start()));
+        } else if value > *bounds.end() {
+            self.add(value, path, format_args!("have value less than or equal to {}", bounds.end()));
+        }
+    }
+
+    /// Fails with "N validation errors detected: .." if any constraint was violated.
+    pub(crate) fn finish(self) -> Result<(), Error> {
+        if self.0.is_empty() { Ok(()) } else { Err(self.into_error()) }
+    }
+
+    fn into_error(self) -> Error {
+        let plural = if self.0.len() == 1 { "" } else { "s" };
+        Error::validation(format!("{} validation error{plural} detected: {}", self.0.len(), self.0.join("; ")))
+    }
+}
+
+fn describe_violation(value: Option<&dyn Display>, path: &str, rule: &dyn Display) -> String {
+    let value = value.map_or_else(|| "null".to_owned(), |value| format!("'{}'", excerpt(value)));
+    format!("Value {value} at '{path}' failed to satisfy constraint: Member must {rule}")
+}
+
+/// Formats the start of an input for a message, so that a huge request does not cause a huge response.
+pub(crate) fn excerpt(input: &dyn Display) -> String {
+    struct Prefix(String);
+
+    impl fmt::Write for Prefix {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            let end = text.floor_char_boundary(EXCERPT_BYTES_MAX - self.0.len());
+            self.0.push_str(&text[..end]);
+            if end == text.len() { Ok(()) } else { Err(fmt::Error) }
+        }
+    }
+
+    let mut prefix = Prefix(String::new());
+    if fmt::write(&mut prefix, format_args!("{input}")).is_err() {
+        prefix.0.push_str("...");
+    }
+    prefix.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::value::Value;
+
+    #[test]
+    fn sdks_retry_exactly_the_failures_that_waiting_can_cure() {
+        for code in FailureCode::ALL {
+            let kind = ErrorKind::from(code);
+            let is_retried = matches!(kind, ErrorKind::Throttling | ErrorKind::ServiceUnavailable);
+            assert_eq!(is_retried, code.is_retryable() && code != FailureCode::DiskFull, "{code:?}");
+        }
+        assert_eq!(ErrorKind::from(FailureCode::DiskFull).status(), 507);
+    }
+
+    #[test]
+    fn body_has_the_type_the_message_and_the_item() {
+        let mut error = Error::new(ErrorKind::ConditionalCheckFailed, "no");
+        error.item = Some(Item::from([("a".to_owned(), Value::Null)]));
+        let expected = serde_json::json!({
+            "__type": "com.amazonaws.dynamodb.v20120810#ConditionalCheckFailedException",
+            "message": "no",
+            "Item": {"a": {"NULL": true}},
+        });
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&error.to_json()).unwrap(), expected);
+    }
+
+    #[test]
+    fn violations_are_counted_and_repeat_only_the_start_of_an_input() {
+        let mut violations = Violations::default();
+        violations.check_range(1, "segment", 1..=1);
+        violations.check_range(0, "limit", 1..=100);
+        violations.check_length("\u{20ac}".repeat(100_000), "tableName", 100_000, 3..=255);
+        let message = violations.finish().unwrap_err().message;
+        assert!(message.starts_with("2 validation errors detected: Value '0' at 'limit' failed to satisfy"));
+        assert!(message.ends_with("Member must have length less than or equal to 255"));
+        assert!(message.len() < 2 * EXCERPT_BYTES_MAX);
     }
 }

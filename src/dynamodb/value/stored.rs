@@ -1,0 +1,211 @@
+//! The stored form of an image, which is part of an [`Envelope`](crate::envelope::Envelope).
+//!
+//! ```text
+//! image   = count entry*
+//! entry   = length name value
+//! value   = header payload        the header is the integer `n << 4 | type`
+//!
+//! type               n            payload
+//! null, false, true  0            nothing
+//! number             0            the number, as in a key
+//! string, binary     length       the bytes
+//! list               count        value*
+//! map                count        entry*
+//! sets               count        (length bytes)* or number*
+//! ```
+//!
+//! Integers are LEB128. Entries and the elements of sets are in ascending order. The decoder accepts nothing but what
+//! the encoder writes, so equal items have equal bytes. An image takes at most about twice its size by AWS's formula.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::{DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, Number, Value};
+
+const TYPE_BITS: u32 = 4;
+
+const NULL: u64 = 0;
+const FALSE: u64 = 1;
+const TRUE: u64 = 2;
+const NUMBER: u64 = 3;
+const STRING: u64 = 4;
+const BINARY: u64 = 5;
+const LIST: u64 = 6;
+const MAP: u64 = 7;
+const STRING_SET: u64 = 8;
+const NUMBER_SET: u64 = 9;
+const BINARY_SET: u64 = 10;
+
+/// Appends an integer.
+pub(crate) fn write_integer(mut integer: u64, output: &mut Vec<u8>) {
+    while integer >= 0x80 {
+        output.push(integer.to_le_bytes()[0] | 0x80);
+        integer >>= 7;
+    }
+    output.push(integer.to_le_bytes()[0]);
+}
+
+/// Appends an image.
+pub(crate) fn write_image(item: &Item, output: &mut Vec<u8>) {
+    write_integer(item.len() as u64, output);
+    write_entries(item, output);
+}
+
+fn write_entries(map: &Item, output: &mut Vec<u8>) {
+    for (name, value) in map {
+        write_with_length(name.as_bytes(), output);
+        write_value(value, output);
+    }
+}
+
+fn write_with_length(bytes: &[u8], output: &mut Vec<u8>) {
+    write_integer(bytes.len() as u64, output);
+    output.extend_from_slice(bytes);
+}
+
+fn write_value(value: &Value, output: &mut Vec<u8>) {
+    let (kind, count) = match value {
+        Value::Null => (NULL, 0),
+        Value::Bool(false) => (FALSE, 0),
+        Value::Bool(true) => (TRUE, 0),
+        Value::Number(_) => (NUMBER, 0),
+        Value::String(text) => (STRING, text.len()),
+        Value::Binary(bytes) => (BINARY, bytes.len()),
+        Value::List(list) => (LIST, list.len()),
+        Value::Map(map) => (MAP, map.len()),
+        Value::StringSet(set) => (STRING_SET, set.len()),
+        Value::NumberSet(set) => (NUMBER_SET, set.len()),
+        Value::BinarySet(set) => (BINARY_SET, set.len()),
+    };
+    write_integer((count as u64) << TYPE_BITS | kind, output);
+    match value {
+        Value::Null | Value::Bool(_) => {}
+        Value::Number(number) => number.encode(output),
+        Value::String(text) => output.extend_from_slice(text.as_bytes()),
+        Value::Binary(bytes) => output.extend_from_slice(bytes),
+        Value::List(list) => list.iter().for_each(|element| write_value(element, output)),
+        Value::Map(map) => write_entries(map, output),
+        Value::StringSet(set) => set.iter().for_each(|text| write_with_length(text.as_bytes(), output)),
+        Value::NumberSet(set) => set.iter().for_each(|number| number.encode(output)),
+        Value::BinarySet(set) => set.iter().for_each(|bytes| write_with_length(bytes, output)),
+    }
+}
+
+/// A decoder of untrusted bytes. Its methods return `None` if the bytes are invalid or exceed a limit of an item.
+pub(crate) struct Reader<'a> {
+    /// The whole input, which binary values share.
+    source: &'a Bytes,
+    rest: &'a [u8],
+    /// The size that the current image may still add, by AWS's formula.
+    size_left: usize,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(source: &'a Bytes) -> Self {
+        Self { source, rest: source, size_left: 0 }
+    }
+
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    pub(crate) fn byte(&mut self) -> Option<u8> {
+        self.rest.split_off_first().copied()
+    }
+
+    pub(crate) fn integer(&mut self) -> Option<u64> {
+        let mut integer = 0;
+        for shift in (0..u64::BITS).step_by(7) {
+            let byte = self.byte()?;
+            integer |= u64::from(byte & 0x7f).checked_mul(1 << shift)?;
+            if byte < 0x80 {
+                return (byte != 0 || shift == 0).then_some(integer);
+            }
+        }
+        None
+    }
+
+    pub(crate) fn image(&mut self) -> Option<Item> {
+        self.size_left = ITEM_BYTES_MAX;
+        let count = self.length()?;
+        self.entries(count, DEPTH_MAX)
+    }
+
+    fn length(&mut self) -> Option<usize> {
+        self.integer()?.try_into().ok()
+    }
+
+    fn charge(&mut self, size: usize) -> Option<()> {
+        self.size_left = self.size_left.checked_sub(size)?;
+        Some(())
+    }
+
+    fn binary(&mut self, length: usize) -> Option<Bytes> {
+        self.rest.split_off(..length).map(|bytes| self.source.slice_ref(bytes))
+    }
+
+    fn text(&mut self, length: usize) -> Option<&'a str> {
+        str::from_utf8(self.rest.split_off(..length)?).ok()
+    }
+
+    fn entries(&mut self, count: usize, levels_left: usize) -> Option<Item> {
+        let mut map = Item::new();
+        let mut previous = None;
+        for _ in 0..count {
+            let name = self.length().and_then(|length| self.text(length))?;
+            if previous.replace(name) >= Some(name) {
+                return None;
+            }
+            self.charge(name.len())?;
+            map.insert(name.to_owned(), self.value(levels_left)?);
+        }
+        Some(map)
+    }
+
+    fn set<T: Ord>(&mut self, count: usize, element: fn(&mut Self) -> Option<T>) -> Option<BTreeSet<T>> {
+        // At most one element is empty.
+        if count == 0 || count > self.size_left + 1 {
+            return None;
+        }
+        let elements = (0..count).map(|_| element(self)).collect::<Option<Vec<T>>>()?;
+        elements.is_sorted_by(|left, right| left < right).then(|| elements.into_iter().collect())
+    }
+
+    fn value(&mut self, levels_left: usize) -> Option<Value> {
+        let levels_left = levels_left.checked_sub(1)?;
+        let header = self.integer()?;
+        let count = usize::try_from(header >> TYPE_BITS).ok()?;
+        let value = match (header % (1 << TYPE_BITS), count) {
+            (NULL, 0) => Value::Null,
+            (FALSE, 0) => Value::Bool(false),
+            (TRUE, 0) => Value::Bool(true),
+            (NUMBER, 0) => Value::Number(Number::decode(&mut self.rest)?),
+            (STRING, _) => Value::String(self.text(count)?.to_owned()),
+            (BINARY, _) => Value::Binary(self.binary(count)?),
+            (LIST, _) => {
+                // The charge bounds the allocation.
+                self.charge(count.checked_mul(ELEMENT_BYTES)?)?;
+                let mut list = Vec::with_capacity(count);
+                for _ in 0..count {
+                    list.push(self.value(levels_left)?);
+                }
+                Value::List(list)
+            }
+            (MAP, _) => {
+                self.charge(count.checked_mul(ELEMENT_BYTES)?)?;
+                Value::Map(self.entries(count, levels_left)?)
+            }
+            (STRING_SET, _) => Value::StringSet(
+                self.set(count, |reader| reader.length().and_then(|length| reader.text(length)).map(str::to_owned))?,
+            ),
+            (NUMBER_SET, _) => Value::NumberSet(self.set(count, |reader| Number::decode(&mut reader.rest))?),
+            (BINARY_SET, _) => {
+                Value::BinarySet(self.set(count, |reader| reader.length().and_then(|length| reader.binary(length)))?)
+            }
+            _ => return None,
+        };
+        self.charge(value.own_size())?;
+        Some(value)
+    }
+}
