@@ -1,4 +1,4 @@
-//! `quorate access`: manages grants, bearer tokens, S3 access keys and the revocation of certificates.
+//! `quorate access`: manages grants, bearer tokens, access keys and the revocation of certificates.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -29,8 +29,8 @@ pub(super) mod session;
 
 /// Manage grants, tokens, S3 access keys and revocations.
 ///
-/// A principal is the name of a client certificate, token or key. It can use only the tables and buckets that it has
-/// been granted. These commands require an administrator certificate.
+/// A principal is the name of a client certificate, token or key. It can use only the tables, buckets and DynamoDB
+/// tables that it has been granted. These commands require an administrator certificate.
 #[derive(Debug, Args)]
 pub(crate) struct AccessArgs {
     #[command(subcommand)]
@@ -40,16 +40,17 @@ pub(crate) struct AccessArgs {
 /// The subcommands of `quorate access`.
 #[derive(Debug, Subcommand)]
 enum AccessCommand {
-    /// Give a principal access to tables or buckets.
+    /// Give a principal access to tables, buckets or DynamoDB tables.
     ///
     /// Replaces the level of an existing grant on the same resource. If several grants match a request, the highest
     /// level applies.
     Grant {
         /// Name of the principal, or * for every authenticated client.
         principal: Principal,
-        /// Level: read, write (includes read) or admin (also table settings, drop and restore).
+        /// Level: read, write (includes read) or admin (also table settings, drop and restore, and creating,
+        /// changing and deleting DynamoDB tables).
         level: AccessLevel,
-        /// Resources, as table:NAME or bucket:NAME. A trailing * matches any suffix.
+        /// Resources, as table:NAME, bucket:NAME or dynamodb:NAME. A trailing * matches any suffix.
         #[arg(value_name = "RESOURCE", required = true)]
         patterns: Vec<ResourcePattern>,
         #[command(flatten)]
@@ -69,7 +70,7 @@ enum AccessCommand {
     },
     /// List the grants.
     List(ListArgs),
-    /// Create, list and revoke access keys for the S3 API.
+    /// Create, list and revoke access keys for the S3 and DynamoDB APIs.
     #[command(subcommand)]
     Key(KeyCommand),
     /// Create, list and revoke bearer tokens for the HTTP API.
@@ -145,7 +146,7 @@ impl AddArgs {
 /// The arguments with which an operator chooses an access key.
 #[derive(Debug, Args)]
 pub(super) struct AccessKeyArgs {
-    /// ID of the S3 access key, 3 to 128 characters. Default: a random ID and secret.
+    /// ID of the access key, 3 to 128 characters. Default: a random ID and secret.
     #[arg(long, value_name = "ID", requires = "secret_file")]
     access_key: Option<String>,
     /// File with the secret of --access-key, 8 to 128 characters, or - for standard input.

@@ -531,6 +531,7 @@ fn next_steps(plan: &CreatePlan) -> String {
     format!(
         "clients have no access until you grant it; to let `app` use all tables and buckets:\n\
          \x20 quorate access grant app write 'table:*' 'bucket:*' --member {member}{admin_flags}\n\
+         to let it create and use DynamoDB tables, also grant admin on 'dynamodb:*'\n\
          next, unless `quorate config init` has written your profiles: run `quorate cert client app`, save this as \
          client.toml next to the certs directory, and pass it with --profile or QUORATE_PROFILE:\n\x20 nodes = \
          [{}]\n\x20 certificate = \"certs/app.crt\"\n\x20 key = \"certs/app.key\"\n\x20 ca = \"certs/ca.crt\"\n",

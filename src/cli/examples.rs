@@ -215,6 +215,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "Let shop use one table and one bucket",
             ),
             ("quorate access grant reports read 'table:*' --admin alice", "Let reports read every table"),
+            ("quorate access grant shop admin 'dynamodb:Shop*' --admin alice", "Let shop manage its DynamoDB tables"),
         ],
     ),
     ("access revoke", &[("quorate access revoke shop table:carts --admin alice", "Revoke one grant")]),

@@ -8,9 +8,12 @@ use quorate_client::{AdminClient, ClientError};
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatLevel::{V1, V2};
 use quorate_protocol::formats::FormatPhase;
+use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
-use quorate_protocol::types::PartitionId;
-use quorate_protocol::wire::{Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, decode_control};
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, PartitionId, WriteId};
+use quorate_protocol::wire::{
+    Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, UpdateRequest, decode_control,
+};
 use serde_json::json;
 
 use crate::rebalance::change;
@@ -138,13 +141,46 @@ fn new_kinds_of_access_changes_are_refused_until_level_2_is_enabled() {
     }
 }
 
-const LEVEL_2_ACCESS_CHANGES: [&str; 3] =
-    ["quota set table:carts 1GiB", "access key add app --expires 1d", "access cert revoke client/app"];
+const LEVEL_2_ACCESS_CHANGES: [&str; 5] = [
+    "quota set table:carts 1GiB",
+    "quota set dynamodb:Orders 1GiB",
+    "access grant app read dynamodb:Orders",
+    "access key add app --expires 1d",
+    "access cert revoke client/app",
+];
 
 pub(crate) fn assert_access_changes_need_level_2(cluster: &TestCluster) {
     for line in LEVEL_2_ACCESS_CHANGES {
         admin(cluster, line).run().expect_code(1).expect_stderr(&["needs format level 2", "cluster enable-formats"]);
     }
+}
+
+#[test]
+fn dynamodb_tables_need_level_2_and_the_command_names_who_needs_the_new_grant() {
+    let cluster = start_at_level_1(1);
+    for grant in ["backup read table:* bucket:*", "shop admin table:*"] {
+        admin(&cluster, &format!("access grant {grant}")).run().expect_code(0);
+    }
+    let address = Address::new(DYNAMODB_CATALOG_TABLE.into(), "Orders".into(), Bytes::new()).unwrap();
+    let update = UpdateRequest::new(address, WriteId::new(1), Condition::None, Change::put("definition"));
+    let failure = runtime().block_on(async {
+        let mut shard = connect(&cluster, "ops", ports(&cluster)[1], 8).await.unwrap();
+        shard.expect_failure(&frame(Kind::Update, 1, update.to_body())).await
+    });
+    assert!(failure.message.ends_with("run `quorate cluster enable-formats`"), "{failure:?}");
+
+    let enable = |flags| admin(&cluster, &format!("cluster enable-formats{flags}")).run().expect_code(0);
+    enable("").expect_stderr(&["quorate access grant 'backup' read 'dynamodb:*'"]);
+    assert_eq!(enable(" --json").json()["need_dynamodb_grant"], json!(["backup"]));
+    admin(&cluster, "access grant backup read dynamodb:*").run().expect_code(0);
+    assert_eq!(enable(" --json").json()["need_dynamodb_grant"], json!([]));
+
+    // Release 0.2 cannot decode the grant, and must not get a policy that hides it.
+    let failure = runtime().block_on(async {
+        let mut control = connect(&cluster, "ops", ports(&cluster)[0], 7).await.unwrap();
+        control.expect_failure(&frame(Kind::Metadata, 1, Bytes::new())).await
+    });
+    assert!(failure.message.contains("too old to read the access policy"), "{failure:?}");
 }
 
 #[test]
@@ -165,7 +201,11 @@ fn interrupted_command_is_reported_completed_and_audited() {
     assert_prints(admin(&cluster, "status"), "format level: 1 (quorate 0.2); level 2 is only prepared");
     for changed in [true, false] {
         let summary = admin(&cluster, "cluster enable-formats --json").run().expect_code(0).json();
-        assert_eq!(summary, json!({ "format_level": 2, "changed": changed, "members": ["n1", "n2", "n3"] }));
+        let members = ["n1", "n2", "n3"];
+        assert_eq!(
+            summary,
+            json!({ "format_level": 2, "changed": changed, "members": members, "need_dynamodb_grant": [] })
+        );
     }
     assert_eq!(admin(&cluster, "status --json").run().json()["format_level"], 2);
     for node in 0..3 {

@@ -356,6 +356,8 @@ fn old_release_restores_a_backup_from_before_enabling_and_cannot_create_one_afte
     }
     assert_eq!(source.run("status --json").json()["format_level"], 2);
     source.create(&repository);
+    source.run("access grant shop read dynamodb:Orders");
+    source.command("access list").program(&old).run().expect_code(1).expect_stderr(&["upgrade it to quorate 0.3"]);
 }
 
 /// `quorate bench compare` needs this to compare a build with the previous release.

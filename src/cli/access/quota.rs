@@ -16,8 +16,8 @@ use crate::cli::text_table::TextTable;
 
 /// Limit the size of tables and buckets, and request rates.
 ///
-/// A storage quota limits the bytes in a table or bucket, before replication. A rate quota limits the requests per
-/// second of a principal, on all nodes together. These commands require an administrator certificate.
+/// A storage quota limits the bytes in a table, bucket or DynamoDB table, before replication. A rate quota limits the
+/// requests per second of a principal, on all nodes together. These commands require an administrator certificate.
 #[derive(Debug, Args)]
 pub(crate) struct QuotaArgs {
     #[command(subcommand)]
@@ -32,7 +32,7 @@ enum QuotaCommand {
     /// The table, bucket or principal need not exist yet. A storage quota below the usage deletes nothing, but refuses
     /// all writes except deletes.
     Set {
-        /// Subject, as table:NAME, bucket:NAME or principal:NAME.
+        /// Subject, as table:NAME, bucket:NAME, dynamodb:NAME or principal:NAME.
         subject: QuotaSubject,
         /// Size such as 10GiB, or for a principal, requests per second such as 500.
         limit: String,

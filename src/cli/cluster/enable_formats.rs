@@ -8,6 +8,7 @@
 //! thus proves that no member was added, rolled back or restored before the last one was prepared. From then on, the
 //! members themselves refuse such a node (see [`quorate_protocol::formats`]).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -15,6 +16,7 @@ use clap::Args;
 use futures_util::future::join_all;
 use quorate_client::AdminClient;
 use quorate_pki::Credentials;
+use quorate_protocol::access::{AccessLevel, AccessPolicy, GrantIndex, Principal, Resource};
 use quorate_protocol::formats::{FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Member};
 use quorate_protocol::settings::Consequence;
@@ -33,6 +35,7 @@ const LEVEL: FormatLevel = FormatLevel::LATEST;
 ///
 /// Features with new formats are refused until then. This cannot be undone: nodes of the previous release can no longer
 /// open the data directories or join the cluster, and its clients can no longer scan all tables, as backups do.
+/// The command names the principals whose backups need a grant on `dynamodb:*` once a DynamoDB table exists.
 ///
 /// Nothing is changed unless every member is running and upgraded. Requests are not interrupted. The command is safe to
 /// repeat, and completes an interrupted run.
@@ -60,6 +63,8 @@ struct Summary {
     /// Whether any member had not enabled the level yet.
     changed: bool,
     members: Vec<String>,
+    /// The principals that can make backups only while there is no DynamoDB table.
+    need_dynamodb_grant: Vec<Principal>,
 }
 
 /// Runs `quorate cluster enable-formats`.
@@ -72,8 +77,23 @@ pub(super) fn run(args: EnableFormatsArgs, connector: &Connector) -> anyhow::Res
         let verb = if summary.changed { "is now" } else { "was already" };
         let members = plural(summary.members.len(), "member");
         output::print(format!("format level {LEVEL} {verb} enabled on {members}\n").as_bytes())?;
+        for principal in &summary.need_dynamodb_grant {
+            output::print_stderr(&format!(
+                "note: once a DynamoDB table exists, backups and exports of all tables by {principal} fail until you \
+                 run: quorate access grant '{principal}' read 'dynamodb:*'"
+            ));
+        }
     }
     Ok(CommandOutcome::Success)
+}
+
+/// Returns the principals that may scan all tables, except those of the DynamoDB API.
+fn lacking_dynamodb_grant(policy: &AccessPolicy) -> Vec<Principal> {
+    let index = GrantIndex::new(policy);
+    let may_read = |principal: &Principal, resource| index.allowed(principal.as_str(), resource, AccessLevel::Read);
+    let principals: BTreeSet<_> = policy.grants().map(|(principal, ..)| principal).collect();
+    let is_lacking = |it: &&Principal| may_read(it, Resource::Everything) && !may_read(it, Resource::ALL_DYNAMODB);
+    principals.into_iter().filter(is_lacking).cloned().collect()
 }
 
 async fn enable(
@@ -108,7 +128,8 @@ async fn enable(
     let stored = settings.store(&sessions.iter().collect::<Vec<_>>()).await?;
     output::write_stderr(&stored)?;
     join_all(sessions.into_iter().map(AdminClient::close)).await;
-    Ok(Summary { format_level: LEVEL, changed, members: members.iter().map(|member| member.name.clone()).collect() })
+    let members = members.iter().map(|member| member.name.clone()).collect();
+    Ok(Summary { format_level: LEVEL, changed, members, need_dynamodb_grant: lacking_dynamodb_grant(cluster.access()) })
 }
 
 async fn raise(members: &[&Member], sessions: &[AdminClient], cluster: &ClusterMetadata) -> anyhow::Result<()> {

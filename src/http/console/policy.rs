@@ -36,6 +36,7 @@ pub(super) fn grants(request: &DataRequest) -> Result<Page, ApiError> {
     let columns = ["PRINCIPAL", "RESOURCE", "LEVEL"].map(|header| TableColumn::text(header, 0));
     let mut elements = Element::paged_table(&columns, rows, &request.query, &Link::to("grants"))?;
     elements.push(Element::Command("quorate access grant NAME read table:TABLE".to_owned()));
+    elements.push(Element::note("A resource is table:NAME, bucket:NAME or dynamodb:NAME, and may end in *."));
     let subtitle = if is_operator(request) {
         "of all principals"
     } else {

@@ -7,12 +7,13 @@ use quorate_model::objects::require_known;
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
 use quorate_protocol::register::Change;
+use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::types::TableOwner;
 use quorate_protocol::wire::{
-    AccessRule, Failure, FailureCode, Frame, Kind, UpdateRequest, WireError, decode_usage_reply,
+    AccessRule, Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, UpdateRequest, WireError, decode_usage_reply,
 };
-use quorate_transport::{FrameSender, Peer};
+use quorate_transport::{FrameSender, Peer, failure_frame};
 use tokio::sync::oneshot;
 
 use super::AccessControl;
@@ -27,6 +28,10 @@ fn reject_unknown_item(frame: &Frame) -> Result<(), Failure> {
         // The shard rejects a malformed request.
         _ => Ok(()),
     }
+}
+
+fn is_dynamodb_key(key: &[u8]) -> bool {
+    TableOwner::of(ItemKey::table_of(key)) == TableOwner::DynamoDb
 }
 
 impl AccessControl {
@@ -46,10 +51,17 @@ impl AccessControl {
                 let truncated = || Failure::new(FailureCode::BadInput, WireError::Truncated("table").to_string());
                 let (resource, level) = operation.required_access(&frame.body).ok_or_else(truncated)?;
                 self.authorize(role, resource, level)?;
-                let is_object_table = |name| TableOwner::of(name) == TableOwner::ObjectStore;
+                let is_model_table =
+                    |name| matches!(TableOwner::of(name), TableOwner::ObjectStore | TableOwner::DynamoDb);
                 match (operation, resource) {
-                    (TableOperation::Update, Resource::Table(name)) if is_object_table(name) => {
+                    (TableOperation::Update, Resource::Table(name)) if is_model_table(name) => {
                         reject_unknown_item(frame)
+                    }
+                    // Otherwise, the denials of `scan_guard` would reveal keys to a binary search.
+                    (TableOperation::Scan, Resource::Everything)
+                        if ScanRequest::decode(frame.body.clone()).is_ok_and(|scan| is_dynamodb_key(&scan.after)) =>
+                    {
+                        self.authorize(role, Resource::ALL_DYNAMODB, AccessLevel::Read)
                     }
                     _ => Ok(()),
                 }
@@ -65,21 +77,57 @@ impl AccessControl {
         tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read)).to_record()
     }
 
+    /// Returns whether `frame` is a scan that may reach items of the DynamoDB API, which `role` may not read.
+    pub(crate) fn needs_scan_guard(&self, role: &Role, frame: &Frame) -> bool {
+        matches!(TableOperation::Scan.required_access(&frame.body), Some((Resource::Everything, _)))
+            && !self.allows(role, Resource::ALL_DYNAMODB, AccessLevel::Read)
+    }
+
+    /// Returns a channel that passes a shard's `ScanReply` on to `peer`, or a denial if it lists an item of the
+    /// DynamoDB API. Leaving the item out would make a backup incomplete without any error. Denying every scan would
+    /// stop the backups of clusters that do not use that API.
+    pub(crate) fn scan_guard(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
+        self.reply_filter(peer, sender, |access, role, reply| {
+            let is_harmless = |page: ScanReply| !page.items.iter().any(|item| is_dynamodb_key(&item.key));
+            if reply.kind() == Some(Kind::ScanReply)
+                && !ScanReply::decode(reply.body.clone()).is_ok_and(is_harmless)
+                && let Err(failure) = access.authorize(role, Resource::ALL_DYNAMODB, AccessLevel::Read)
+            {
+                return failure_frame(reply.header.correlation, &failure);
+            }
+            reply.to_bytes()
+        })
+    }
+
     /// Returns a channel that passes a shard's `UsageReply` on to `peer`, with only the tables that `peer` may read.
     pub(crate) fn usage_filter(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
-        let (access, peer, sender) = (self.clone(), peer.clone(), sender.clone());
-        let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
-        tokio::spawn(async move {
-            let Ok(mut reply) = reply_rx.await else { return };
+        self.reply_filter(peer, sender, |access, role, mut reply| {
             if reply.kind() == Some(Kind::UsageReply) {
                 let mut usage = decode_usage_reply(&reply.body).expect("a local shard encoded the reply");
                 usage.retain(|table| {
-                    let resource = table.map_or(Resource::Everything, Resource::table);
-                    access.allows(&peer.identity().role, resource, AccessLevel::Read)
+                    access.allows(role, table.map_or(Resource::Everything, Resource::table), AccessLevel::Read)
                 });
                 reply.body = usage.to_record().into();
             }
-            send_reply(&sender, reply.to_bytes());
+            reply.to_bytes()
+        })
+    }
+
+    /// Returns a channel that sends `peer` the encoded frame that `filter` makes of a shard's reply.
+    fn reply_filter(
+        self: &Arc<Self>,
+        peer: &Peer,
+        sender: &FrameSender,
+        filter: fn(&Self, &Role, Frame) -> Bytes,
+    ) -> oneshot::Sender<Frame> {
+        let access = self.clone();
+        let peer = peer.clone();
+        let sender = sender.clone();
+        let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
+        tokio::spawn(async move {
+            if let Ok(reply) = reply_rx.await {
+                send_reply(&sender, filter(&access, &peer.identity().role, reply));
+            }
         });
         reply_tx
     }

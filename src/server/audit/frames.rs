@@ -6,7 +6,7 @@ use quorate_model::objects::BucketConfig;
 use quorate_pki::Role;
 use quorate_protocol::access::{Resource, TableOperation};
 use quorate_protocol::register::Change;
-use quorate_protocol::types::{AUDIT_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE};
+use quorate_protocol::types::{AUDIT_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::{Frame, Kind, UpdateReply, UpdateRequest, decode_control};
 use quorate_transport::{FrameSender, Peer};
 use tokio::sync::oneshot;
@@ -18,6 +18,8 @@ use crate::state::NodeShared;
 /// The largest control request that is decoded for a sender other than an administrator, which bounds the cost of a
 /// denial. Every request that such a sender can be permitted is smaller.
 const CLIENT_BODY_BYTES_MAX: usize = 4_096;
+/// The action of a client that changes the definition of a DynamoDB table directly, as a restore does.
+const CATALOG_WRITE: &str = "dynamodb.write_catalog";
 
 /// The result of the access check of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +71,7 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         Kind::ChangeAccess => ("access.change", describe::change_access(body)),
         Kind::Update if writes_to(frame, BUCKETS_TABLE) => ("bucket.change", bucket_actions(frame)),
         Kind::Update if writes_to(frame, BUCKET_CONFIGS_TABLE) => ("bucket.configure", config_actions(frame, verdict)),
+        Kind::Update if writes_to(frame, DYNAMODB_CATALOG_TABLE) => (CATALOG_WRITE, catalog_actions(frame)),
         Kind::Put | Kind::Update if is_denied && writes_to(frame, AUDIT_TABLE) => ("audit.write", None),
         Kind::CheckTableAdmin => ("table.change", describe::check_table_admin(body, verdict)),
         // These change nothing, but they are the first request of a command that would.
@@ -179,6 +182,13 @@ fn config_actions(frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
     };
     let summary = config.map(|config| format!(" {config}")).unwrap_or_default();
     Some(vec![Action::new("bucket.configure", format!("{}{summary}", String::from_utf8_lossy(request.address.sort())))])
+}
+
+/// Describes a write to the catalog of the DynamoDB API, in which the key of an item is the name of its table.
+fn catalog_actions(frame: &Frame) -> Option<Vec<Action>> {
+    let request = UpdateRequest::decode(frame.body.clone()).ok()?;
+    let action = || Action::new(CATALOG_WRITE, String::from_utf8_lossy(request.address.key()));
+    Some(if matches!(request.change, Change::Resolve) { Vec::new() } else { vec![action()] })
 }
 
 /// Returns a channel that records the outcome in a shard's reply to an `Update`, and passes the reply on to `sender`.

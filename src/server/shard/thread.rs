@@ -237,6 +237,9 @@ impl SessionHandler for ShardSessionHandler {
                 Ok(permit) => {
                     let reply_to = match frame.kind() {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
+                        Some(Kind::Scan) if shared.access.needs_scan_guard(&peer.identity().role, &frame) => {
+                            ReplyTo::Local(shared.access.scan_guard(peer, sender), permit)
+                        }
                         Some(Kind::Update) => match audit::frames::start(&shared, peer, &frame) {
                             Some(pending) => {
                                 ReplyTo::Local(audit::frames::update_recorder(pending, sender.clone()), permit)
