@@ -202,7 +202,8 @@ fn process_tests_of_the_quick_tier_exist() {
     let listed = config.split("test(=").skip(1).filter_map(|rest| rest.split(')').next());
     let is_missing = |test: &&str| {
         let (module, name) = test.split_once("::").unwrap_or(("main", test));
-        !read(&format!("tests/it/{module}.rs")).contains(&format!("fn {name}("))
+        let file = if root().join("tests/it").join(module).is_dir() { "/mod.rs" } else { ".rs" };
+        !read(&format!("tests/it/{module}{file}")).contains(&format!("fn {name}("))
     };
     assert_none(&listed.filter(is_missing).map(String::from).collect::<Vec<_>>());
 }

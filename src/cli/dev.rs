@@ -19,7 +19,7 @@ use super::exit_code::{CommandOutcome, UnknownOutcome};
 
 /// Run a local development cluster until Ctrl-C.
 ///
-/// Creates certificates and a client profile, and prints the addresses of the web console and of the HTTP and S3 APIs.
+/// Creates certificates and a client profile, and prints the addresses of the web console and of the APIs.
 /// Other commands find the profile in `./.quorate` without any flags. HTTP requests need no credentials, and every
 /// client may use all data, so use `quorate server` in production.
 #[derive(Debug, Args)]
@@ -217,6 +217,10 @@ fn banner(cluster: &DevCluster, options: &DevOptions, ephemeral: bool) -> String
         // SDKs use path-style addressing for an IP address. That works even where `*.localhost` does not resolve.
         if s3.ip().is_loopback() {
             line(format!("       virtual-hosted: http://localhost:{0}, as in http://photos.localhost:{0}", s3.port()));
+        }
+        if let Some(dynamodb) = cluster.dynamodb {
+            line(format!("\n  dynamodb http://{dynamodb}   with the same key"));
+            line(format!("       {keys} aws --endpoint-url http://{dynamodb} dynamodb list-tables"));
         }
     }
     // Commands find the profile in ./.quorate without `--profile`.

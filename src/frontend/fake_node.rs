@@ -13,6 +13,7 @@ use quorate_model::item_store::Attempt;
 use quorate_model::registers::test_util::{evaluate, scan_page};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::ring::{LayoutId, Member, RingParameters, Roster};
@@ -120,6 +121,13 @@ impl FakeBackend {
 
     pub fn uninitialized() -> Self {
         Self { view: None, state: Arc::default(), counters: Arc::default(), started: std::time::Instant::now() }
+    }
+
+    /// Returns a node whose cluster has enabled `level`.
+    pub fn at_level(level: FormatLevel) -> Self {
+        let mut view = view();
+        view.formats = ClusterFormats::at(level);
+        Self { view: Some(Arc::new(view)), ..Self::uninitialized() }
     }
 
     pub fn script(&self, script: ScriptedReply) {

@@ -25,6 +25,8 @@ use crate::{Backend, ClientIdentity, PendingReply, ShardRequest, body};
 const FAST_DELAY_MIN: Duration = Duration::from_millis(10);
 /// The cap on the delay between such retries. It allows several retries within the default timeout.
 const FAST_DELAY_MAX: Duration = Duration::from_millis(200);
+/// Time limit of one attempt under [`RetryPolicy::UnlessOverloaded`]: the default timeout of a native request.
+const SHORT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum delay before a retry under [`RetryPolicy::Persistent`]. The shard can ask for a longer one.
 const PERSISTENT_DELAY_MIN: Duration = Duration::from_millis(50);
 /// Maximum delay before such a retry, even if the shard asks for a longer one.
@@ -47,6 +49,9 @@ pub enum RetryPolicy {
     /// Leaves retries to the client, which can choose another node. Only linearizable writes are retried, mainly to
     /// learn their outcome, and even those fail at once on a full disk or an overloaded node.
     FailFast,
+    /// Also retries reads, and in short attempts, so that the failure of another node costs time but causes no error.
+    /// An overloaded node or a full disk still fails a request at once.
+    UnlessOverloaded,
     /// Retries every retryable failure, for operations that consist of many requests and are costly to start again.
     Persistent,
 }
@@ -58,16 +63,20 @@ impl RetryPolicy {
             // If the first attempt times out, there is time left for a repeat to learn its outcome.
             Self::FailFast if kind == Kind::Update && retries == 0 => remaining / 2,
             Self::FailFast => remaining,
+            Self::UnlessOverloaded => remaining.min(SHORT_ATTEMPT_TIMEOUT),
             Self::Persistent => remaining.min(PERSISTENT_ATTEMPT_TIMEOUT),
         }
     }
 
     fn should_retry(self, kind: Kind, code: FailureCode, attempts: Option<&OpenAttempts>) -> bool {
         match (self, code) {
-            (_, FailureCode::Stopping) | (Self::FailFast, FailureCode::Uninitialized | FailureCode::DiskFull) => false,
+            (_, FailureCode::Stopping)
+            | (Self::FailFast | Self::UnlessOverloaded, FailureCode::Uninitialized | FailureCode::DiskFull) => false,
             (Self::FailFast, _) if kind != Kind::Update => false,
             // An overloaded node sheds a write, unless that would leave its outcome unknown.
-            (Self::FailFast, FailureCode::Overloaded) => attempts.is_some_and(|attempts| attempts.may_apply()),
+            (Self::FailFast | Self::UnlessOverloaded, FailureCode::Overloaded) => {
+                attempts.is_some_and(|attempts| attempts.may_apply())
+            }
             _ => code.is_retryable(),
         }
     }
@@ -75,7 +84,7 @@ impl RetryPolicy {
     /// Returns the delay before the next attempt, or `None` if too little time remains.
     fn delay(self, failure: &Failure, retries: u32, remaining: Duration) -> Option<Duration> {
         match self {
-            Self::FailFast => {
+            Self::FailFast | Self::UnlessOverloaded => {
                 let delay = backoff(FAST_DELAY_MIN, retries, FAST_DELAY_MAX);
                 // The next attempt gets at least as much time as the delay.
                 (2 * delay < remaining).then_some(delay)

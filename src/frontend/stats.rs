@@ -39,9 +39,14 @@ impl HttpCounters {
         latency.record_time(elapsed);
     }
 
+    /// Records a client request of a front end that keeps its own statistics instead of routes.
+    pub fn record_request(&self, interface: ClientInterface, outcome: RequestOutcome) {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).1.record(interface, outcome);
+    }
+
     /// Records a request that a listener rejected before routing it.
     pub fn record_unrouted(&self, interface: ClientInterface, code: FailureCode) {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner).1.record(interface, code.into());
+        self.record_request(interface, code.into());
     }
 
     /// Returns the counts of the client requests since the node started.

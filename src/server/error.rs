@@ -81,7 +81,7 @@ pub enum NodeError {
     /// The shard count of the previous start does not fit the configured ports.
     #[error("cannot keep {shards} shards: the ports after the control port allow at most {max}; set `shards`")]
     ShardCount { shards: u16, max: u16 },
-    /// An HTTP or S3 listener cannot be started.
+    /// An HTTP, S3 or DynamoDB listener cannot be started.
     #[error(transparent)]
     Http(#[from] quorate_frontend::BindError),
     /// A thread or an async runtime cannot be started.

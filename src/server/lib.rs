@@ -1,7 +1,7 @@
 //! The Quorate server: runs the deterministic state machines with real clocks, threads, sockets and disks.
 //!
 //! The state machines are in `quorate-protocol` and `quorate-shard`. A node runs them on one thread per shard and on a
-//! control thread for membership and administration. Another thread serves the HTTP and S3 APIs. All shards share one
+//! control thread for membership and administration. Another thread serves the APIs over HTTP. All shards share one
 //! store.
 //!
 //! A request stays on one thread from its QUIC stream to the memtable, unless it arrived over HTTP or at the wrong

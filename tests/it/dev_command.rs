@@ -1,11 +1,14 @@
 //! Tests of `quorate dev` from a new user's point of view: it starts, suggests commands that work, and stops on Ctrl-C.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use quorate_bench::cluster::PortBlock;
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::command::{CommandOutput, shell};
+use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::process::{Process, Signal};
 use crate::support::s3::S3Client;
@@ -98,6 +101,13 @@ fn ephemeral_cluster_runs_its_suggested_commands_and_leaves_no_files() {
         let (quic, http) = (dev.ports.control(node), dev.ports.http(node));
         assert!(banner.contains(&format!("quic {quic}/udp   http http://{http}")), "{banner}");
     }
+    let variable = |name: &str| banner.split_whitespace().find_map(|word| word.strip_prefix(name)).unwrap();
+    let key = json!({ "access_key": variable("AWS_ACCESS_KEY_ID="), "secret_key": variable("AWS_SECRET_ACCESS_KEY=") });
+    let dynamodb = |node| SocketAddr::new(dev.ports.control(node).ip(), dev.ports.control(node).port() + 1);
+    assert!(banner.contains(&format!("aws --endpoint-url http://{} dynamodb list-tables", dynamodb(0))), "{banner}");
+    DynamoDbClient::new(dynamodb(0), &key).create_table("things");
+    let tables = DynamoDbClient::new(dynamodb(2), &key).call("ListTables", json!({}));
+    assert_eq!(tables, Ok(json!({ "TableNames": ["things"] })));
     let commands = suggested_commands(&banner);
     let [put, get, status, read, write, add] = commands.as_slice() else {
         panic!("expected six commands: {commands:?}")

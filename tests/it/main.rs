@@ -19,6 +19,7 @@
 //! | `records_rows` | Records and rows |
 //! | `objects` | Buckets and objects while nodes crash |
 //! | `s3` | The S3 API with boto3, aws, rclone and restic |
+//! | `dynamodb` | The DynamoDB API |
 //! | `openapi` | Conformance of the HTTP API to its `OpenAPI` description |
 //! | `import_export` | Import and export of real data |
 //! | `backup`, `backup_restore` | Creating and restoring backups |
@@ -112,6 +113,7 @@ mod dashboards;
 mod deletes;
 mod dev_command;
 mod disk_restore;
+mod dynamodb;
 mod file_permissions;
 mod findings;
 mod formats;

@@ -352,6 +352,8 @@ impl ListenerContext {
             biased;
             () = lifetime.wait_expired() => return,
             prefix = timeout(self.timeouts.first_request.min(self.timeouts.header), stream.fill_buf()) => match prefix {
+                // The DynamoDB API has one path for its health check and its data.
+                Ok(Ok(prefix)) if prefix.starts_with(b"POST ") => false,
                 Ok(Ok(prefix)) => path_of(prefix).is_some_and(|path| self.router.is_monitoring_path(path)),
                 _ => return,
             },

@@ -59,6 +59,20 @@ async fn persistent_retries_every_retryable_failure_unless_the_node_stops() {
 }
 
 #[tokio::test]
+async fn unless_overloaded_retries_the_failures_of_other_nodes_in_short_attempts() {
+    use FailureCode::{NotApplied, QuorumNotMet, Stale, TimedOut, Unreadable};
+    let (node, store) = open(RetryPolicy::UnlessOverloaded, TableOwner::Application);
+    for code in FailureCode::ALL {
+        let is_retried = matches!(code, NotApplied | QuorumNotMet | Stale | TimedOut | Unreadable);
+        node.fail(code, "", Vec::new());
+        assert_eq!(store.get(QUORUM.get(address("t"))).await.is_ok(), is_retried, "{code:?}");
+        node.fail(code, "", Vec::new());
+        assert_eq!(update(&store, "t.cas").await.is_ok(), is_retried, "{code:?}");
+    }
+    assert_eq!(node.last_request().timeout, SHORT_ATTEMPT_TIMEOUT);
+}
+
+#[tokio::test]
 async fn persistent_limits_each_attempt_and_gives_up_at_the_timeout() {
     assert_eq!(NodeItemStore::DEFAULT_TIMEOUT.as_secs(), 30);
     let (node, store) = open(RetryPolicy::Persistent, TableOwner::Application);

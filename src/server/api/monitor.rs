@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_dynamodb_http::DynamoDbShared;
 use quorate_http::{MemberQuery, Monitor};
 use quorate_pki::{ReloadableCredentials, Role};
 use quorate_protocol::access::QuotaStatus;
@@ -33,6 +34,7 @@ use crate::state::{NodeShared, role_name};
 pub(crate) struct NodeMonitor {
     shared: Arc<NodeShared>,
     s3: Arc<S3Shared>,
+    dynamodb: Arc<DynamoDbShared>,
     stats: Arc<TransportStats>,
     credentials: ReloadableCredentials,
     commands: mpsc::Sender<ControlCommand>,
@@ -83,6 +85,7 @@ impl NodeMonitor {
     pub(crate) fn new(
         shared: Arc<NodeShared>,
         s3: Arc<S3Shared>,
+        dynamodb: Arc<DynamoDbShared>,
         stats: Arc<TransportStats>,
         credentials: ReloadableCredentials,
         commands: mpsc::Sender<ControlCommand>,
@@ -90,6 +93,7 @@ impl NodeMonitor {
         Self {
             shared,
             s3,
+            dynamodb,
             stats,
             credentials,
             commands,
@@ -137,6 +141,7 @@ impl NodeMonitor {
             quic: QuicStats { round_trips: self.shared.round_trips(view.as_deref()), ..self.stats.snapshot() },
             http: self.shared.http.stats(),
             objects: self.s3.stats(),
+            dynamodb: self.dynamodb.stats(),
             process: self.shared.process.stats(),
             certificates: vec![
                 ("node", credentials.not_after().as_unix()),

@@ -1,8 +1,8 @@
-//! The threads that serve the HTTP and S3 APIs. They are separate from the control thread so that API load cannot delay
-//! replies to the failure detector's probes.
+//! The threads that serve the HTTP, S3 and DynamoDB APIs. They are separate from the control thread so that API load
+//! cannot delay replies to the failure detector's probes.
 //!
 //! The HTTP thread accepts connections, and answers health checks and scrapes. Its workers run everything that handles
-//! stored values: data requests, the console and object GC.
+//! stored values: data requests, the console, object GC and the purges of DynamoDB tables.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, tls_source};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
@@ -26,7 +27,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(STOP_TIMEOUT.as_secs() + 
 /// Maximum number of workers. One thread accepts the connections of all of them.
 const WORKERS_MAX: usize = 8;
 
-/// A handle to the thread that serves the HTTP and S3 APIs.
+/// A handle to the thread that serves the HTTP, S3 and DynamoDB APIs.
 #[derive(Debug)]
 pub(crate) struct HttpThread {
     stop: watch::Sender<bool>,
@@ -43,17 +44,34 @@ impl HttpThread {
         let shared = cx.shared.clone();
         let config = &shared.config;
         let s3 = S3Shared::new(shared.clone(), config.s3.clone());
+        let dynamodb = DynamoDbShared::new(shared.clone(), config.dynamodb.as_ref());
         let stats = cx.accept_policy.stats.clone();
-        let monitor =
-            Arc::new(NodeMonitor::new(shared.clone(), s3.clone(), stats, cx.credentials.clone(), cx.commands.clone()));
+        let monitor = Arc::new(NodeMonitor::new(
+            shared.clone(),
+            s3.clone(),
+            dynamodb.clone(),
+            stats,
+            cx.credentials.clone(),
+            cx.commands.clone(),
+        ));
 
         let mut http = ListenerConfig::from_config(&config.http, config.request_timeout, &http_tls(&cx.credentials)?);
         http.default_principal = default_principal;
         let mut services = http.bind(shared.clone(), monitor.clone())?;
+        let is_ready = || {
+            let monitor = monitor.clone();
+            Box::new(move || monitor.readiness().is_ok())
+        };
         if let Some(config) = &config.s3 {
             let tls = tls_source("S3", config.listen, &config.tls, &cx.credentials, shared.s3_certificate.clone())?;
             let socket = BoundSocket::tcp(config.listen, tls, "[s3] listen")?;
-            services.push(Service { socket, router: s3.router(Box::new(move || monitor.readiness().is_ok())) });
+            services.push(Service { socket, router: s3.router(is_ready()) });
+        }
+        if let Some(config) = &config.dynamodb {
+            let status = shared.dynamodb_certificate.clone();
+            let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, status)?;
+            let socket = BoundSocket::tcp(config.listen, tls, "[dynamodb] listen")?;
+            services.push(Service { socket, router: dynamodb.router(is_ready()) });
         }
         let stop = watch::Sender::new(false);
         let threads = WorkerThreads::start(worker_count())?;

@@ -619,6 +619,37 @@ const METRICS: &[Metric] = &[
             }
         },
     ),
+    // The DynamoDB API.
+    family(
+        "quorate_dynamodb_requests_total",
+        Counter,
+        &["operation", "outcome"],
+        "Number of DynamoDB requests, by operation and outcome: ok, disconnected, or the name of the error.",
+        |n, out| {
+            for (operation, stats) in &n.dynamodb.operations {
+                for (outcome, count) in &stats.outcomes {
+                    out.push(&[operation, outcome], *count as f64);
+                }
+            }
+        },
+    ),
+    family(
+        "quorate_dynamodb_request_seconds",
+        Distribution,
+        &["operation"],
+        "DynamoDB latency, from the request headers to the response.",
+        |n, out| {
+            for (operation, stats) in &n.dynamodb.operations {
+                out.push_histogram(&[operation], &stats.times);
+            }
+        },
+    ),
+    counter("quorate_dynamodb_server_errors_total", "Number of DynamoDB responses with status 500 or 503.", |n| {
+        n.dynamodb.server_errors
+    }),
+    gauge("quorate_dynamodb_memory_bytes", "Memory reserved for DynamoDB requests and their responses.", |n| {
+        n.dynamodb.memory_bytes as f64
+    }),
     // Objects.
     counter("quorate_object_received_bytes_total", "Body bytes received by the S3 API.", |n| n.objects.received_bytes),
     counter("quorate_object_sent_bytes_total", "Body bytes sent by the S3 API.", |n| n.objects.sent_bytes),

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use quorate_dynamodb_http::DynamoDbStats;
 use quorate_frontend::HttpStats;
 use quorate_protocol::access::QuotaStatus;
 use quorate_protocol::membership;
@@ -52,6 +53,8 @@ pub struct NodeStats {
     pub http: HttpStats,
     /// Statistics of S3 traffic and object garbage collection.
     pub objects: ObjectStats,
+    /// Statistics of the DynamoDB API.
+    pub dynamodb: DynamoDbStats,
     /// The CPU, memory and file descriptor usage of the process.
     pub process: ProcessStats,
     /// The expiry times of the `node` and `ca` certificates, in Unix seconds.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_dynamodb_http::{DynamoDbStats, OperationStats};
 use quorate_frontend::{HttpStats, RouteStats};
 use quorate_model::objects::{BucketName, BucketUsage};
 use quorate_protocol::membership;
@@ -18,8 +19,8 @@ use super::*;
 
 /// Every allowed label, with the bound on its values. Each value costs Prometheus one time series.
 const LABELS: &[(&str, &str)] = &[
-    ("operation", "get, put, read, merge"),
-    ("outcome", "ok and the failure codes"),
+    ("operation", "get, put, read, merge; the DynamoDB operations"),
+    ("outcome", "ok and the failure codes; the DynamoDB errors"),
     ("code", "the failure codes"),
     ("result", "six"),
     ("path", "peek, accept, prepare"),
@@ -112,6 +113,10 @@ fn node_stats() -> NodeStats {
             RouteStats { responses: [0, 5, 0, 0, 0], ..Default::default() },
         )])),
         objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
+        dynamodb: DynamoDbStats {
+            operations: [("GetItem", OperationStats { outcomes: [("ok", 3)].into(), ..Default::default() })].into(),
+            ..DynamoDbStats::default()
+        },
         process: ProcessStats::default(),
         certificates: vec![("node", 1_800_000_000), ("ca", 2_000_000_000)],
         findings: vec![(FindingKind::NodeDown, Severity::Critical, 1)],

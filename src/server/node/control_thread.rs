@@ -89,7 +89,7 @@ pub(super) struct ControlPlane {
     pub(super) accept_loss: bool,
     unclean_start: bool,
     http: Option<HttpThread>,
-    /// Maximum number of HTTP and S3 connections.
+    /// Maximum number of HTTP, S3 and DynamoDB connections.
     connections_max: usize,
     pub(super) phase_reporter: PhaseReporter,
     /// The last time that this node, while leaving the cluster, checked whether it still holds data.

@@ -89,6 +89,8 @@ pub struct DevCluster {
     pub http: Vec<SocketAddr>,
     /// The first node's S3 address, with an access key ID and its secret.
     pub s3: Option<(SocketAddr, String, String)>,
+    /// The DynamoDB address of the same node, which accepts the same key.
+    pub dynamodb: Option<SocketAddr>,
     /// Whether the directory already contained a cluster from an earlier run.
     pub reused: bool,
 }
@@ -322,9 +324,19 @@ impl DevRunner<'_> {
         };
         let (profile, admin_profile) = (write("client.toml", "client")?, write("admin.toml", "admin")?);
         let s3 = numbers().find_map(|number| s3_address(self.options, number));
+        let dynamodb = s3.map(dynamodb_address);
         let (id, secret) = self.s3_key.clone();
         let s3 = s3.map(|address| (address, id, secret));
-        Ok(DevCluster { profile, admin_profile, names: numbers().map(node_name).collect(), nodes, http, s3, reused })
+        Ok(DevCluster {
+            profile,
+            admin_profile,
+            names: numbers().map(node_name).collect(),
+            nodes,
+            http,
+            s3,
+            dynamodb,
+            reused,
+        })
     }
 
     /// Gives every client full access, unless an administrator has changed those grants. Returns the ID and secret of
@@ -403,6 +415,11 @@ fn s3_address(options: &DevOptions, number: u16) -> Option<SocketAddr> {
     control_address(options, number).ok().filter(|_| number <= HTTP_OFFSET / PORT_STEP)
 }
 
+/// Returns the DynamoDB address of the development node with this S3 address: the next TCP port.
+fn dynamodb_address(s3: SocketAddr) -> SocketAddr {
+    (s3.ip(), s3.port() + 1).into()
+}
+
 /// Returns the numbers of the nodes that have a certificate.
 fn node_numbers(certs: &Path) -> Result<BTreeSet<u16>, DevError> {
     numbered_files(certs, "crt")
@@ -465,16 +482,20 @@ fn node_config(options: &DevOptions, certs: &Path, number: u16) -> Result<Server
     let dir = fs::canonicalize(&options.dir).map_err(|source| DevError::file(&options.dir, source))?;
     let name = node_name(number);
     let files = CredentialFiles::named(&certs, &name);
-    let s3 = s3_address(options, number).map_or_else(String::new, |address| {
+    let apis = s3_address(options, number).map_or_else(String::new, |address| {
         let listen = SocketAddr::new(options.listen, address.port());
-        format!("[s3]\nlisten = \"{listen}\"\ntls = \"off\"\ndomain = \"localhost\"\n")
+        format!(
+            "[s3]\nlisten = \"{listen}\"\ntls = \"off\"\ndomain = \"localhost\"\n\
+             [dynamodb]\nlisten = \"{}\"\ntls = \"off\"\n",
+            dynamodb_address(listen)
+        )
     });
     // Use the real parser, so that development nodes get the same defaults and validation as production nodes.
     // The caches are small and fixed, because the nodes share a workstation.
     let text = format!(
         "name = \"{name}\"\ndata_dir = {}\nlisten = \"{}\"\nshards = {}\ndurability = \"{}\"\n\
          [tls]\ncertificate = {}\nkey = {}\nca = {}\n[http]\nlisten = \"{}\"\nexpose = true\nhosts = {}\n\
-         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n{s3}",
+         [storage]\nblock_cache = \"64 MiB\"\nitem_cache = \"64 MiB\"\nwrite_buffers = \"128 MiB\"\n{apis}",
         quoted(&dir.join(&name)),
         control_address(options, number)?,
         options.shards,

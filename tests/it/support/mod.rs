@@ -8,6 +8,7 @@
 //! | `pty` | Execution on a pseudo terminal |
 //! | `http` | An HTTP client that uses the bearer token |
 //! | `s3` | An S3 client that uses presigned URLs |
+//! | `dynamodb` | A DynamoDB client that signs its requests, and clusters that serve it |
 //! | `s3_proxy` | A command that is held at a chosen S3 request |
 //! | `backup` | Backup repositories, and clusters whose contents can be compared |
 //! | `raw_frames` | Handcrafted frames over QUIC, as a faulty or hostile peer would send them |
@@ -20,6 +21,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod command;
+pub(crate) mod dynamodb;
 pub(crate) mod fault_proxy;
 pub(crate) mod http;
 pub(crate) mod process;

@@ -142,6 +142,13 @@ impl Process {
         status.vmrss.expect("a running process reports VmRSS") * 1024
     }
 
+    /// Returns the largest resident set size that the running process has had, in bytes.
+    pub(crate) fn peak_resident_bytes(&self) -> u64 {
+        let child = self.child.as_ref().expect("the process was started");
+        let status = proc_entry(child).status().expect("a process has a status until it is waited for");
+        status.vmhwm.expect("a running process reports VmHWM") * 1024
+    }
+
     /// Waits for the process to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let what = format!("the process logging to {} exits", self.log.display());

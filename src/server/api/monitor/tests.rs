@@ -34,7 +34,15 @@ fn monitor(shards: u16) -> NodeMonitor {
     let boot = (BootGeneration::new(1), DiskId::new(1), 1);
     let shared = NodeShared::new(config, (me, CLUSTER), boot, Clock::start(), crate::BuildInfo::default());
     let shared = Arc::new(shared);
-    NodeMonitor::new(shared.clone(), S3Shared::new(shared, None), Arc::default(), credentials, mpsc::channel(1).0)
+    let dynamodb = DynamoDbShared::new(shared.clone(), None);
+    NodeMonitor::new(
+        shared.clone(),
+        S3Shared::new(shared, None),
+        dynamodb,
+        Arc::default(),
+        credentials,
+        mpsc::channel(1).0,
+    )
 }
 
 fn view() -> View {

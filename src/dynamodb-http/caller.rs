@@ -1,0 +1,66 @@
+//! The grants of the principal that signed a request, and the audit entry of a request that changes a table.
+
+use std::sync::{Arc, OnceLock};
+
+use quorate_dynamodb::tables::TableName;
+use quorate_dynamodb::{Caller, Error, ErrorKind, Operation};
+use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
+use quorate_frontend::{Backend, ClientIdentity};
+use quorate_pki::Role;
+use quorate_protocol::access::{AccessLevel, Resource};
+
+use crate::error::refusal;
+
+/// The sender of a request whose signature is verified.
+pub(crate) struct SignedCaller<'a> {
+    backend: &'a Arc<dyn Backend>,
+    principal: &'a Role,
+    source: &'a ClientIdentity,
+    operation: Operation,
+    /// The audit entry. It starts with the authorization, which is the first step that knows the table.
+    action: OnceLock<PendingActions>,
+}
+
+impl<'a> SignedCaller<'a> {
+    pub(crate) fn new(
+        backend: &'a Arc<dyn Backend>,
+        principal: &'a Role,
+        source: &'a ClientIdentity,
+        operation: Operation,
+    ) -> Self {
+        Self { backend, principal, source, operation, action: OnceLock::new() }
+    }
+
+    /// Records the outcome of an administrative request. If the caller is dropped instead, the outcome is unknown.
+    pub(crate) fn finish(self, error: Option<&Error>) {
+        let Some(action) = self.action.into_inner() else { return };
+        match error.map(|error| error.kind) {
+            None => action.finish(AuditOutcome::Ok, None),
+            Some(ErrorKind::AccessDenied) => action.finish(AuditOutcome::Denied, None),
+            Some(kind @ ErrorKind::InternalServerError) => action.finish(AuditOutcome::Unknown, Some(kind.name())),
+            Some(kind) => action.finish(AuditOutcome::Failed, Some(kind.name())),
+        }
+    }
+
+    fn start_action(&self, table: &TableName) -> PendingActions {
+        let action = match self.operation.name() {
+            "CreateTable" => Action::new("dynamodb.create", table.as_str()),
+            "DeleteTable" => Action::new("dynamodb.delete", table.as_str()),
+            operation => Action::new("dynamodb.change", format!("{} {operation}", table.as_str())),
+        };
+        PendingActions::start(self.backend.clone(), self.principal, self.source.to_string(), vec![action])
+    }
+}
+
+impl Caller for SignedCaller<'_> {
+    fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
+        if level == AccessLevel::Admin {
+            self.action.get_or_init(|| self.start_action(table));
+        }
+        self.backend.authorize(self.principal, Resource::DynamoDb(table.as_str()), level).map_err(refusal)
+    }
+
+    fn may_read(&self, table: &TableName) -> bool {
+        self.backend.may_read(self.principal, Resource::DynamoDb(table.as_str()))
+    }
+}

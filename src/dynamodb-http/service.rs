@@ -1,0 +1,295 @@
+//! The HTTP service that takes a request from its headers to its response.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::Request;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
+use axum::response::Response;
+use bytes::Bytes;
+use crc_fast::CrcAlgorithm;
+use futures_util::future::BoxFuture;
+use quorate_dynamodb::{Error, ErrorKind, Operation, Session};
+use quorate_frontend::body;
+use quorate_frontend::system::random;
+use quorate_frontend::{
+    BodyBudget, CONNECTIONS_MAX, ClientIdentity, HttpMemoryBudget, HttpPeer, HttpTimeouts, NodeItemStore,
+    RateLimitedLog, Router, VALUE_BYTES_TOTAL_MAX,
+};
+use quorate_pki::Role;
+use quorate_protocol::access::{AccessLevel, AccessSecret};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutcome};
+
+use crate::caller::SignedCaller;
+use crate::error::{Rejection, RequestError};
+use crate::memory::RequestMemory;
+use crate::signature::{Signature, SigningKeyCache, single_header};
+use crate::state::DynamoDbShared;
+
+/// Maximum size of a request body in bytes, as at AWS.
+const BODY_BYTES_MAX: usize = 16 << 20;
+/// The size up to which a body never waits for memory. The connection limit bounds the total of such bodies.
+const SMALL_BODY_BYTES: usize = 64 << 10;
+/// The time limit of an operation, from the end of its body.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The further time after which an operation is abandoned. Normally it ends by itself, and knows whether it wrote.
+const TIMEOUT_SLACK: Duration = Duration::from_secs(2);
+const JSON: &str = "application/x-amz-json-1.0";
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+const CRC32: HeaderName = HeaderName::from_static("x-amz-crc32");
+/// The `operation` label of a request that names none.
+const NO_OPERATION: &str = "(other)";
+
+/// The state that all requests to the listener share.
+struct DynamoDbService {
+    shared: Arc<DynamoDbShared>,
+    is_ready: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The memory for bodies whose signature is not verified yet.
+    large_bodies: BodyBudget,
+    /// The same for small bodies, which no client can exhaust, not even for the others behind the same proxy.
+    small_bodies: BodyBudget,
+    signing_keys: SigningKeyCache,
+    /// The next `x-amzn-RequestId`. It starts at random, so that nodes and restarts do not repeat an ID.
+    next_request_id: AtomicU64,
+    error_log: RateLimitedLog,
+}
+
+/// The body of a response, with the error that it describes, if any.
+struct Reply {
+    error: Option<RequestError>,
+    body: Bytes,
+}
+
+impl From<RequestError> for Reply {
+    fn from(error: RequestError) -> Self {
+        Self { body: error.to_json().into(), error: Some(error) }
+    }
+}
+
+/// A request in progress, which is counted on drop. The listener drops a request whose client has disconnected.
+struct RequestRecord<'a> {
+    shared: &'a DynamoDbShared,
+    started: Instant,
+    operation: &'static str,
+    outcome: &'static str,
+    status: StatusCode,
+}
+
+impl Drop for RequestRecord<'_> {
+    fn drop(&mut self) {
+        let mut stats = self.shared.lock_stats();
+        stats.server_errors += u64::from(self.status.is_server_error());
+        let operation = stats.operations.entry(self.operation).or_default();
+        *operation.outcomes.entry(self.outcome).or_default() += 1;
+        operation.times.record_time(self.started.elapsed());
+    }
+}
+
+impl DynamoDbShared {
+    /// Returns the router that serves the DynamoDB API. `is_ready` decides the status of `GET /`.
+    pub fn router(self: &Arc<Self>, is_ready: Box<dyn Fn() -> bool + Send + Sync>) -> Arc<dyn Router> {
+        let budget = |bytes| {
+            let memory = HttpMemoryBudget::new(bytes, self.backend.counters().rejected().clone());
+            BodyBudget::new(memory, HttpTimeouts::default().body)
+        };
+        Arc::new(DynamoDbService {
+            shared: self.clone(),
+            is_ready,
+            large_bodies: budget(VALUE_BYTES_TOTAL_MAX),
+            // One client may use half of a budget.
+            small_bodies: budget(2 * CONNECTIONS_MAX * SMALL_BODY_BYTES),
+            signing_keys: SigningKeyCache::default(),
+            next_request_id: AtomicU64::new(u64::from_be_bytes(random())),
+            error_log: RateLimitedLog::default(),
+        })
+    }
+}
+
+impl Router for DynamoDbService {
+    fn route(self: Arc<Self>, peer: HttpPeer, request: Request) -> BoxFuture<'static, Response> {
+        if self.is_monitoring(&request) {
+            return Box::pin(std::future::ready(self.health().map(Body::from)));
+        }
+        Box::pin(async move { self.serve(&peer, request).await.map(Body::from) })
+    }
+
+    fn is_monitoring_path(&self, path: &str) -> bool {
+        path == "/"
+    }
+
+    fn is_monitoring(&self, request: &Request) -> bool {
+        matches!(*request.method(), Method::GET | Method::HEAD) && request.uri().path() == "/"
+    }
+
+    fn encode_error(&self, failure: Failure) -> Response<Bytes> {
+        self.shared.backend.counters().record_unrouted(ClientInterface::DynamoDb, failure.code);
+        let error = RequestError::from(failure);
+        respond(self.request_id(), error.status(), JSON, error.to_json().into())
+    }
+}
+
+impl DynamoDbService {
+    fn request_id(&self) -> u64 {
+        self.next_request_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn health(&self) -> Response<Bytes> {
+        let (status, text) = match (self.is_ready)() {
+            true => (StatusCode::OK, "healthy\n"),
+            false => (StatusCode::SERVICE_UNAVAILABLE, "not ready; `quorate status` shows why\n"),
+        };
+        respond(self.request_id(), status, "text/plain", text.into())
+    }
+
+    async fn serve(&self, peer: &HttpPeer, request: Request) -> Response<Bytes> {
+        let id = self.request_id();
+        let mut record = RequestRecord {
+            shared: &self.shared,
+            started: Instant::now(),
+            operation: NO_OPERATION,
+            outcome: "disconnected",
+            status: StatusCode::OK,
+        };
+        let (request, body) = request.into_parts();
+        let reply = self.handle(peer, &request, body, &mut record.operation).await.unwrap_or_else(Reply::from);
+        let elapsed = record.started.elapsed();
+        let mut outcome = RequestOutcome::Served(elapsed);
+        record.outcome = "ok";
+        if let Some(error) = &reply.error {
+            outcome = error.outcome(elapsed);
+            record.outcome = error.name();
+            record.status = error.status();
+        }
+        self.shared.backend.counters().record_request(ClientInterface::DynamoDb, outcome);
+        if let Some(RequestError::Operation(error)) = &reply.error
+            && error.kind == ErrorKind::InternalServerError
+            && let Some(count) = self.error_log.record()
+        {
+            // SDKs log the request ID, which lets operators find the failure.
+            let id = format!("{id:016X}");
+            tracing::warn!(%id, operation = record.operation, %error, count, "a DynamoDB request failed");
+        }
+        respond(id, record.status, JSON, reply.body)
+    }
+
+    /// Authenticates and runs a request. Sets `label` to the name of its operation as soon as that is known.
+    async fn handle(
+        &self,
+        peer: &HttpPeer,
+        request: &Parts,
+        body: Body,
+        label: &mut &'static str,
+    ) -> Result<Reply, RequestError> {
+        let backend = &self.shared.backend;
+        backend.view().ok_or_else(Failure::uninitialized)?.formats.require(FormatLevel::V2, "the DynamoDB API")?;
+        validate_http(request)?;
+        let operation = Operation::from_target(single_header(&request.headers, "x-amz-target")?.unwrap_or_default())?;
+        *label = operation.name();
+
+        let signature = Signature::parse(&request.headers)?;
+        signature.validate(&request.headers, backend.now())?;
+        self.find_key(&signature)?;
+        let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= SMALL_BODY_BYTES as u64);
+        let budget = if is_small { &self.small_bodies } else { &self.large_bodies };
+        let buffered = body::read(body, BODY_BYTES_MAX, budget, peer.identity()).await.map_err(body_error)?;
+        // A large body can take minutes, in which the key may have been revoked.
+        let (principal, secret) = self.find_key(&signature)?;
+        self.signing_keys.verify(&signature, &secret, request, &buffered.value)?;
+
+        peer.set_authenticated(&principal);
+        backend.admit_request(&principal)?;
+        let client = ClientIdentity::Principal(principal.clone());
+        let memory = RequestMemory::reserve(&self.shared.memory, &client, &buffered.value)?;
+        // The principal now pays for the body, and its address does not.
+        let body = buffered.value.clone();
+        drop(buffered);
+
+        let store = NodeItemStore::new(self.shared.shards.clone(), client.clone(), TIMEOUT);
+        let store = store.with_shared_timeout().with_accounting(memory.accounting());
+        let caller = SignedCaller::new(backend, &principal, peer.identity(), operation);
+        let session = Session { database: &self.shared.database, store, caller: &caller };
+        let result = tokio::time::timeout(TIMEOUT + TIMEOUT_SLACK, session.call(operation, &body)).await;
+        let result = result.unwrap_or_else(|_| Err(abandoned(operation)));
+        caller.finish(result.as_ref().err());
+        Ok(match result {
+            Ok(json) => Reply { error: None, body: memory.into_response(&client, json) },
+            // The error of a failed condition can hold a whole item.
+            Err(error) => Reply { body: memory.into_response(&client, error.to_json()), error: Some(error.into()) },
+        })
+    }
+
+    /// Returns the principal and the secret of the key that a signature names.
+    fn find_key(&self, signature: &Signature<'_>) -> Result<(Role, AccessSecret), RequestError> {
+        self.shared.backend.access_key(signature.key_id).map_err(|failure| match failure.code {
+            FailureCode::NotAllowed => Rejection::UnrecognizedClient
+                .with(format!("The security token included in the request is invalid: {failure}")),
+            _ => failure.into(),
+        })
+    }
+}
+
+/// Refuses everything but JSON that is posted to `/`, and the features of AWS's protocol that are not supported.
+fn validate_http(request: &Parts) -> Result<(), RequestError> {
+    let headers = &request.headers;
+    if let Some(query) = request.uri.query().filter(|query| !query.is_empty()) {
+        return Err(match query.contains("X-Amz-") {
+            true => Rejection::IncompleteSignature
+                .with("query string authentication is not supported by Quorate; sign with the Authorization header"),
+            false => Error::validation("a query string is not supported by Quorate").into(),
+        });
+    }
+    if request.method != Method::POST || request.uri.path() != "/" {
+        return Err(Rejection::NotFound.with("the DynamoDB API accepts only POST /; remove any path from the endpoint"));
+    }
+    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
+    if !media_type.is_some_and(|it| [JSON, "application/json"].iter().any(|json| it.trim().eq_ignore_ascii_case(json)))
+    {
+        return Err(Rejection::NotFound.with(format!("Content-Type must be {JSON}")));
+    }
+    if headers.get_all(CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {
+        let message = "Content-Encoding is not supported by Quorate; turn off the compression of requests";
+        return Err(Error::validation(message).into());
+    }
+    if headers.get_all("x-amz-security-token").iter().any(|token| !token.is_empty()) {
+        let message = "session tokens (X-Amz-Security-Token) are not supported by Quorate; unset AWS_SESSION_TOKEN";
+        return Err(Rejection::UnrecognizedClient.with(message));
+    }
+    Ok(())
+}
+
+fn body_error(failure: Failure) -> RequestError {
+    match failure.code {
+        FailureCode::TooLarge => {
+            Rejection::TooLarge.with(format!("the request body exceeds the limit of {BODY_BYTES_MAX} bytes"))
+        }
+        FailureCode::TimedOut => Rejection::Timeout.with(failure.message),
+        FailureCode::BadInput => Rejection::Aborted.with(failure.message),
+        _ => failure.into(),
+    }
+}
+
+/// Returns the error of an operation that did not end in time. Only a read is known to have changed nothing.
+fn abandoned(operation: Operation) -> Error {
+    let message = format!("the request did not finish within {} s", TIMEOUT.as_secs());
+    match operation.level() {
+        AccessLevel::Read => Error::new(ErrorKind::ServiceUnavailable, message),
+        _ => Error::new(ErrorKind::InternalServerError, format!("{message}; it may still take effect")),
+    }
+}
+
+/// Builds a response. It is never compressed, because SDKs disagree on which bytes the checksum then covers.
+fn respond(id: u64, status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {
+    let checksum = crc_fast::checksum(CrcAlgorithm::Crc32IsoHdlc, &body);
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(REQUEST_ID, HeaderValue::try_from(format!("{id:016X}")).expect("digits are valid in a header"));
+    headers.insert(CRC32, checksum.into());
+    response
+}

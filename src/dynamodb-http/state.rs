@@ -1,0 +1,45 @@
+//! The connection of the DynamoDB API to its node, with its budget, caches and counters.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_config::server::DynamoDbConfig;
+use quorate_dynamodb::Database;
+use quorate_frontend::{Backend, HttpMemoryBudget, RetryPolicy, ShardClient};
+use quorate_protocol::types::TableOwner;
+
+use crate::memory::BUDGET_BYTES;
+use crate::stats::DynamoDbStats;
+
+/// The state that a node's DynamoDB requests and its background task share.
+#[derive(Debug)]
+pub struct DynamoDbShared {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) shards: Arc<ShardClient>,
+    pub(crate) database: Arc<Database>,
+    pub(crate) memory: HttpMemoryBudget,
+    stats: Mutex<DynamoDbStats>,
+}
+
+impl DynamoDbShared {
+    /// Creates the state. `config` is `None` on a node without a DynamoDB listener.
+    pub fn new(backend: Arc<dyn Backend>, config: Option<&DynamoDbConfig>) -> Arc<Self> {
+        let region = config.map_or(DynamoDbConfig::REGION_DEFAULT, |config| &config.region);
+        let account = config.map_or(DynamoDbConfig::ACCOUNT_DEFAULT, |config| &config.account);
+        Arc::new(Self {
+            shards: ShardClient::new(backend.clone(), RetryPolicy::UnlessOverloaded, TableOwner::DynamoDb),
+            database: Database::new(region, account),
+            memory: HttpMemoryBudget::new(BUDGET_BYTES, backend.counters().rejected().clone()),
+            backend,
+            stats: Mutex::default(),
+        })
+    }
+
+    /// Returns a snapshot of the counters.
+    pub fn stats(&self) -> DynamoDbStats {
+        DynamoDbStats { memory_bytes: self.memory.used() as u64, ..self.lock_stats().clone() }
+    }
+
+    pub(crate) fn lock_stats(&self) -> MutexGuard<'_, DynamoDbStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

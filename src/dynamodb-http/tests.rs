@@ -1,0 +1,306 @@
+//! Tests of whole requests on a fake node, and of signatures.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderValue, Method};
+use quorate_frontend::audit::AuditOutcome;
+use quorate_frontend::fake_node::{FakeBackend, SECRET, ScriptedReply, TOKEN};
+use quorate_frontend::{HttpPeer, Router};
+use quorate_protocol::access::AccessSecret;
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::types::WallTime;
+use quorate_protocol::wire::FailureCode;
+use ring::{digest, hmac};
+use serde_json::{Value as Json, json};
+
+use crate::DynamoDbShared;
+use crate::signature::{SIGNING_KEYS_MAX, Signature, SigningKeyCache, format_date, to_hex};
+
+/// A request before it is signed.
+struct Unsigned {
+    operation: &'static str,
+    body: String,
+    key_id: &'static str,
+    secret: &'static str,
+    time: SystemTime,
+    region: String,
+    service: &'static str,
+    signed_headers: &'static str,
+}
+
+impl Unsigned {
+    fn new(operation: &'static str, body: &Json) -> Self {
+        Self {
+            operation,
+            body: body.to_string(),
+            key_id: TOKEN,
+            secret: SECRET,
+            time: SystemTime::now(),
+            region: "anywhere".to_owned(),
+            service: "dynamodb",
+            signed_headers: "host;x-amz-date;x-amz-target",
+        }
+    }
+
+    fn sign(self) -> Request {
+        let date = format_date(self.time);
+        let scope = format!("{}/{}/{}/aws4_request", &date[..8], self.region, self.service);
+        let request = Request::post("/")
+            .header("host", "db")
+            .header("content-type", "application/x-amz-json-1.0")
+            .header("x-amz-date", &date)
+            .header("x-amz-target", format!("DynamoDB_20120810.{}", self.operation));
+        let value = |name| request.headers_ref().unwrap().get(name).map_or("", |value| value.to_str().unwrap());
+        let lines: Vec<_> = self.signed_headers.split(';').map(|name| format!("{name}:{}\n", value(name))).collect();
+        let hash = |text: &str| String::from_utf8(to_hex(digest::digest(&digest::SHA256, text.as_bytes())).into());
+        let canonical =
+            format!("POST\n/\n\n{}\n{}\n{}", lines.concat(), self.signed_headers, hash(&self.body).unwrap());
+        let message = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", hash(&canonical).unwrap());
+        let sign = |key: Vec<u8>, text: &str| {
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
+        };
+        let signature = scope.split('/').chain([&*message]).fold(format!("AWS4{}", self.secret).into_bytes(), sign);
+        let authorization = format!(
+            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={}, Signature={}",
+            self.key_id,
+            self.signed_headers,
+            to_hex(signature).escape_ascii()
+        );
+        request.header("authorization", authorization).body(self.body.into()).unwrap()
+    }
+}
+
+fn list_tables() -> Unsigned {
+    Unsigned::new("ListTables", &json!({}))
+}
+
+fn create_table() -> Request {
+    let body = json!({
+        "TableName": "things",
+        "KeySchema": [{ "AttributeName": "id", "KeyType": "HASH" }],
+        "AttributeDefinitions": [{ "AttributeName": "id", "AttributeType": "S" }],
+        "BillingMode": "PAY_PER_REQUEST",
+    });
+    Unsigned::new("CreateTable", &body).sign()
+}
+
+fn get_item() -> Request {
+    Unsigned::new("GetItem", &json!({ "TableName": "things", "Key": { "id": { "S": "a" } } })).sign()
+}
+
+fn with_header(mut request: Request, name: &'static str, value: &'static str) -> Request {
+    request.headers_mut().insert(name, HeaderValue::from_static(value));
+    request
+}
+
+struct TestNode {
+    backend: FakeBackend,
+    shared: Arc<DynamoDbShared>,
+    router: Arc<dyn Router>,
+}
+
+impl TestNode {
+    fn new(backend: FakeBackend) -> Self {
+        let shared = DynamoDbShared::new(Arc::new(backend.clone()), None);
+        Self { backend, router: shared.router(Box::new(|| false)), shared }
+    }
+
+    fn start() -> Self {
+        Self::new(FakeBackend::at_level(FormatLevel::LATEST))
+    }
+
+    /// Returns the status and the body as one string, and whether the request counted as authenticated.
+    async fn send_as_peer(&self, request: Request) -> (String, bool) {
+        let peer = HttpPeer::from_ip([10, 0, 0, 1].into());
+        let (response, body) = self.router.clone().route(peer.clone(), request).await.into_parts();
+        let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+        assert!(response.headers.contains_key("x-amzn-requestid"));
+        assert_eq!(response.headers["x-amz-crc32"], crc32(&body).to_string());
+        (format!("{} {}", response.status.as_u16(), str::from_utf8(&body).unwrap()), peer.is_authenticated())
+    }
+
+    async fn expect(&self, request: Request, status: u16, needle: &str) {
+        let (response, _) = self.send_as_peer(request).await;
+        assert!(response.starts_with(&status.to_string()) && response.contains(needle), "{needle}: {response}");
+    }
+}
+
+/// Computes the CRC-32 of zlib bit by bit.
+fn crc32(bytes: &[u8]) -> u32 {
+    let add =
+        |crc: u32, byte: &u8| (0..8).fold(crc ^ u32::from(*byte), |crc, _| (crc >> 1) ^ (0xedb8_8320 * (crc & 1)));
+    !bytes.iter().fold(u32::MAX, add)
+}
+
+/// The cases `get-vanilla`, `post-vanilla`, `get-header-value-trim` and `get-header-key-duplicate` of AWS's test suite.
+#[test]
+fn signatures_of_the_published_test_suite_verify() {
+    let secret = AccessSecret::new("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned());
+    let trim = [("my-header1", " value1"), ("my-header2", "\"a   b   c\"")];
+    let duplicate = [("my-header1", "value2"), ("my-header1", "value2"), ("my-header1", "value1")];
+    let cases: [(_, &[(&str, &str)], _, _); 4] = [
+        ("GET", &[], "", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
+        ("POST", &[], "", "5da7c1a2acd57cee7505fc6676e4e544621c30862966e37dddb68e92efbe5d6b"),
+        ("GET", &trim, "my-header1;my-header2;", "acc3ed3afb60bb290fc8d2dd0098b9911fcaa05412b367055dee359757a9c736"),
+        ("GET", &duplicate, "my-header1;", "c9d5ea9f3f72853aea855b47ea873832890dbdd183b4468f858259531a5138ea"),
+    ];
+    for (method, headers, names, hex) in cases {
+        let authorization = format!(
+            "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/service/aws4_request, \
+             SignedHeaders=host;{names}x-amz-date, Signature={hex}"
+        );
+        let request = Request::builder()
+            .method(method)
+            .header("host", "example.amazonaws.com")
+            .header("x-amz-date", "20150830T123600Z")
+            .header("authorization", authorization);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let (request, ()) = request.body(()).unwrap().into_parts();
+        let signature = Signature::parse(&request.headers).unwrap();
+        let keys = SigningKeyCache::default();
+        keys.verify(&signature, &secret, &request, b"").unwrap();
+        keys.verify(&signature, &secret, &request, b" ").unwrap_err();
+    }
+}
+
+#[test]
+fn signing_keys_are_bounded_and_follow_the_secret() {
+    let keys = SigningKeyCache::default();
+    let verify = |region: usize, secret: &str| {
+        let (request, _) = Unsigned { region: region.to_string(), ..list_tables() }.sign().into_parts();
+        let secret = AccessSecret::new(secret.to_owned());
+        keys.verify(&Signature::parse(&request.headers).unwrap(), &secret, &request, b"{}").is_ok()
+    };
+    assert!(!verify(0, "other"));
+    assert_eq!(keys.len(), 0);
+    assert!(verify(0, SECRET));
+    assert!(!verify(0, "replaced"));
+    assert!((0..=SIGNING_KEYS_MAX).all(|region| verify(region, SECRET)));
+    assert!(keys.len() <= SIGNING_KEYS_MAX);
+}
+
+#[tokio::test]
+async fn invalid_headers_are_rejected_before_the_body_is_read() {
+    let node = TestNode::start();
+    let changed = |change: fn(&mut Request)| {
+        let mut request = list_tables().sign();
+        change(&mut request);
+        request
+    };
+    let header = |name, value| with_header(list_tables().sign(), name, value);
+    let signing = |signed_headers| Unsigned { signed_headers, ..list_tables() }.sign();
+    let cases = [
+        (changed(|it| drop(it.headers_mut().remove("authorization"))), 400, "#MissingAuthenticationTokenException"),
+        (changed(|it| drop(it.headers_mut().remove("x-amz-date"))), 400, "'X-Amz-Date' header"),
+        (changed(|it| drop(it.headers_mut().remove("x-amz-target"))), 400, "#UnknownOperationException"),
+        (changed(|it| assert!(it.headers_mut().append("host", 1.into()))), 400, "host must occur once"),
+        (changed(|it| assert!(it.headers_mut().append("x-amz-target", 1.into()))), 400, "target must occur once"),
+        (changed(|it| *it.uri_mut() = "/?X-Amz-Signature=1".parse().unwrap()), 400, "query string authentication"),
+        (changed(|it| *it.uri_mut() = "/?a".parse().unwrap()), 400, "a query string is not supported"),
+        (changed(|it| *it.uri_mut() = "/prefix/".parse().unwrap()), 404, "only POST /"),
+        (changed(|it| *it.method_mut() = Method::PUT), 404, "only POST /"),
+        (header("content-type", "application/cbor"), 404, "Content-Type must be"),
+        (header("content-encoding", "gzip"), 400, "Content-Encoding is not supported"),
+        (header("x-amz-security-token", "token"), 400, "session tokens"),
+        (header("x-amz-date", "20151330T123600Z"), 400, "ISO-8601"),
+        (header("x-amz-date", "20150830T123600Z"), 400, "Date in Credential scope"),
+        (header("authorization", "Bearer token"), 400, "#IncompleteSignatureException"),
+        (header("authorization", "AWS4-HMAC-SHA256 Credential=a/b"), 400, "requires 'SignedHeaders'"),
+        (header("authorization", "AWS4-HMAC-SHA256 Signature=a,Signature=b"), 400, "repeated parameter"),
+        (signing("x-amz-date;x-amz-target"), 400, "'host' must be"),
+        (signing("host;x-amz-date"), 400, "'x-amz-target' must be"),
+        (signing("host;host;x-amz-target"), 400, "no header twice"),
+        (signing("Host;host;x-amz-target"), 400, "no header twice"),
+        (signing("absent;host;x-amz-target"), 400, "that the request lacks"),
+        (Unsigned { service: "s3", ..list_tables() }.sign(), 400, "correct service"),
+        (Unsigned { region: "a/b".to_owned(), ..list_tables() }.sign(), 400, "Credential must be"),
+        (Unsigned { region: "a".repeat(256), ..list_tables() }.sign(), 400, "Credential must be"),
+        (Unsigned { key_id: "unknown", ..list_tables() }.sign(), 400, "#UnrecognizedClientException"),
+    ];
+    for (request, status, needle) in cases {
+        // Reading this body would be another error.
+        let broken = futures_util::stream::iter([Err::<String, _>(std::io::Error::other("broken"))]);
+        node.expect(request.map(|_| Body::from_stream(broken)), status, needle).await;
+    }
+}
+
+#[tokio::test]
+async fn signature_is_valid_for_fifteen_minutes_in_both_directions() {
+    const NOW: u64 = 1_753_000_000;
+    let node = TestNode::start();
+    node.backend.set_time(WallTime::from_millis(NOW * 1_000));
+    for (seconds, status, needle) in [
+        (NOW - 901, 400, "Signature expired: 20250720T081139Z is now earlier than 20250720T081140Z"),
+        (NOW - 900, 200, "TableNames"),
+        (NOW + 900, 200, "TableNames"),
+        (NOW + 901, 400, "Signature not yet current"),
+    ] {
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        node.expect(Unsigned { time, ..list_tables() }.sign(), status, needle).await;
+    }
+}
+
+#[tokio::test]
+async fn forged_request_does_not_count_toward_the_principal() {
+    let node = TestNode::start();
+    let other_body = || list_tables().sign().map(|_| Body::from(r#"{"Limit":1}"#));
+    for request in [
+        Unsigned { secret: "guessed", ..list_tables() }.sign(),
+        other_body(),
+        with_header(other_body(), "x-amz-content-sha256", "UNSIGNED-PAYLOAD"),
+        with_header(list_tables().sign(), "x-amz-target", "DynamoDB_20120810.DescribeLimits"),
+        with_header(list_tables().sign(), "host", "other"),
+    ] {
+        let (response, is_authenticated) = node.send_as_peer(request).await;
+        assert!(response.contains("#InvalidSignatureException") && !is_authenticated, "{response}");
+        assert!(response.split(|c: char| !c.is_ascii_hexdigit()).all(|word| word.len() < 16), "{response}");
+    }
+    assert_eq!(node.backend.submitted(), 0);
+    assert!(node.send_as_peer(list_tables().sign()).await.1);
+}
+
+#[tokio::test]
+async fn node_that_cannot_serve_names_the_reason() {
+    let old = TestNode::new(FakeBackend::at_level(FormatLevel::V1));
+    old.expect(list_tables().sign(), 400, "`quorate cluster enable-formats`").await;
+    old.expect(Request::new(Body::empty()), 503, "not ready").await;
+    TestNode::new(FakeBackend::uninitialized()).expect(list_tables().sign(), 503, "ServiceUnavailable").await;
+}
+
+#[tokio::test]
+async fn failed_owner_is_retried_but_overload_is_not() {
+    let node = TestNode::start();
+    for (code, needle) in [(FailureCode::QuorumNotMet, "ResourceNotFound"), (FailureCode::Overloaded, "Throttling")] {
+        node.backend.fail(code, "failed", Vec::new());
+        node.expect(get_item(), 400, needle).await;
+    }
+}
+
+#[tokio::test]
+async fn changes_of_tables_are_audited_even_if_the_client_disconnects() {
+    let node = TestNode::start();
+    node.backend.script(ScriptedReply::Hang);
+    let mut hanging = Box::pin(node.send_as_peer(create_table()));
+    while node.backend.is_scripted() {
+        assert!(futures_util::FutureExt::now_or_never(&mut hanging).is_none());
+        tokio::task::yield_now().await;
+    }
+    drop(hanging);
+    node.expect(create_table(), 200, "things").await;
+    node.expect(create_table(), 400, "ResourceInUseException").await;
+    node.backend.revoke_grants();
+    node.expect(create_table(), 400, "AccessDeniedException").await;
+    node.expect(get_item(), 400, "AccessDeniedException").await;
+
+    let events = node.backend.audit_events();
+    assert!(events.iter().all(|event| event.action == "dynamodb.create" && event.target == "things"), "{events:?}");
+    let outcomes: Vec<_> = events.iter().map(|event| event.outcome).collect();
+    assert_eq!(outcomes, [AuditOutcome::Unknown, AuditOutcome::Ok, AuditOutcome::Failed, AuditOutcome::Denied]);
+    let stats = node.shared.stats();
+    let counts = [("AccessDeniedException", 1), ("ResourceInUseException", 1), ("disconnected", 1), ("ok", 1)];
+    assert_eq!(stats.operations["CreateTable"].outcomes, counts.into());
+    assert_eq!(stats.memory_bytes, 0);
+}
