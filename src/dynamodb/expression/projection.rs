@@ -1,0 +1,32 @@
+//! Projections: `path (, path)*`.
+
+use super::parser::{Check, Parsed, Parser};
+use super::path::{Path, PathTree};
+use crate::value::Item;
+
+/// The parts of an item that a read returns.
+#[derive(Debug)]
+pub struct Projection(PathTree);
+
+impl Projection {
+    pub(super) fn new(paths: &[Path]) -> Result<Self, String> {
+        PathTree::new(&paths.iter().collect::<Vec<_>>()).map(Self)
+    }
+
+    /// Returns the selected parts of `item`. The key is included only if it is selected.
+    #[must_use]
+    pub fn apply(&self, item: &Item) -> Item {
+        self.0.project(item)
+    }
+}
+
+pub(super) fn parse(parser: &mut Parser<'_>) -> Parsed<Projection> {
+    let mut paths = vec![parser.path()?];
+    while parser.accept(",") {
+        paths.push(parser.path()?);
+    }
+    Ok(Projection::new(&paths).unwrap_or_else(|clash| {
+        parser.reject(Check::Overlap, clash);
+        Projection(PathTree::default())
+    }))
+}
