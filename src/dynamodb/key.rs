@@ -181,7 +181,8 @@ impl KeyAttribute {
         }
     }
 
-    fn decode(&self, bytes: &Bytes) -> Option<Value> {
+    /// Decodes a stored key. The result is meaningless for a partition key that was stored as a digest.
+    pub(crate) fn decode(&self, bytes: &Bytes) -> Option<Value> {
         match self.kind {
             KeyType::S => str::from_utf8(bytes).ok().map(|text| Value::String(text.to_owned())),
             KeyType::B => Some(Value::Binary(bytes.clone())),

@@ -1,0 +1,193 @@
+//! The parameters and the result that `Query` and `Scan` share.
+//!
+//! `Limit` and the size of a page count the items that exist, before the filter and the projection. Deleted items do
+//! not shorten a page, because some applications take a short page for the last one. Only [`PAGE_TIME`] does.
+
+use std::time::Duration;
+
+use quorate_protocol::wire::GetReply;
+use serde::{Deserialize, Serialize};
+
+use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
+use crate::envelope::Envelope;
+use crate::error::Violations;
+use crate::expression::{Condition, KeyCondition, Parameters, Projection};
+use crate::key::{EncodedKey, KeySchema};
+use crate::tables::{TableDefinition, TableName};
+use crate::value::{Item, item_size};
+use crate::{Error, ErrorKind, Session, Store};
+
+/// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
+pub(super) const PAGE_BYTES: usize = 1024 * 1024;
+/// The time after which a page takes no further batch of items, well before its request would time out.
+pub(super) const PAGE_TIME: Duration = Duration::from_secs(2);
+
+/// The contents of a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) enum Select {
+    SpecificAttributes,
+    Count,
+    AllAttributes,
+    AllProjectedAttributes,
+}
+
+/// The parameters of both operations, before their validation.
+pub(super) struct PageParameters {
+    pub(super) index_name: Option<String>,
+    pub(super) select: Option<Select>,
+    pub(super) limit: Option<i64>,
+    pub(super) consistent_read: Option<bool>,
+    pub(super) return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    pub(super) expressions: Parameters,
+}
+
+/// The response to a `Query` or a `Scan`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Page {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    items: Option<Vec<Item>>,
+    count: usize,
+    scanned_count: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_evaluated_key: Option<Item>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumed_capacity: Option<ConsumedCapacity>,
+}
+
+/// A page that is being filled.
+pub(super) struct PageBuilder {
+    page: Page,
+    /// The size of the items that were evaluated.
+    bytes: usize,
+    limit: usize,
+    index_name: Option<String>,
+    consistent_read: Option<bool>,
+    return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    projection: Option<Projection>,
+    pub(super) filter: Option<Condition>,
+    pub(super) key_condition: Option<KeyCondition>,
+}
+
+impl PageBuilder {
+    /// Makes every check that needs no table, and starts an empty page.
+    pub(super) fn new(parameters: PageParameters) -> Result<Self, Error> {
+        check_constraints(&parameters)?;
+        check_select(&parameters)?;
+        let expressions = parameters.expressions.parse()?;
+        let items = (parameters.select != Some(Select::Count)).then(Vec::new);
+        Ok(Self {
+            page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
+            bytes: 0,
+            limit: parameters.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX),
+            index_name: parameters.index_name,
+            consistent_read: parameters.consistent_read,
+            return_consumed_capacity: parameters.return_consumed_capacity,
+            projection: expressions.projection,
+            filter: expressions.condition,
+            key_condition: expressions.key_condition,
+        })
+    }
+
+    /// Refuses a request that names an index. No table has one.
+    pub(super) fn check_index(&self) -> Result<(), Error> {
+        match &self.index_name {
+            Some(name) => Err(Error::validation(format!("The table does not have the specified index: {name}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the number of items until the page reaches its `Limit`.
+    pub(super) const fn items_left(&self) -> usize {
+        self.limit - self.page.scanned_count
+    }
+
+    /// Returns the number of bytes until the page reaches [`PAGE_BYTES`].
+    pub(super) const fn bytes_left(&self) -> usize {
+        PAGE_BYTES.saturating_sub(self.bytes)
+    }
+
+    /// Evaluates the next item. Returns its key if the page is then full.
+    pub(super) fn add(&mut self, schema: &KeySchema, item: Item) -> Result<Option<Item>, Error> {
+        self.page.scanned_count += 1;
+        self.bytes += item_size(&item);
+        let last_key = (self.items_left() == 0 || self.bytes_left() == 0).then(|| schema.key_of(&item));
+        if self.filter.as_ref().map_or(Ok(true), |filter| filter.evaluate(&item))? {
+            self.page.count += 1;
+            if let Some(items) = &mut self.page.items {
+                items.push(self.projection.as_ref().map(|projection| projection.apply(&item)).unwrap_or(item));
+            }
+        }
+        Ok(last_key)
+    }
+
+    /// Completes the page, which is the last one if it has no `last_evaluated_key`.
+    ///
+    /// Fails if the table has been deleted meanwhile, because its purge may have removed items from the page.
+    pub(super) async fn finish<S: Store>(
+        self,
+        session: &Session<'_, S>,
+        name: &TableName,
+        table: &TableDefinition,
+        last_evaluated_key: Option<Item>,
+    ) -> Result<Page, Error> {
+        if session.table(name).await?.storage() != table.storage() {
+            return Err(Error::new(ErrorKind::ResourceNotFound, "Requested resource not found"));
+        }
+        let capacity = Capacity::read(self.bytes, self.consistent_read.into());
+        let consumed_capacity = capacity.report(name, self.return_consumed_capacity);
+        Ok(Page { last_evaluated_key, consumed_capacity, ..self.page })
+    }
+}
+
+/// Decodes the item in a reply, if it exists.
+pub(super) fn image(reply: &GetReply) -> Result<Option<Item>, Error> {
+    reply.versions.first().map_or(Ok(None), |version| Ok(Envelope::decode(&version.value)?.image))
+}
+
+/// Encodes an `ExclusiveStartKey`.
+pub(super) fn encode_start_key(schema: &KeySchema, key: &Item) -> Result<EncodedKey, Error> {
+    schema.encode_key(key).map_err(invalid_start_key)
+}
+
+/// Creates the error for an `ExclusiveStartKey` that cannot come from an earlier page.
+pub(super) fn invalid_start_key(detail: impl std::fmt::Display) -> Error {
+    Error::validation(format!("The provided starting key is invalid: {detail}"))
+}
+
+/// Checks the parameters that have a range or a pattern.
+fn check_constraints(parameters: &PageParameters) -> Result<(), Error> {
+    let mut violations = Violations::default();
+    if let Some(name) = &parameters.index_name {
+        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)) {
+            violations.add(name, "indexName", "satisfy regular expression pattern: [a-zA-Z0-9_.-]+");
+        }
+        violations.check_length(name, "indexName", name.len(), 3..=255);
+    }
+    if let Some(limit) = parameters.limit {
+        violations.check_range(limit, "limit", 1..=i64::MAX);
+    }
+    violations.finish()
+}
+
+/// Checks `Select` against the other parameters.
+fn check_select(parameters: &PageParameters) -> Result<(), Error> {
+    let legacy = parameters.expressions.attributes_to_get.as_ref().map(|_| "AttributesToGet");
+    let projection = parameters.expressions.projection_expression.as_ref().map(|_| "ProjectionExpression");
+    let conflict = |name, choice| format!("Cannot specify the {name} when choosing to get {choice}");
+    let message = match (parameters.select, legacy.or(projection)) {
+        (Some(Select::Count), Some(name)) => conflict(name, "only the Count"),
+        (Some(Select::AllAttributes), Some(name)) => conflict(name, "ALL_ATTRIBUTES"),
+        (Some(Select::AllProjectedAttributes), Some(name)) => conflict(name, "ALL_PROJECTED_ATTRIBUTES"),
+        (Some(Select::AllProjectedAttributes), None) if parameters.index_name.is_none() => {
+            "ALL_PROJECTED_ATTRIBUTES can be used only when Querying using an IndexName".to_owned()
+        }
+        (Some(Select::SpecificAttributes), None) => {
+            "Must specify the AttributesToGet or ProjectionExpression when choosing to get SPECIFIC_ATTRIBUTES"
+                .to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::validation(format!("1 validation error detected: {message}")))
+}

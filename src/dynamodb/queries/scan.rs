@@ -1,0 +1,186 @@
+//! `Scan`: a [`TableWalk`] over a whole table or one segment.
+//!
+//! Segment *i* of *n* is the *i*-th of *n* equal intervals of the key hash. An item's segment and its place in it thus
+//! depend only on its key, and not on other items or on the nodes that own it.
+
+use std::ops::RangeInclusive;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::Address;
+use serde::Deserialize;
+
+use super::TableWalk;
+use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, image, invalid_start_key};
+use crate::capacity::ReturnConsumedCapacity;
+use crate::error::Violations;
+use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
+use crate::key::KeySchema;
+use crate::operations::Request;
+use crate::tables::{TableDefinition, TableName};
+use crate::value::{Item, UniqueMap, Value};
+use crate::{Error, Session, Store};
+
+/// Maximum value of `TotalSegments`.
+const SEGMENTS_MAX: i64 = 1_000_000;
+/// The only attribute of a cursor that holds a stored key. Its value is a list, which no key attribute can be.
+const STORED_KEY_ATTRIBUTE: &str = "QuorateStoredKey";
+
+/// The parameters of `Scan`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(crate) struct Scan {
+    table_name: TableName,
+    index_name: Option<String>,
+    select: Option<Select>,
+    limit: Option<i64>,
+    consistent_read: Option<bool>,
+    segment: Option<i64>,
+    total_segments: Option<i64>,
+    exclusive_start_key: Option<UniqueMap<String, Value>>,
+    return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    filter_expression: Option<String>,
+    projection_expression: Option<String>,
+    expression_attribute_names: Option<Names>,
+    expression_attribute_values: Option<Values>,
+    #[serde(rename = "ScanFilter")]
+    legacy_filter: Option<UniqueMap<String, LegacyCondition>>,
+    conditional_operator: Option<ConditionalOperator>,
+    attributes_to_get: Option<Vec<String>>,
+}
+
+impl Request for Scan {
+    type Response = Page;
+
+    const LEVEL: AccessLevel = AccessLevel::Read;
+
+    fn tables(&self) -> impl Iterator<Item = &TableName> {
+        std::iter::once(&self.table_name)
+    }
+
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Page, Error> {
+        let mut page = PageBuilder::new(PageParameters {
+            index_name: self.index_name,
+            select: self.select,
+            limit: self.limit,
+            consistent_read: self.consistent_read,
+            return_consumed_capacity: self.return_consumed_capacity,
+            expressions: Parameters {
+                names: self.expression_attribute_names,
+                values: self.expression_attribute_values,
+                filter_expression: self.filter_expression,
+                projection_expression: self.projection_expression,
+                scan_filter: self.legacy_filter,
+                conditional_operator: self.conditional_operator,
+                attributes_to_get: self.attributes_to_get,
+                ..Parameters::default()
+            },
+        })?;
+        let segment = Segment::new(self.segment, self.total_segments)?;
+        let table = session.table(&self.table_name).await?;
+        page.check_index()?;
+        let store = &session.store;
+        let mut walk = TableWalk::new(store, table.storage()).within(&segment.hashes()).expecting(page.items_left());
+        if let Some(key) = self.exclusive_start_key {
+            let address = start_address(&table, &key.0)?;
+            let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
+            let hash = KeyHash::of(&address, order.hash_seed);
+            segment.check_start(hash)?;
+            walk = walk.after(&address, hash);
+        }
+        let last_key = fill(store, &table.key_schema, walk, &mut page).await?;
+        page.finish(session, &self.table_name, &table, last_key).await
+    }
+}
+
+/// Adds the items of `walk` to `page`. Returns the `LastEvaluatedKey`.
+async fn fill<S: Store>(
+    store: &S,
+    schema: &KeySchema,
+    mut walk: TableWalk<S>,
+    page: &mut PageBuilder,
+) -> Result<Option<Item>, Error> {
+    let deadline = store.instant().after(PAGE_TIME);
+    let mut last_item_key = None;
+    while let Some(batch) = walk.next_batch().await? {
+        for (_, reply) in &batch {
+            let Some(item) = image(reply)? else { continue };
+            last_item_key = Some(schema.key_of(&item));
+            if let Some(key) = page.add(schema, item)? {
+                return Ok(Some(key));
+            }
+        }
+        if let Some(position) = walk.position().filter(|_| store.instant() >= deadline && !walk.is_finished()) {
+            return Ok(Some(schema.decode(position).or(last_item_key).unwrap_or_else(|| stored_key_cursor(position))));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a cursor for a deleted item whose partition key is known only as a digest.
+///
+/// A page that has met nothing else in all its time could otherwise not end, and the scan would never get past it.
+fn stored_key_cursor(address: &Address) -> Item {
+    let parts = [address.key(), address.sort()].map(|part| Value::String(STANDARD.encode(part)));
+    Item::from([(STORED_KEY_ATTRIBUTE.to_owned(), Value::List(parts.into()))])
+}
+
+/// Returns the address of an `ExclusiveStartKey`, which may be a [`stored_key_cursor`].
+fn start_address(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
+    if let Some(Value::List(parts)) = key.get(STORED_KEY_ATTRIBUTE).filter(|_| key.len() == 1)
+        && let [Value::String(partition), Value::String(sort)] = parts.as_slice()
+        && let (Ok(partition), Ok(sort)) = (STANDARD.decode(partition), STANDARD.decode(sort))
+        && let Ok(address) = Address::new(table.storage().as_bytes().clone(), partition.into(), sort.into())
+    {
+        return Ok(address);
+    }
+    Ok(encode_start_key(&table.key_schema, key)?.address(table.storage()))
+}
+
+/// One of the parts of a parallel scan.
+#[derive(Debug, Clone, Copy)]
+struct Segment {
+    index: u64,
+    total: u64,
+}
+
+impl Segment {
+    fn new(index: Option<i64>, total: Option<i64>) -> Result<Self, Error> {
+        let mut violations = Violations::default();
+        violations.check_range(total.unwrap_or(1), "totalSegments", 1..=SEGMENTS_MAX);
+        violations.check_range(index.unwrap_or(0), "segment", 0..=SEGMENTS_MAX - 1);
+        violations.finish()?;
+        let required = "parameter is required but was not present in the request when";
+        Err(Error::validation(match (index.map(i64::unsigned_abs), total.map(i64::unsigned_abs)) {
+            (None, None) => return Ok(Self { index: 0, total: 1 }),
+            (Some(index), Some(total)) if index < total => return Ok(Self { index, total }),
+            (Some(index), Some(total)) => format!(
+                "The Segment parameter is zero-based and must be less than parameter TotalSegments: Segment: {index} \
+                 is not less than TotalSegments: {total}"
+            ),
+            (Some(_), None) => format!("The TotalSegments {required} Segment parameter is present"),
+            (None, Some(_)) => format!("The Segment {required} parameter TotalSegments is present"),
+        }))
+    }
+
+    /// Returns the key hashes of the segment's items.
+    fn hashes(self) -> RangeInclusive<u64> {
+        let start = |index: u64| (u128::from(index) << 64) / u128::from(self.total);
+        let hash = |value: u128| u64::try_from(value).expect("the index is below the total");
+        hash(start(self.index))..=hash(start(self.index + 1) - 1)
+    }
+
+    /// Checks that the `ExclusiveStartKey` with this hash is in the segment.
+    fn check_start(self, hash: KeyHash) -> Result<(), Error> {
+        if self.hashes().contains(&hash.to_bits()) {
+            return Ok(());
+        }
+        let Self { index, total } = self;
+        Err(invalid_start_key(format_args!(
+            "Invalid ExclusiveStartKey. Please use ExclusiveStartKey with correct Segment. TotalSegments: {total} \
+             Segment: {index}"
+        )))
+    }
+}
