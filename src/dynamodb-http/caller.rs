@@ -17,6 +17,8 @@ pub(crate) struct SignedCaller<'a> {
     principal: &'a Role,
     source: &'a ClientIdentity,
     operation: Operation,
+    /// The `Host` of the request.
+    endpoint: &'a str,
     /// The audit entry. It starts with the authorization, which is the first step that knows the table.
     action: OnceLock<PendingActions>,
 }
@@ -27,8 +29,9 @@ impl<'a> SignedCaller<'a> {
         principal: &'a Role,
         source: &'a ClientIdentity,
         operation: Operation,
+        endpoint: &'a str,
     ) -> Self {
-        Self { backend, principal, source, operation, action: OnceLock::new() }
+        Self { backend, principal, source, operation, endpoint, action: OnceLock::new() }
     }
 
     /// Records the outcome of an administrative request. If the caller is dropped instead, the outcome is unknown.
@@ -62,5 +65,9 @@ impl Caller for SignedCaller<'_> {
 
     fn may_read(&self, table: &TableName) -> bool {
         self.backend.may_read(self.principal, Resource::DynamoDb(table.as_str()))
+    }
+
+    fn endpoint(&self) -> &str {
+        self.endpoint
     }
 }

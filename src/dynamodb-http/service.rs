@@ -48,6 +48,7 @@ const NO_OPERATION: &str = "(other)";
 /// The state that all requests to the listener share.
 struct DynamoDbService {
     shared: Arc<DynamoDbShared>,
+    node_store: NodeItemStore,
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     /// The memory for bodies whose signature is not verified yet.
     large_bodies: BodyBudget,
@@ -99,6 +100,7 @@ impl DynamoDbShared {
         };
         Arc::new(DynamoDbService {
             shared: self.clone(),
+            node_store: NodeItemStore::for_node(self.shards.clone()),
             is_ready,
             large_bodies: budget(VALUE_BYTES_TOTAL_MAX),
             // One client may use half of a budget.
@@ -211,8 +213,9 @@ impl DynamoDbService {
 
         let store = NodeItemStore::new(self.shared.shards.clone(), client.clone(), TIMEOUT);
         let store = store.with_shared_timeout().with_accounting(memory.accounting());
-        let caller = SignedCaller::new(backend, &principal, peer.identity(), operation);
-        let session = Session { database: &self.shared.database, store, caller: &caller };
+        let endpoint = single_header(&request.headers, "host")?.unwrap_or_default();
+        let caller = SignedCaller::new(backend, &principal, peer.identity(), operation, endpoint);
+        let session = Session { database: &self.shared.database, store, node_store: &self.node_store, caller: &caller };
         let result = tokio::time::timeout(TIMEOUT + TIMEOUT_SLACK, session.call(operation, &body)).await;
         let result = result.unwrap_or_else(|_| Err(abandoned(operation)));
         caller.finish(result.as_ref().err());

@@ -26,6 +26,8 @@ pub enum ErrorKind {
     AccessDenied,
     /// The table does not exist.
     ResourceNotFound,
+    /// The table does not exist, in the operations on backups.
+    TableNotFound,
     /// The table already exists, or is in a state that forbids the request.
     ResourceInUse,
     /// A quota would be exceeded.
@@ -52,6 +54,7 @@ impl ErrorKind {
             Self::UnknownOperation => "UnknownOperationException",
             Self::AccessDenied => "AccessDeniedException",
             Self::ResourceNotFound => "ResourceNotFoundException",
+            Self::TableNotFound => "TableNotFoundException",
             Self::ResourceInUse => "ResourceInUseException",
             Self::LimitExceeded => "LimitExceededException",
             Self::ConditionalCheckFailed => "ConditionalCheckFailedException",
@@ -203,6 +206,11 @@ impl Violations {
         } else if length > *bounds.end() {
             self.add(value, path, format_args!("have length less than or equal to {}", bounds.end()));
         }
+    }
+
+    /// Checks the number of characters of a string.
+    pub(crate) fn check_text(&mut self, value: &str, path: &str, bounds: RangeInclusive<usize>) {
+        self.check_length(value, path, value.chars().count(), bounds);
     }
 
     /// Checks an integer parameter.

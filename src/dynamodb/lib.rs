@@ -24,6 +24,7 @@ mod capacity;
 pub mod envelope;
 mod error;
 pub mod expression;
+mod injected_bug;
 pub mod items;
 pub mod key;
 mod operations;
@@ -35,5 +36,6 @@ mod tests;
 pub mod value;
 
 pub use error::{Error, ErrorKind};
+pub use injected_bug::InjectedBug;
 pub use operations::Operation;
 pub use session::{Caller, Database, Session, Store};

@@ -1,11 +1,19 @@
 //! The list of operations, and the steps that they share: decoding, authorization and encoding.
 
+use std::pin::Pin;
+
 use quorate_protocol::access::AccessLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::tables::TableName;
-use crate::{Error, Session, Store};
+use crate::tables::{self, TableName};
+use crate::value::decode_request;
+use crate::{Error, ErrorKind, Session, Store, queries};
+
+/// The part of `X-Amz-Target` that precedes the name of an operation on tables or items.
+const TABLES_TARGET: &str = "DynamoDB_20120810";
+/// The part of `X-Amz-Target` that precedes the name of an operation on streams.
+const STREAMS_TARGET: &str = "DynamoDBStreams_20120810";
 
 /// The parameters of one operation. Implementations refuse unknown fields.
 pub(crate) trait Request: DeserializeOwned + Send {
@@ -22,35 +30,141 @@ pub(crate) trait Request: DeserializeOwned + Send {
     fn run<S: Store>(self, session: &Session<'_, S>) -> impl Future<Output = Result<Self::Response, Error>> + Send;
 }
 
-/// An operation of the API, which may be one that is refused by name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Operation {}
+/// A running request. It is boxed, so that a `GetItem` does not carry the state of the largest operation.
+type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, Error>> + Send + 'a>>;
+
+macro_rules! operations {
+    (supported { $($module:ident::$name:ident,)* } refused { $($refused:ident,)* }) => {
+        /// An operation of the API, which may be one that is refused by name.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Operation {
+            $(#[doc = "Supported."] $name,)*
+            $(#[doc = "Refused by name."] $refused,)*
+        }
+
+        impl Operation {
+            /// All operations. The position of each is `operation as usize`.
+            pub const ALL: &[Self] = &[$(Self::$name,)* $(Self::$refused,)*];
+
+            /// Returns AWS's name, such as `PutItem`.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$name => stringify!($name),)*
+                    $(Self::$refused => stringify!($refused),)*
+                }
+            }
+
+            /// Returns the level that the operation needs on its tables. Those that need `Admin` are audited.
+            #[must_use]
+            pub const fn level(self) -> AccessLevel {
+                match self {
+                    $(Self::$name => <$module::$name as Request>::LEVEL,)*
+                    _ => AccessLevel::Read,
+                }
+            }
+
+            /// Returns whether the operation is implemented rather than refused by name.
+            #[must_use]
+            pub const fn is_supported(self) -> bool {
+                matches!(self, $(Self::$name)|*)
+            }
+
+            fn from_name(name: &str) -> Option<Self> {
+                match name {
+                    $(stringify!($name) => Some(Self::$name),)*
+                    $(stringify!($refused) => Some(Self::$refused),)*
+                    _ => None,
+                }
+            }
+        }
+
+        impl<S: Store> Session<'_, S> {
+            fn start<'a>(&'a self, operation: Operation, body: &'a [u8]) -> Result<Call<'a>, Error> {
+                match operation {
+                    $(Operation::$name => Ok(Box::pin(self.run::<$module::$name>(body))),)*
+                    _ => Err(Error::not_supported(operation.name())),
+                }
+            }
+        }
+    };
+}
+
+operations! {
+    supported {
+        queries::Query,
+        queries::Scan,
+        tables::CreateTable,
+        tables::DeleteTable,
+        tables::DescribeContinuousBackups,
+        tables::DescribeEndpoints,
+        tables::DescribeKinesisStreamingDestination,
+        tables::DescribeLimits,
+        tables::DescribeTable,
+        tables::DescribeTimeToLive,
+        tables::ListTables,
+        tables::ListTagsOfResource,
+        tables::TagResource,
+        tables::UntagResource,
+        tables::UpdateContinuousBackups,
+        tables::UpdateTable,
+        tables::UpdateTimeToLive,
+    }
+    refused {
+        BatchGetItem, BatchWriteItem, DeleteItem, GetItem, PutItem, UpdateItem,
+        // Transactions
+        TransactGetItems, TransactWriteItems,
+        // Streams
+        DescribeStream, GetRecords, GetShardIterator, ListStreams,
+        // PartiQL and vector indexes
+        BatchExecuteStatement, ExecuteStatement, ExecuteTransaction, SearchVectors,
+        // AWS's backups
+        CreateBackup, DeleteBackup, DescribeBackup, ListBackups, RestoreTableFromBackup, RestoreTableToPointInTime,
+        // Export, import and bulk operations
+        DescribeExport, ExportTableToPointInTime, ListExports, DescribeImport, ImportTable, ListImports,
+        CancelBulkOperation, DescribeBulkOperation, ListBulkOperations, StartBulkPutItems,
+        // Global tables
+        CreateGlobalTable, DescribeGlobalTable, DescribeGlobalTableSettings, DescribeTableReplicaAutoScaling,
+        ListGlobalTables, UpdateGlobalTable, UpdateGlobalTableSettings, UpdateTableReplicaAutoScaling,
+        // Kinesis
+        DisableKinesisStreamingDestination, EnableKinesisStreamingDestination, UpdateKinesisStreamingDestination,
+        // Contributor Insights
+        DescribeContributorInsights, ListContributorInsights, UpdateContributorInsights,
+        // Resource policies
+        DeleteResourcePolicy, GetResourcePolicy, PutResourcePolicy,
+    }
+}
 
 impl Operation {
-    /// All operations. The position of each is `operation as usize`.
-    pub const ALL: &[Self] = &[];
-
     /// Parses the `X-Amz-Target` header, such as `DynamoDB_20120810.PutItem`.
-    pub fn from_target(_target: &str) -> Result<Self, Error> {
-        todo!()
+    pub fn from_target(target: &str) -> Result<Self, Error> {
+        let (service, name) = target.split_once('.').unwrap_or_default();
+        Self::from_name(name).filter(|operation| operation.service() == service).ok_or_else(|| {
+            Error::new(ErrorKind::UnknownOperation, format!("The operation {target:.100} does not exist"))
+        })
     }
 
-    /// Returns AWS's name, such as `PutItem`.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {}
-    }
-
-    /// Returns the level that the operation needs on its tables. Those that need `Admin` are audited.
-    #[must_use]
-    pub const fn level(self) -> AccessLevel {
-        match self {}
+    const fn service(self) -> &'static str {
+        match self {
+            Self::DescribeStream | Self::GetRecords | Self::GetShardIterator | Self::ListStreams => STREAMS_TARGET,
+            _ => TABLES_TARGET,
+        }
     }
 }
 
 impl<S: Store> Session<'_, S> {
     /// Runs the request with the JSON document `body`, and returns that of the response.
-    pub async fn call(&self, operation: Operation, _body: &[u8]) -> Result<Vec<u8>, Error> {
-        match operation {}
+    pub async fn call(&self, operation: Operation, body: &[u8]) -> Result<Vec<u8>, Error> {
+        self.start(operation, body)?.await
+    }
+
+    async fn run<R: Request>(&self, body: &[u8]) -> Result<Vec<u8>, Error> {
+        let request: R = decode_request(body)?;
+        for table in request.tables() {
+            self.database.check_arn(table)?;
+            self.caller.authorize(table, R::LEVEL)?;
+        }
+        let response = request.run(self).await?;
+        Ok(serde_json::to_vec(&response).expect("a response has only strings as keys"))
     }
 }

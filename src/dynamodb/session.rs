@@ -6,8 +6,8 @@ use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
 
-use crate::Error;
-use crate::tables::{TableDefinition, TableName};
+use crate::tables::{LeaseCache, TableDefinition, TableName};
+use crate::{Error, ErrorKind, InjectedBug};
 
 /// The access to a cluster that the operations need.
 pub trait Store: SpawningStore + ScanStore {}
@@ -21,6 +21,9 @@ pub trait Caller: Send + Sync {
 
     /// Returns whether `ListTables` may show a table to the caller.
     fn may_read(&self, table: &TableName) -> bool;
+
+    /// Returns the host and port to which the caller sent the request, for `DescribeEndpoints`.
+    fn endpoint(&self) -> &str;
 }
 
 /// The state that all requests to one node share.
@@ -28,13 +31,59 @@ pub trait Caller: Send + Sync {
 pub struct Database {
     region: String,
     account: String,
+    pub(crate) leases: LeaseCache,
+    #[cfg(any(test, feature = "fault-injection"))]
+    injected_bug: std::sync::OnceLock<InjectedBug>,
 }
 
 impl Database {
     /// Creates the state of a node that writes `region` and `account` into ARNs.
     #[must_use]
     pub fn new(region: &str, account: &str) -> Arc<Self> {
-        Arc::new(Self { region: region.to_owned(), account: account.to_owned() })
+        Arc::new(Self {
+            region: region.to_owned(),
+            account: account.to_owned(),
+            leases: LeaseCache::default(),
+            #[cfg(any(test, feature = "fault-injection"))]
+            injected_bug: std::sync::OnceLock::new(),
+        })
+    }
+
+    /// Injects a bug, so that a test can show that a checker detects it. Only the first call counts.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn inject_bug(&self, bug: InjectedBug) {
+        self.injected_bug.get_or_init(|| bug);
+    }
+
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub(crate) fn has_bug(&self, bug: InjectedBug) -> bool {
+        self.injected_bug.get() == Some(&bug)
+    }
+
+    #[cfg(not(any(test, feature = "fault-injection")))]
+    #[expect(clippy::unused_self, reason = "the signature is that of builds with injected bugs")]
+    pub(crate) const fn has_bug(&self, _: InjectedBug) -> bool {
+        false
+    }
+
+    /// Returns the ARN of a table.
+    pub(crate) fn arn(&self, table: &TableName) -> String {
+        format!("arn:aws:dynamodb:{}:{}:table/{table}", self.region, self.account)
+    }
+
+    /// Refuses an ARN of another account or region. It names another table than ours, such as one at AWS.
+    pub(crate) fn check_arn(&self, table: &TableName) -> Result<(), Error> {
+        match table.location() {
+            Some(location) if location.account != self.account => {
+                let message = format!("{} belongs to another account than {}", table.as_given(), self.account);
+                Err(Error::new(ErrorKind::AccessDenied, message))
+            }
+            Some(location) if location.region != self.region || location.partition != "aws" => {
+                let message = format!("Invalid AWS region in '{}'; use {}", table.as_given(), self.arn(table));
+                Err(Error::validation(message))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -44,13 +93,15 @@ pub struct Session<'a, S> {
     pub database: &'a Arc<Database>,
     /// The store whose requests count toward the caller's quotas.
     pub store: S,
+    /// The store for work that callers share. It has no deadline, and counts toward no caller's quotas.
+    pub node_store: &'a S,
     /// The sender of the request.
     pub caller: &'a dyn Caller,
 }
 
 impl<S: Store> Session<'_, S> {
     /// Returns the definition of an active table, from the cache while its lease lasts.
-    pub(crate) async fn table(&self, _name: &TableName) -> Result<Arc<TableDefinition>, Error> {
-        todo!()
+    pub(crate) async fn table(&self, name: &TableName) -> Result<Arc<TableDefinition>, Error> {
+        Ok(self.lease(name).await?.definition)
     }
 }

@@ -1,31 +1,39 @@
 //! Table definitions, the catalog that stores them, and the operations on tables.
-#![allow(missing_docs)]
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `name` | [`TableName`], which a request gives as a name or an ARN |
+//! | `definition` | [`TableDefinition`] and its stored form |
+//! | `catalog` | The linearizable item that each name has, and the changes of it |
+//! | `lease` | The cache through which reads and writes of items get a definition |
+//! | `purger` | [`Purger`], which deletes the items of deleted tables |
+//! | `restore` | The access to the catalog that backups need |
+//! | `lifecycle` | The operations that create, describe, list, update and delete tables |
+//! | `settings` | Billing mode, throughput and table class, which are stored but throttle nothing |
+//! | `tags` | The operations on tags |
+//! | `stubs` | The operations that report a feature as disabled |
 
-use serde::{Deserialize, Serialize};
+mod catalog;
+mod definition;
+mod lease;
+mod lifecycle;
+mod name;
+mod purger;
+mod restore;
+mod settings;
+mod stubs;
+mod tags;
 
-use crate::key::KeySchema;
-
-/// The name of a table. Deserialized from a name or an ARN, and validated. Also `FromStr`, `Display`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TableName(String);
-
-impl TableName {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-#[derive(Debug, Clone)]
-pub struct TableDefinition {
-    pub name: TableName,
-    /// Rises with every change of the definition.
-    pub version: u64,
-    pub key_schema: KeySchema,
-}
-
-impl TableDefinition {
-    /// Returns the internal table that holds the items.
-    pub fn storage(&self) -> &quorate_protocol::types::TableName {
-        todo!()
-    }
-}
+#[cfg(test)]
+pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_address};
+pub use definition::{TableDefinition, TableId, TableStatus};
+pub(crate) use lease::LeaseCache;
+pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
+pub use name::TableName;
+pub use purger::{PurgeStats, Purger};
+pub use restore::{abort_restore, begin_restore, finish_restore, list_definitions, read_definition};
+pub(crate) use stubs::{
+    DescribeContinuousBackups, DescribeEndpoints, DescribeKinesisStreamingDestination, DescribeLimits,
+    DescribeTimeToLive, UpdateContinuousBackups, UpdateTimeToLive,
+};
+pub(crate) use tags::{ListTagsOfResource, TagResource, UntagResource};

@@ -1,1 +1,169 @@
 //! Tests of whole requests, on a store in memory.
+//!
+//! A [`TestCluster`] has three nodes on one copy of the items, a virtual clock and an executor of its own. Each request
+//! to the store takes [`LATENCY`] each way, and a [hook](TestCluster::set_hook) can fail or delay it.
+
+mod store;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use quorate_protocol::access::AccessLevel;
+use serde_json::{Value as Json, json};
+
+pub(crate) use self::store::{Fault, LATENCY, RequestKind, StoreRequest, TestStore};
+use self::store::{Shared, State};
+use crate::tables::{TableDefinition, TableName, read_definition};
+use crate::{Caller, Database, Error, ErrorKind, Operation, Session};
+
+pub(crate) const REGION: &str = "us-east-1";
+pub(crate) const ACCOUNT: &str = "123456789012";
+/// The virtual time after which one [`TestCluster::run`] counts as stuck.
+const RUN_TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// A caller that has one level on all tables whose names have a prefix.
+pub(crate) struct TestCaller {
+    pub(crate) prefix: &'static str,
+    pub(crate) level: AccessLevel,
+}
+
+/// The caller that may do everything.
+pub(crate) const ADMIN: TestCaller = TestCaller { prefix: "", level: AccessLevel::Admin };
+
+impl Caller for TestCaller {
+    fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
+        match self.may_read(table) && level <= self.level {
+            true => Ok(()),
+            false => Err(Error::new(ErrorKind::AccessDenied, format!("no grant of {level} on {table}"))),
+        }
+    }
+
+    fn may_read(&self, table: &TableName) -> bool {
+        table.as_str().starts_with(self.prefix)
+    }
+
+    fn endpoint(&self) -> &'static str {
+        "localhost:8000"
+    }
+}
+
+/// One node of a [`TestCluster`].
+pub(crate) struct TestNode {
+    pub(crate) database: Arc<Database>,
+    /// The node's own store.
+    pub(crate) store: TestStore,
+}
+
+impl TestNode {
+    pub(crate) fn session<'a>(&'a self, caller: &'a dyn Caller) -> Session<'a, TestStore> {
+        Session { database: &self.database, store: self.store.for_caller(), node_store: &self.store, caller }
+    }
+
+    /// Sends a request as [`ADMIN`]. The future must be passed to [`TestCluster::run`].
+    pub(crate) async fn call(&self, operation: &str, body: Json) -> Result<Json, Error> {
+        self.call_as(&ADMIN, operation, body).await
+    }
+
+    pub(crate) async fn call_as(&self, caller: &dyn Caller, operation: &str, body: Json) -> Result<Json, Error> {
+        let operation = *Operation::ALL.iter().find(|known| known.name() == operation).expect("unknown operation");
+        let response = self.session(caller).call(operation, body.to_string().as_bytes()).await?;
+        Ok(serde_json::from_slice(&response).unwrap())
+    }
+}
+
+pub(crate) struct TestCluster {
+    shared: Arc<Shared>,
+    pub(crate) nodes: [TestNode; 3],
+}
+
+impl TestCluster {
+    pub(crate) fn new() -> Self {
+        let shared = Shared::new();
+        let node = |index| TestNode { database: Database::new(REGION, ACCOUNT), store: TestStore::new(&shared, index) };
+        Self { nodes: [0, 1, 2].map(node), shared }
+    }
+
+    /// Returns the items, the log of requests and the clock.
+    pub(crate) fn state(&self) -> std::sync::MutexGuard<'_, State> {
+        self.shared.lock()
+    }
+
+    /// Runs `future` and all spawned tasks until `future` is ready. The clock jumps whenever all of them wait.
+    pub(crate) fn run<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        let waker = Waker::from(self.shared.clone());
+        let mut cx = Context::from_waker(&waker);
+        let limit = self.elapsed() + RUN_TIME_MAX;
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
+                return output;
+            }
+            self.shared.poll_tasks(&mut cx);
+            assert!(self.elapsed() < limit, "the test does not end");
+        }
+    }
+
+    /// Returns the virtual time since the cluster was created.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.state().now
+    }
+
+    /// Lets virtual time pass.
+    pub(crate) fn advance(&self, duration: Duration) {
+        self.run(self.sleep(duration));
+    }
+
+    pub(crate) async fn sleep(&self, duration: Duration) {
+        self.shared.sleep(duration).await;
+    }
+
+    /// Lets `hook` decide the fate of each later request to the store. It must not use the cluster.
+    pub(crate) fn set_hook(&self, hook: impl FnMut(&StoreRequest) -> Option<Fault> + Send + 'static) {
+        self.state().hook = Box::new(hook);
+    }
+
+    /// Applies `fault` to the next request of this kind only.
+    pub(crate) fn fail_next(&self, kind: RequestKind, fault: Fault) {
+        let mut fault = Some(fault);
+        self.set_hook(move |request| fault.take_if(|_| request.kind == kind));
+    }
+
+    /// Returns the requests to the store since the last call.
+    pub(crate) fn take_requests(&self) -> Vec<StoreRequest> {
+        std::mem::take(&mut self.state().requests)
+    }
+
+    /// Sends a request to the first node as [`ADMIN`], and waits for the response.
+    pub(crate) fn call(&self, operation: &str, body: Json) -> Result<Json, Error> {
+        self.run(self.nodes[0].call(operation, body))
+    }
+
+    /// Creates an on-demand table. Each key is given by its name and type.
+    pub(crate) fn create_table(&self, name: &str, partition: (&str, &str), sort: Option<(&str, &str)>) {
+        self.call("CreateTable", create_table_request(name, partition, sort)).unwrap();
+    }
+
+    /// Returns the definition of a table that exists.
+    pub(crate) fn definition(&self, name: &str) -> TableDefinition {
+        self.run(read_definition(&self.nodes[0].store, &name.parse().unwrap())).unwrap().unwrap()
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        self.shared.drop_tasks();
+    }
+}
+
+/// Returns the body of a `CreateTable` for an on-demand table.
+pub(crate) fn create_table_request(name: &str, partition: (&str, &str), sort: Option<(&str, &str)>) -> Json {
+    let keys = || [partition].into_iter().chain(sort);
+    let attributes: Vec<_> = keys().map(|(name, kind)| json!({"AttributeName": name, "AttributeType": kind})).collect();
+    let schema: Vec<_> = keys()
+        .zip(["HASH", "RANGE"])
+        .map(|((name, _), role)| json!({"AttributeName": name, "KeyType": role}))
+        .collect();
+    json!({"TableName": name, "AttributeDefinitions": attributes, "KeySchema": schema, "BillingMode": "PAY_PER_REQUEST"})
+}

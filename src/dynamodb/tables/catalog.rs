@@ -1,0 +1,259 @@
+//! The catalog, which has one linearizable item for each name of a table.
+//!
+//! Every change is one compare-and-set. Nodes go on using the old definition until their leases end, so:
+//!
+//! - [`alter`] returns only after [`LEASE_WAIT`].
+//! - [`create`] waits *before* its write if the name had another table. Any client may find the new table as soon as it
+//!   is written, and must not reach the old one through another node.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_model::registers;
+use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::replica::ItemKey;
+use quorate_protocol::types::{Address, Consistency, DYNAMODB_CATALOG_TABLE, PartitionId};
+use quorate_protocol::wire::{GetReply, GetRequest, ScanRequest};
+use serde::{Deserialize, Serialize};
+
+use super::definition::{decode, encode};
+use super::lease::LEASE_WAIT;
+use super::{TableDefinition, TableId, TableName, TableStatus};
+use crate::{Error, ErrorKind, InjectedBug, Session, Store};
+
+/// Maximum number of names that have a table or dropped IDs. It is the highest quota that AWS grants, and bounds the
+/// work of `ListTables`. Concurrent requests can exceed it by their number.
+pub(crate) const NAMES_MAX: usize = 10_000;
+/// Maximum number of dropped IDs of one name. A client that creates and deletes a table in a loop causes about 150.
+pub(crate) const DROPPED_IDS_MAX: usize = 1_000;
+/// Maximum number of writes of one change. Each failed one means that another change was made.
+const WRITES_MAX: usize = 32;
+/// Maximum number of concurrent scans or gets of one listing.
+pub(super) const READS_MAX: usize = 16;
+/// The number of names in one reply to a scan.
+const PAGE_KEYS: u16 = 256;
+
+/// The value of a catalog item. An absent item is an empty entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CatalogEntry {
+    pub(crate) table: Option<TableDefinition>,
+    /// The IDs of the deleted tables of this name whose items may not be purged yet, oldest first.
+    pub(crate) dropped: Vec<TableId>,
+}
+
+impl CatalogEntry {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    /// Decodes the catalog item of `name`.
+    pub(crate) fn from_reply(name: &TableName, reply: &GetReply) -> Result<Self, Error> {
+        let entry: Self = reply.versions.last().map(|version| decode(&version.value)).transpose()?.unwrap_or_default();
+        match &entry.table {
+            Some(table) if table.name.as_given() != name.as_str() || entry.dropped.contains(&table.id) => {
+                Err(Error::new(ErrorKind::InternalServerError, format!("the catalog item of table {name} is corrupt")))
+            }
+            _ => Ok(entry),
+        }
+    }
+
+    /// Deletes the table, and returns its definition.
+    pub(super) fn drop_table(&mut self) -> Option<TableDefinition> {
+        self.table.take().inspect(|table| self.dropped.push(table.id.clone()))
+    }
+}
+
+/// Returns the address of the catalog item of `name`.
+pub(crate) fn catalog_address(name: &TableName) -> Address {
+    let key = Bytes::copy_from_slice(name.as_str().as_bytes());
+    Address::new(DYNAMODB_CATALOG_TABLE.into(), key, Bytes::new()).expect("a table name is a valid key")
+}
+
+/// Returns the error of an operation on a table that does not exist.
+pub(super) fn not_found(name: &TableName) -> Error {
+    Error::new(ErrorKind::ResourceNotFound, format!("Requested resource not found: Table: {name} not found"))
+}
+
+/// Returns the revision in the reply for a linearizable item.
+pub(super) fn revision_of(reply: &GetReply) -> Result<Revision, Error> {
+    let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
+    reply.revision().ok_or_else(|| Error::new(ErrorKind::InternalServerError, message))
+}
+
+async fn get<S: Store>(store: &S, name: &TableName) -> Result<GetReply, Error> {
+    let request = GetRequest { address: catalog_address(name), consistency: Consistency::strict(0) };
+    store.get(request).await.map_err(|error| Error::from_store::<S>(&error))
+}
+
+/// Reads the entry of `name`.
+pub(super) async fn read<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
+    CatalogEntry::from_reply(name, &get(store, name).await?)
+}
+
+/// Reads the entry of `name` for a listing, in which an entry that cannot be decoded is reported and counts as empty.
+pub(super) async fn read_listed<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
+    let entry = CatalogEntry::from_reply(name, &get(store, name).await?);
+    Ok(entry.inspect_err(|error| store.report_undecodable(&catalog_address(name), error)).unwrap_or_default())
+}
+
+/// Replaces the item that `basis` read, and returns whether it was still current.
+async fn replace<S: Store>(store: &S, name: &TableName, basis: &GetReply, new: &CatalogEntry) -> Result<bool, Error> {
+    let change = if *new == CatalogEntry::default() { Change::Delete } else { Change::put(new.encode()) };
+    let decision =
+        registers::write(store, catalog_address(name), Condition::Revision(revision_of(basis)?), change).await;
+    Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.outcome.is_applied())
+}
+
+fn too_many_changes(name: &TableName) -> Error {
+    Error::new(ErrorKind::Throttling, format!("Table {name} is being changed by too many requests; retry"))
+}
+
+/// A function that changes an entry, or refuses to. It runs again if another writer came first.
+pub(super) type Edit<'a> = &'a mut (dyn FnMut(&mut CatalogEntry) -> Result<(), Error> + Send);
+
+/// Changes the entry of `name` without waiting for leases.
+pub(super) async fn update<S: Store>(store: &S, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
+    for _ in 0..WRITES_MAX {
+        let basis = get(store, name).await?;
+        let old = CatalogEntry::from_reply(name, &basis)?;
+        let mut new = old.clone();
+        edit(&mut new)?;
+        if new == old {
+            return Ok(());
+        }
+        if let Some(table) = new.table.as_mut().filter(|table| old.table.as_ref() != Some(&**table)) {
+            table.version = table.version.saturating_add(1);
+        }
+        if replace(store, name, &basis, &new).await? {
+            return Ok(());
+        }
+    }
+    Err(too_many_changes(name))
+}
+
+/// Changes the entry of `name`, and waits until no node uses an older definition than the one that `edit` left.
+///
+/// It also waits if `edit` changes nothing or refuses. The request may be a retry that finds its own change, whose
+/// outcome was unknown, and the client then takes that change as done.
+pub(super) async fn alter<S: Store>(session: &Session<'_, S>, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
+    let mut may_have_leases = false;
+    let result = update(&session.store, name, &mut |entry: &mut CatalogEntry| {
+        may_have_leases = *entry != CatalogEntry::default();
+        edit(entry)
+    })
+    .await;
+    if may_have_leases && !session.database.has_bug(InjectedBug::SkipLeaseWait) {
+        session.store.sleep(LEASE_WAIT).await;
+    }
+    result
+}
+
+/// Changes the definition of an active table like [`alter`], and returns the result.
+pub(super) async fn alter_table<S: Store>(
+    session: &Session<'_, S>,
+    name: &TableName,
+    edit: &(dyn Fn(&mut TableDefinition) -> Result<(), Error> + Sync),
+) -> Result<TableDefinition, Error> {
+    let mut altered = None;
+    alter(session, name, &mut |entry: &mut CatalogEntry| {
+        let table = entry.table.as_mut().ok_or_else(|| not_found(name))?;
+        if table.status == TableStatus::Restoring {
+            let message = format!("Attempt to change a resource which is still in use: Table is being created: {name}");
+            return Err(Error::new(ErrorKind::ResourceInUse, message));
+        }
+        edit(table)?;
+        altered = Some(table.clone());
+        Ok(())
+    })
+    .await?;
+    Ok(altered.expect("a successful change has run its function"))
+}
+
+/// Adds a table to the catalog if its name is free, and returns its definition.
+///
+/// `counting_store` lists the catalog to check [`NAMES_MAX`].
+pub(super) async fn create<S: Store>(
+    store: &S,
+    counting_store: &S,
+    mut table: TableDefinition,
+    has_bug: &(dyn Fn(InjectedBug) -> bool + Sync),
+) -> Result<TableDefinition, Error> {
+    let name = table.name.clone();
+    for _ in 0..WRITES_MAX {
+        let basis = get(store, &name).await?;
+        let mut entry = CatalogEntry::from_reply(&name, &basis)?;
+        if entry.table.is_some() {
+            return Err(Error::new(ErrorKind::ResourceInUse, format!("Table already exists: {name}")));
+        }
+        if entry.dropped.len() >= DROPPED_IDS_MAX {
+            let message = format!("{DROPPED_IDS_MAX} deleted tables named {name} are still being purged; retry later");
+            return Err(Error::new(ErrorKind::LimitExceeded, message));
+        }
+        if entry.dropped.is_empty() {
+            if list_names(counting_store).await?.len() >= NAMES_MAX {
+                let message = format!("The cluster has {NAMES_MAX} tables, counting those that are still being purged");
+                return Err(Error::new(ErrorKind::LimitExceeded, message));
+            }
+        } else if !has_bug(InjectedBug::SkipLeaseWait) {
+            store.sleep(LEASE_WAIT).await;
+        }
+        if has_bug(InjectedBug::ReuseTableId) {
+            table.id = entry.dropped.pop().unwrap_or(table.id);
+        }
+        entry.table = Some(table.clone());
+        if replace(store, &name, &basis, &entry).await? {
+            return Ok(table);
+        }
+    }
+    Err(too_many_changes(&name))
+}
+
+/// The copies of a partition that a listing reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Copies {
+    /// A majority, so that the listing has every table.
+    Majority,
+    /// The copy of this node, which may lag.
+    Local,
+}
+
+/// Returns all partitions of the cluster.
+pub(super) fn partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error> {
+    let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
+    Ok((0..order.partitions).filter_map(|number| u16::try_from(number).ok()).map(PartitionId::new).collect())
+}
+
+/// Returns the names that may have a table or dropped IDs.
+pub(super) async fn list_names<S: Store>(store: &S) -> Result<BTreeSet<TableName>, Error> {
+    let listings = stream::iter(partitions(store)?).map(|partition| list_partition(store, partition, Copies::Majority));
+    let names: Vec<_> = listings.buffer_unordered(READS_MAX).try_collect().await?;
+    Ok(names.into_iter().flatten().collect())
+}
+
+/// Returns the names in one partition that may have a table or dropped IDs.
+pub(super) async fn list_partition<S: Store>(
+    store: &S,
+    partition: PartitionId,
+    copies: Copies,
+) -> Result<Vec<TableName>, Error> {
+    let table = Bytes::from(DYNAMODB_CATALOG_TABLE);
+    let use_quorum = copies == Copies::Majority;
+    let mut request = ScanRequest { partition, limit: PAGE_KEYS, table, after: Bytes::new(), use_quorum };
+    let mut names = Vec::new();
+    loop {
+        let mut page = store.scan(request.clone()).await.map_err(|error| Error::from_store::<S>(&error))?;
+        // A listed delete may never be chosen, but a delete is proposed only for an entry without a table.
+        names.extend(page.items.iter().filter(|item| item.live).filter_map(|item| parse_name(&item.key)));
+        match page.items.pop() {
+            Some(last) if page.more => request.after = last.key,
+            _ => return Ok(names),
+        }
+    }
+}
+
+/// Returns the name whose catalog item has this storage key.
+fn parse_name(item_key: &[u8]) -> Option<TableName> {
+    let (_, address) = ItemKey::parse(item_key)?;
+    str::from_utf8(address.key()).ok().filter(|_| address.sort().is_empty())?.parse().ok()
+}
