@@ -48,7 +48,7 @@ LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examp
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release \
-	deps-run deps-previous fuzz deps-fuzz
+	deps-run deps-previous fuzz deps-fuzz soak-dynamodb deps-dynamodb
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -87,7 +87,7 @@ deps: ## install missing compilers and compile the vendored RocksDB, once per ma
 	@.ci/deps build
 
 deps-compilers deps-run deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release \
-deps-previous deps-fuzz:
+deps-previous deps-fuzz deps-dynamodb:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -174,6 +174,11 @@ soak-s3: deps-s3 ## run SDKs, data tools, a browser and conformance suites again
 	@export S3_CLIENTS="$$(.ci/deps s3-path)"
 	export PATH="$$S3_CLIENTS/bin:$$PATH"
 	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture s3::$(ARGS)
+
+soak-dynamodb: deps-dynamodb ## run the AWS CLI, OpenTofu, Vault and libraries against the DynamoDB API; ARGS select tests
+	@export DYNAMODB_CLIENTS="$$(.ci/deps dynamodb-path)"
+	export PATH="$$DYNAMODB_CLIENTS/bin:$$PATH"
+	cargo test $(LOCKED) $(RELEASE) -- --ignored --nocapture --test-threads 2 dynamodb::applications::$(ARGS)
 
 FUZZ_TARGETS ?= $(notdir $(wildcard tests/fuzz/corpus/*))
 FUZZ_SECONDS ?= 300

@@ -1,6 +1,8 @@
 //! The DynamoDB API on real processes.
 
+mod applications;
 mod bad_requests;
+mod clients;
 
 use serde_json::{Value as Json, json};
 

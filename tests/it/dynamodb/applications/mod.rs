@@ -1,0 +1,54 @@
+//! Programs and libraries that are given only an endpoint and an access key.
+//!
+//! `make soak-dynamodb` installs them into the directory `DYNAMODB_CLIENTS`.
+
+mod vault;
+
+use super::clients::{run, run_in_new_cluster};
+use crate::support::cluster::{ClusterOptions, TestCluster};
+
+/// Lets Node.js find its packages from the current directory.
+const LINK_PACKAGES: &str = "ln -s \"${DYNAMODB_CLIENTS:?}/node_modules\"";
+
+#[test]
+#[ignore = "needs version 2 of the AWS CLI: make soak-dynamodb"]
+fn aws_cli_manages_a_table_and_pages_through_its_items() {
+    run_in_new_cluster("sh -ex \"$TESTS/applications/aws_cli.sh\"");
+}
+
+#[test]
+#[ignore = "needs OpenTofu: make soak-dynamodb"]
+fn competing_opentofu_applies_run_one_after_the_other() {
+    let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    let s3 = cluster.s3_address(0);
+    cluster.enable_dynamodb();
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", s3.to_string());
+    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.launch();
+    let clients = cluster.dynamodb_clients("app", "admin dynamodb:*");
+    run(&cluster, &clients[1], &format!("AWS_ENDPOINT_URL_S3=http://{s3} sh -ex \"$TESTS/applications/opentofu.sh\""));
+}
+
+#[test]
+#[ignore = "needs Powertools: make soak-dynamodb"]
+fn powertools_runs_an_idempotent_function_once() {
+    run_in_new_cluster("python-data \"$TESTS/applications/powertools.py\"");
+}
+
+#[test]
+#[ignore = "needs LangGraph: make soak-dynamodb"]
+fn langgraph_resumes_from_its_checkpoints() {
+    run_in_new_cluster("python-data \"$TESTS/applications/langgraph_checkpoints.py\"");
+}
+
+#[test]
+#[ignore = "needs ElectroDB: make soak-dynamodb"]
+fn electrodb_updates_and_queries_two_entities_in_one_table() {
+    run_in_new_cluster(&format!("{LINK_PACKAGES} && node --input-type=module <\"$TESTS/applications/electrodb.mjs\""));
+}
+
+#[test]
+#[ignore = "needs the JavaScript SDK: make soak-dynamodb"]
+fn javascript_example_of_the_manual_works() {
+    run_in_new_cluster(&format!("{LINK_PACKAGES} && python-aws \"$TESTS/clients/manual.py\" sh js"));
+}
