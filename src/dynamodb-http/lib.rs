@@ -9,6 +9,8 @@
 //! 4. Verify the signature. From here on, the request counts toward the quotas of its principal (`memory`).
 //! 5. Run the operation, which checks the grants on its tables (`caller`).
 //!
+//! `purge` runs the background task, which deletes the items of deleted tables.
+//!
 //! # Limitations
 //!
 //! Without TLS, an eavesdropper can repeat a signed request for 15 minutes.
@@ -16,6 +18,7 @@
 mod caller;
 mod error;
 mod memory;
+mod purge;
 mod service;
 mod signature;
 mod state;

@@ -1,5 +1,6 @@
 //! The connection of the DynamoDB API to its node, with its budget, caches and counters.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_config::server::DynamoDbConfig;
@@ -17,6 +18,7 @@ pub struct DynamoDbShared {
     pub(crate) shards: Arc<ShardClient>,
     pub(crate) database: Arc<Database>,
     pub(crate) memory: HttpMemoryBudget,
+    pub(crate) purged_items: Arc<AtomicU64>,
     stats: Mutex<DynamoDbStats>,
 }
 
@@ -30,13 +32,18 @@ impl DynamoDbShared {
             database: Database::new(region, account),
             memory: HttpMemoryBudget::new(BUDGET_BYTES, backend.counters().rejected().clone()),
             backend,
+            purged_items: Arc::default(),
             stats: Mutex::default(),
         })
     }
 
     /// Returns a snapshot of the counters.
     pub fn stats(&self) -> DynamoDbStats {
-        DynamoDbStats { memory_bytes: self.memory.used() as u64, ..self.lock_stats().clone() }
+        DynamoDbStats {
+            memory_bytes: self.memory.used() as u64,
+            purged_items: self.purged_items.load(Ordering::Relaxed),
+            ..self.lock_stats().clone()
+        }
     }
 
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, DynamoDbStats> {

@@ -1,4 +1,4 @@
-//! Counts and latencies of requests, by operation and outcome. All names are static, so clients cannot create labels.
+//! The counters of requests and purges. All names are static, so clients cannot create labels.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,12 @@ pub struct DynamoDbStats {
     pub server_errors: u64,
     /// The bytes that are charged to authenticated requests and their responses.
     pub memory_bytes: u64,
+    /// The number of deleted tables that this node has yet to purge.
+    pub purges_pending: u64,
+    /// The number of items of deleted tables that this node has deleted.
+    pub purged_items: u64,
+    /// The number of rounds in which a purge failed.
+    pub purge_failures: u64,
 }
 
 /// The requests for one operation.

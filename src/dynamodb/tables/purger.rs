@@ -7,6 +7,8 @@
 //! An ID never returns to use, so several purgers of one table only waste work.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -54,6 +56,7 @@ struct DroppedTable {
 pub struct Purger<S> {
     store: S,
     dropped: BTreeMap<TableId, DroppedTable>,
+    progress: Arc<AtomicU64>,
 }
 
 impl<S: Store> Purger<S> {
@@ -61,8 +64,14 @@ impl<S: Store> Purger<S> {
     pub const INTERVAL: Duration = Duration::from_secs(5);
 
     /// Creates a purger that works through the node's own store.
-    pub const fn new(store: S) -> Self {
-        Self { store, dropped: BTreeMap::new() }
+    pub fn new(store: S) -> Self {
+        Self { store, dropped: BTreeMap::new(), progress: Arc::default() }
+    }
+
+    /// Counts each deleted item in `progress` at once, because a round can take hours.
+    #[must_use]
+    pub fn with_progress(self, progress: Arc<AtomicU64>) -> Self {
+        Self { progress, ..self }
     }
 
     /// Makes one pass over each deleted table that is due, if its catalog item is in a partition that `is_turn`
@@ -133,6 +142,7 @@ impl<S: Store> Purger<S> {
             let mut deletes = stream::iter(items).map(|item| delete(store, item)).buffer_unordered(DELETES_MAX);
             while let Some(is_deleted) = deletes.try_next().await? {
                 stats.items += u64::from(is_deleted);
+                self.progress.fetch_add(is_deleted.into(), Ordering::Relaxed);
             }
             // The purge works half of the time, so it slows down when the cluster is busy.
             store.sleep(store.instant().since(resumed)).await;

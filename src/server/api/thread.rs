@@ -14,6 +14,7 @@ use quorate_dynamodb_http::DynamoDbShared;
 use quorate_frontend::{BoundSocket, Listener, ListenerOptions, Service, TlsSource, WorkerThreads, tls_source};
 use quorate_http::{ListenerConfig, Monitor as _, tls_config};
 use quorate_pki::{ReloadableCredentials, Role, TlsError};
+use quorate_protocol::membership::MemberState;
 use quorate_s3::S3Shared;
 use tokio::sync::{oneshot, watch};
 
@@ -68,8 +69,8 @@ impl HttpThread {
             services.push(Service { socket, router: s3.router(is_ready()) });
         }
         if let Some(config) = &config.dynamodb {
-            let status = shared.dynamodb_certificate.clone();
-            let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, status)?;
+            let certificate = shared.dynamodb_certificate.clone();
+            let tls = tls_source("DynamoDB", config.listen, &config.tls, &cx.credentials, certificate)?;
             let socket = BoundSocket::tcp(config.listen, tls, "[dynamodb] listen")?;
             services.push(Service { socket, router: dynamodb.router(is_ready()) });
         }
@@ -86,12 +87,16 @@ impl HttpThread {
         };
         let listeners = Listener::for_services(services, &options);
 
+        let node = shared.clone();
+        let is_alive =
+            Box::new(move |member| node.gossip().and_then(|it| it.member_state(member)) == Some(MemberState::Alive));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (done_tx, done_rx) = oneshot::channel::<()>();
         std::thread::Builder::new().name("http".to_owned()).spawn(move || {
             runtime.block_on(async {
                 threads.workers().least_loaded().runtime().spawn(crate::quota::run_measurements(shared.clone()));
                 threads.workers().least_loaded().runtime().spawn(crate::findings::run(shared.clone()));
+                threads.workers().least_loaded().runtime().spawn(dynamodb.run_purges(is_alive));
                 tokio::spawn(async move { shared.process.run().await });
                 threads.workers().least_loaded().runtime().spawn(async move { s3.spawn_tasks() });
                 match serve(listeners).await {

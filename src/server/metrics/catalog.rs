@@ -650,6 +650,19 @@ const METRICS: &[Metric] = &[
     gauge("quorate_dynamodb_memory_bytes", "Memory reserved for DynamoDB requests and their responses.", |n| {
         n.dynamodb.memory_bytes as f64
     }),
+    gauge(
+        "quorate_dynamodb_purges_pending",
+        "Number of deleted DynamoDB tables that this node has yet to purge.",
+        |n| n.dynamodb.purges_pending as f64,
+    ),
+    counter("quorate_dynamodb_purged_items_total", "Number of items removed from deleted DynamoDB tables.", |n| {
+        n.dynamodb.purged_items
+    }),
+    counter(
+        "quorate_dynamodb_purge_failures_total",
+        "Number of times the purge of a deleted DynamoDB table failed and had to be repeated.",
+        |n| n.dynamodb.purge_failures,
+    ),
     // Objects.
     counter("quorate_object_received_bytes_total", "Body bytes received by the S3 API.", |n| n.objects.received_bytes),
     counter("quorate_object_sent_bytes_total", "Body bytes sent by the S3 API.", |n| n.objects.sent_bytes),
