@@ -39,6 +39,8 @@ x-environment: &environment
   QUORATE_S3_LISTEN: 0.0.0.0:7490
   QUORATE_S3_TLS: "off"
   QUORATE_S3_DOMAIN: localhost
+  QUORATE_DYNAMODB_LISTEN: 0.0.0.0:7491
+  QUORATE_DYNAMODB_TLS: "off"
   QUORATE_LOG_FORMAT: text
 
 services:
@@ -64,7 +66,12 @@ services:
       QUORATE_TLS_CERTIFICATE: /var/lib/quorate/certs/n1.crt
       QUORATE_TLS_KEY: /var/lib/quorate/certs/n1.key
     volumes: ["n1:/var/lib/quorate"]
-    ports: ["127.0.0.1:7400:7400/udp", "127.0.0.1:7443:7443", "127.0.0.1:7480:7480", "127.0.0.1:7490:7490"]
+    ports:
+      - "127.0.0.1:7400:7400/udp"
+      - "127.0.0.1:7443:7443"
+      - "127.0.0.1:7480:7480"
+      - "127.0.0.1:7490:7490"
+      - "127.0.0.1:7491:7491"
 
   n2-certs:
     <<: *node-certs

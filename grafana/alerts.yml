@@ -23,6 +23,16 @@ groups:
           summary: "{{ $labels.cluster }}: {{ $value | humanizePercentage }} of {{ $labels.operation }} requests fail or take over 100 ms"
           description: "The error rate has been elevated for hours. At this rate the monthly error budget is spent in five days."
           runbook: "Run `quorate status`, then compare fsync latency, turn duration and replica latency on the dashboards. See deploy/README.md#slow-requests."
+      - alert: QuorateDynamoDbServerErrors
+        expr: >-
+          sum by (cluster) (rate(quorate_dynamodb_server_errors_total[5m]))
+          / sum by (cluster) (rate(quorate_dynamodb_requests_total[5m])) > 0.01
+        for: 10m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $value | humanizePercentage }} of DynamoDB requests fail with status 500 or 503"
+          description: "The nodes retry for 10 seconds before they report such an error, so some items have no majority, or a disk is full."
+          runbook: "Run `quorate status`, and start the nodes that are down. See deploy/README.md#dynamodb-api."
       - alert: QuorateSiblingGrowth
         expr: >-
           sum by (cluster) (increase(quorate_sibling_warnings_total[30m])) > 0

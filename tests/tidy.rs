@@ -15,7 +15,7 @@ const DETERMINISTIC_DEPENDENCIES: &str = "quorate-protocol base64 bytes hashbrow
                                           serde siphasher slab thiserror xxhash-rust";
 
 /// The crates that each serve one API.
-const FRONT_ENDS: [&str; 2] = ["quorate-http", "quorate-s3"];
+const FRONT_ENDS: [&str; 3] = ["quorate-dynamodb-http", "quorate-http", "quorate-s3"];
 
 /// Paths that deterministic code must not name. Clippy can disallow items, but not whole modules or crates.
 const NONDETERMINISTIC_PATHS: &str = "std::env std::fs std::net std::process std::thread anyhow:: clap:: getrandom:: \

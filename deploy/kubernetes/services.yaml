@@ -13,7 +13,7 @@ spec:
     - { name: control, port: 7400, protocol: UDP }
     - { name: http, port: 7480 }
 ---
-# Balances the HTTP data API over the ready nodes.
+# Balances the HTTP data API and the DynamoDB API over the ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,3 +23,4 @@ spec:
     app.kubernetes.io/name: quorate
   ports:
     - { name: https, port: 7443 }
+    - { name: dynamodb, port: 7491 }

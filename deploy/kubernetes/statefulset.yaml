@@ -74,6 +74,7 @@ spec:
             - { name: QUORATE_HTTP_EXPOSE, value: "true" }
             - { name: QUORATE_HTTP_HOSTS, value: "$(QUORATE_NAME).$(DOMAIN),quorate-http.$(NAMESPACE).svc" }
             - { name: QUORATE_HTTP_DATA_LISTEN, value: "0.0.0.0:7443" }
+            - { name: QUORATE_DYNAMODB_LISTEN, value: "0.0.0.0:7491" }
             # The Service still sends requests to a pod for a moment after SIGTERM.
             - { name: QUORATE_DRAIN_TIME, value: 5s }
           ports:
@@ -81,6 +82,7 @@ spec:
             - { name: shard-0, containerPort: 7401, protocol: UDP }
             - { name: https, containerPort: 7443 }
             - { name: http, containerPort: 7480 }
+            - { name: dynamodb, containerPort: 7491 }
           # A node responds only after it has recovered its store, which may include rebuilding a partition.
           startupProbe:
             httpGet: { path: /healthz, port: http }

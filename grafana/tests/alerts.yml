@@ -913,6 +913,28 @@ tests:
         description: No data has been transferred for 15 minutes. The previous owners keep their copies
           in the meantime.
         runbook: Run `quorate cluster progress`. Restart n3 if it is down. See deploy/README.md#stalled-rebalance.
+- name: DynamoDB server errors fire above one percent
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_requests_total{cluster="c", node="n1", operation="GetItem", outcome="ok"}
+    values: 0+1000x60
+  - series: quorate_dynamodb_server_errors_total{cluster="c", node="n1"}
+    values: 0+5x30 200+50x29
+  alert_rule_test:
+  - eval_time: 30m
+    alertname: QuorateDynamoDbServerErrors
+    exp_alerts: []
+  - eval_time: 55m
+    alertname: QuorateDynamoDbServerErrors
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: page
+      exp_annotations:
+        summary: 'c: 5% of DynamoDB requests fail with status 500 or 503'
+        description: The nodes retry for 10 seconds before they report such an error, so some items have no majority,
+          or a disk is full.
+        runbook: Run `quorate status`, and start the nodes that are down. See deploy/README.md#dynamodb-api.
 - name: repeated object GC failures fire
   interval: 1m
   input_series:

@@ -142,6 +142,7 @@ def pods_restart_on_new_addresses_without_a_failed_write(engine):
     job.finish()
     for pod in pods:
         wait_for_probe(kubelet, pod, "readiness")
+    wait_for("the DynamoDB API is healthy", lambda: request(pods[0], "/", 7491, SERVICE, "certs/ca.crt")[0] == 200)
     token, endpoints, written, done = issue_token(kubelet.start_cli), list(pods), [], threading.Event()
 
     def call(pod, key, body=None):
@@ -246,6 +247,7 @@ def compose_services_keep_their_data_across_down_and_up(engine):
     nodes = up()
     assert request(nodes["n1"], "/v1/kv/default/greeting", 7443, "localhost", "certs/ca.crt", token) == (200, "hello")
     assert request(nodes["n1"], "/_health", 7490)[0] == 200
+    wait_for("the DynamoDB API is healthy", lambda: request(nodes["n1"], "/", 7491)[0] == 200)
 
     # The images of Prometheus and Grafana would have to be downloaded, so only their files are checked.
     for name in ("prometheus", "grafana"):

@@ -19,6 +19,7 @@ use serde_json::Value as Json;
 
 use crate::dashboards::{dashboard, dashboards, expressions, grafana, panels, read, title};
 use crate::support::cluster::{ClusterOptions, TestCluster, path_string};
+use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, item_path};
 use crate::support::s3::S3Client;
 use crate::wait_for;
@@ -109,7 +110,7 @@ fn expanded(expression: &str) -> String {
 }
 
 /// Sends reads and writes until `stop` is set, covering single versions, siblings, absent items and invalid requests.
-fn load(http_clients: &[HttpClient], s3: &S3Client, stop: &AtomicBool) {
+fn load(http_clients: &[HttpClient], s3: &S3Client, dynamodb: &DynamoDbClient, stop: &AtomicBool) {
     for round in 0_u64.. {
         if stop.load(Ordering::Relaxed) {
             return;
@@ -130,6 +131,7 @@ fn load(http_clients: &[HttpClient], s3: &S3Client, stop: &AtomicBool) {
         http.get("/v1/kv/UPPER/x");
         http.get("/readyz");
         s3.request("GET", "/nowhere/nothing", None, b"");
+        dynamodb.call("DescribeTable", serde_json::json!({ "TableName": "nowhere" })).expect_err("the table is absent");
     }
 }
 
@@ -165,7 +167,9 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let mut cluster = TestCluster::prepare(ClusterOptions::DURABLE);
     let config = format!("{}\n[s3]\nlisten = \"{}\"\ntls = \"off\"\n", cluster.config(0), cluster.s3_address(0));
     fs::write(cluster.path("n1.toml"), config).expect("write the configuration");
+    cluster.enable_dynamodb();
     cluster.launch();
+    let dynamodb = cluster.dynamodb_clients("reports", "read dynamodb:*");
     let s3 = crate::access_web::s3_client(&cluster, "app");
     crate::backup_status::record(&cluster, "ops", "/backups", "first", 1).unwrap();
     crate::formats::admin(&cluster, "quota set table:carts 1GiB").run().expect_code(0);
@@ -179,7 +183,7 @@ fn every_panel_and_recording_rule_returns_data_under_load() {
     let prometheus = Prometheus::start(&directory, cluster.ports.http(3));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        scope.spawn(|| load(&http_clients, &s3, &stop));
+        scope.spawn(|| load(&http_clients, &s3, &dynamodb[0], &stop));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check_all_queries(&prometheus)));
         stop.store(true, Ordering::Relaxed);
         if let Err(panic) = result {
