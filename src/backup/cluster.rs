@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use quorate_client::{Address, Client, ClientError, Scan, ScanEntry, Versions};
+use quorate_dynamodb::ErrorKind;
 use quorate_model::objects::ObjectError;
 use quorate_protocol::types::{PartitionId, backoff};
 use quorate_protocol::wire::FailureCode;
@@ -163,6 +164,7 @@ fn is_transient(error: &BackupError) -> bool {
             | ClientError::OutcomeUnknown { .. } => true,
             other => other.is_quorum_not_met() || other.code().is_some_and(FailureCode::is_retryable),
         },
+        BackupError::DynamoDb(error) => matches!(error.kind, ErrorKind::Throttling | ErrorKind::ServiceUnavailable),
         BackupError::Object(error) => {
             matches!(error, ObjectError::Contended | ObjectError::OutcomeUnknown(_))
         }

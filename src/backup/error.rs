@@ -49,6 +49,9 @@ pub enum BackupError {
     /// An operation on an object or a bucket failed.
     #[error("{0}")]
     Object(#[source] ObjectError<ClientError>),
+    /// A request for the catalog of DynamoDB tables failed.
+    #[error(transparent)]
+    DynamoDb(#[from] quorate_dynamodb::Error),
     /// One item or object could not be copied.
     #[error("cannot copy {name}: {source}")]
     Item { name: String, source: Box<Self> },
@@ -59,6 +62,16 @@ impl BackupError {
     #[must_use]
     pub fn without_item(&self) -> &Self {
         if let Self::Item { source, .. } = self { source } else { self }
+    }
+
+    /// Returns whether the cluster refused a request for lack of a grant.
+    #[must_use]
+    pub fn is_access_denied(&self) -> bool {
+        match self.without_item() {
+            Self::Client(error) => error.is_access_denied(),
+            Self::DynamoDb(error) => error.kind == quorate_dynamodb::ErrorKind::AccessDenied,
+            _ => false,
+        }
     }
 
     /// Returns whether the repository did not accept a file.

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `repository` | File names, encryption, markers and the storage backends |
 //! | `manifest` | The description of one backup, whose upload commits it |
+//! | `dynamodb` | The definitions of DynamoDB tables in a manifest |
 //! | `segment` | The formats in which the items of a partition are stored |
 //! | `access` | Grants and credentials |
 //! | `cluster`, `memory` | Retries, the rate limit and the memory budgets |
@@ -18,6 +19,7 @@
 mod access;
 mod cluster;
 mod create;
+mod dynamodb;
 mod error;
 mod manifest;
 mod memory;
@@ -37,7 +39,9 @@ pub use prune::{PrunePlan, Retention, SweepStats};
 #[doc(hidden)]
 pub use repository::fuzzing;
 pub use repository::{BackupId, BackupKey, Location, MarkerGuard, Repository};
-pub use restore::{Collection, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection};
+pub use restore::{
+    Collection, DynamoDbName, ExistingPolicy, RestoreOptions, RestorePlan, RestoreStats, RestoreTarget, Selection,
+};
 pub use verify::{VerifyDepth, verify};
 
 /// The number of partitions that an operation works on at a time. Their owners differ, which spreads the load.

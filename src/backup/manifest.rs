@@ -10,10 +10,15 @@ use quorate_protocol::types::{TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;
+use crate::dynamodb::DynamoDbTables;
 use crate::error::{BackupError, Defects, Result};
 use crate::repository::{BackupId, FileRef, Repository};
 use crate::restore::{Collection, Selection};
 use crate::segment::IndexEntry;
+use crate::verify::invalid_manifest;
+
+/// The format of a manifest with DynamoDB tables, which is the highest that this version reads.
+pub(crate) const MANIFEST_FORMAT_MAX: u64 = 2;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
 /// must not make the manifest exceed the size of a file.
@@ -27,6 +32,9 @@ const CONFIG_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupManifest {
+    /// `None` for format 1. Quorate 0.2 refuses a manifest that has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) format: Option<u64>,
     /// The ID of the backup.
     pub id: BackupId,
     /// The ID of the cluster that was backed up.
@@ -48,6 +56,8 @@ pub struct BackupManifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unlisted: Option<ItemCounts>,
     pub(crate) buckets: BTreeMap<String, BucketSummary>,
+    #[serde(default, skip_serializing_if = "DynamoDbTables::is_empty")]
+    pub(crate) dynamodb_tables: DynamoDbTables,
     /// `None` if the backup was made without an administrator certificate.
     pub(crate) access: Option<AccessSnapshot>,
     /// A hash of the cluster's ID, hash seed and partition count. Only backups with the same source share files.
@@ -99,8 +109,11 @@ impl Sum for ItemCounts {
 }
 
 impl BackupManifest {
-    /// Checks that the backup lists only the tables of applications.
+    /// Checks that the backup lists only the tables of applications, and each DynamoDB table once.
     pub(crate) fn require_supported(&self) -> Result<()> {
+        if !self.dynamodb_tables.is_consistent() {
+            return Err(invalid_manifest(self.id).into());
+        }
         match self.tables.keys().find(|name| TableOwner::of(name.as_bytes()) != TableOwner::Application) {
             Some(table) => Err(BackupError::UnsupportedTable { backup: self.id, table: table.clone() }),
             None => Ok(()),
@@ -111,6 +124,8 @@ impl BackupManifest {
     pub(crate) fn count(&mut self, entry: &IndexEntry) {
         let table = entry.address.table().as_str();
         if let Some(summary) = self.tables.get_mut(table) {
+            summary.counts += entry.counts();
+        } else if let Some(summary) = self.dynamodb_tables.0.get_mut(table) {
             summary.counts += entry.counts();
         } else if let Some((bucket, _)) = object_at(&entry.address) {
             if self.buckets.len() < LISTED_BUCKETS_MAX || self.buckets.contains_key(bucket.as_str()) {
@@ -176,6 +191,9 @@ impl BackupManifest {
                     }
                     entry.require_supported(self.id)?;
                     *match &source {
+                        // All DynamoDB tables are listed.
+                        Collection::DynamoDb(_) => continue,
+                        Collection::Table(table) if table.dynamodb_id().is_some() => continue,
                         Collection::Table(table) => {
                             &mut self.tables.entry(table.as_str().to_owned()).or_default().counts
                         }
@@ -198,10 +216,15 @@ impl BackupManifest {
         self.buckets.values().map(|bucket| bucket.counts)
     }
 
-    /// Returns the sum over all tables and buckets.
+    /// Iterates over the DynamoDB tables.
+    pub fn dynamodb_tables(&self) -> impl Iterator<Item = ItemCounts> {
+        self.dynamodb_tables.saved().map(|(_, counts)| counts)
+    }
+
+    /// Returns the sum over all entries, including those of DynamoDB tables that were deleted during the backup.
     #[must_use]
     pub fn total(&self) -> ItemCounts {
-        self.tables().chain(self.buckets()).sum()
+        self.tables().chain(self.buckets()).chain(self.dynamodb_tables.0.values().map(|table| table.counts)).sum()
     }
 
     /// Returns the manifest of a partition, unless it is empty or belongs to another source.

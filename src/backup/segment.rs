@@ -134,10 +134,10 @@ pub(crate) struct Blobs {
 }
 
 impl IndexEntry {
-    /// Checks that this entry of `backup` is an application's item or an object.
+    /// Checks that this entry of `backup` is an application's item, a DynamoDB item or an object.
     pub(crate) fn require_supported(&self, backup: BackupId) -> Result<()> {
         let table = self.address.table();
-        if table.is_model_table() && object_at(&self.address).is_none() {
+        if table.is_model_table() && table.dynamodb_id().is_none() && object_at(&self.address).is_none() {
             return Err(BackupError::UnsupportedTable { backup, table: table.as_str().to_owned() });
         }
         Ok(())

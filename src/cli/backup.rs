@@ -67,15 +67,15 @@ enum BackupCommand {
         #[arg(long)]
         recover: bool,
     },
-    /// Back up all tables, buckets, settings, grants, credentials and quotas.
+    /// Back up all tables, buckets, DynamoDB tables, settings, grants, credentials and quotas.
     ///
     /// The backup holds every write that a write quorum of owners had when it began, or a later state of that item. It
     /// is not a snapshot across items. Only changes are transferred, and an interrupted backup continues where it
     /// stopped. Before the backup is committed and shown in `quorate status`, its new files are read back, and so is
     /// a seventh of the files that it reuses. Corrupt files are replaced.
     ///
-    /// Use an administrator's profile. Read access to all tables and buckets is enough for a backup without grants and
-    /// credentials.
+    /// Use an administrator's profile. Read access to all tables, buckets and DynamoDB tables is enough for a backup
+    /// without grants and credentials.
     Create {
         #[command(flatten)]
         limits: LimitArgs,
@@ -280,8 +280,15 @@ impl BackupArgs {
         let backup =
             show_progress("backing up", &progress, quorate_backup::create(&cluster, &repository, depth)).await?;
         let recorded = cluster.record_backup(&repository, backup.id, started).await;
+        let dynamodb = match backup.dynamodb_tables().count() {
+            0 => String::new(),
+            tables => {
+                let items = backup.dynamodb_tables().sum::<ItemCounts>().items;
+                format!(", {} with {}", plural(tables, "DynamoDB table"), plural(items, "item"))
+            }
+        };
         let text = format!(
-            "backup {}: {}, {}, {}, {}; {} changed, {} deleted; {} uploaded",
+            "backup {}: {}, {}, {}, {}{dynamodb}; {} changed, {} deleted; {} uploaded",
             backup.id,
             plural(backup.tables().count(), "table"),
             plural(backup.tables().sum::<ItemCounts>().items, "item"),
@@ -305,7 +312,7 @@ impl BackupArgs {
                 backup.id.to_string(),
                 backup.cluster.chars().take(8).collect(),
                 units::age(Duration::from_millis(age)),
-                backup.tables().sum::<ItemCounts>().items.to_string(),
+                backup.tables().chain(backup.dynamodb_tables()).sum::<ItemCounts>().items.to_string(),
                 backup.buckets().sum::<ItemCounts>().items.to_string(),
                 units::bytes(backup.total().bytes),
                 units::bytes(backup.uploaded_bytes),
@@ -437,6 +444,8 @@ fn backup_json(backup: &BackupManifest) -> Json {
         "items": backup.tables().sum::<ItemCounts>().items,
         "buckets": backup.buckets().len(),
         "objects": backup.buckets().sum::<ItemCounts>().items,
+        "dynamodb_tables": backup.dynamodb_tables().count(),
+        "dynamodb_items": backup.dynamodb_tables().sum::<ItemCounts>().items,
         "bytes": backup.total().bytes,
         "changed": backup.changed,
         "deleted": backup.deleted,

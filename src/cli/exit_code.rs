@@ -99,7 +99,7 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if let Some(error) = error.downcast_ref::<BackupError>() {
         return match error.without_item() {
             BackupError::Unavailable { .. } => EXIT_QUORUM_NOT_MET,
-            BackupError::Client(error) if error.is_access_denied() => EXIT_ACCESS_DENIED,
+            error if error.is_access_denied() => EXIT_ACCESS_DENIED,
             _ => 1,
         };
     }

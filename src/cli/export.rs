@@ -23,7 +23,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::{Client, Cursor, Scan, Versions};
 use quorate_model::objects::require_known;
-use quorate_protocol::types::{Address, BUCKETS_TABLE, TableName, TableOwner, plural};
+use quorate_protocol::types::{Address, BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE, TableName, TableOwner, plural};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -49,7 +49,7 @@ use super::request::parse_timeout;
 /// An export is not a snapshot. It may miss concurrent writes, and writes that fallback nodes still hold as hints. A
 /// warning is printed if there are hints.
 ///
-/// An export omits objects and the access policy. To back up a cluster, use `quorate backup`.
+/// An export omits objects, DynamoDB tables and the access policy. To back up a cluster, use `quorate backup`.
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// Export only this table.
@@ -74,6 +74,9 @@ pub(crate) struct ExportArgs {
 pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
     if let Some(table) = args.table.as_ref().filter(|table| is_object_table(table)) {
         bail!("cannot export {}, an internal table of the object store; use `quorate backup`", table.as_str());
+    }
+    if let Some(table) = args.table.as_ref().filter(|table| is_dynamodb_table(table)) {
+        bail!("cannot export {}, an internal table of the DynamoDB API; use `quorate backup`", table.as_str());
     }
     let in_flight = usize::from(args.in_flight);
     connector.with_client(Some(args.timeout), async |client| {
@@ -104,6 +107,9 @@ pub(crate) fn run(args: ExportArgs, connector: &Connector) -> anyhow::Result<Com
                 plural(stats.omitted_buckets, "bucket")
             ));
         }
+        if stats.omits_dynamodb {
+            output::print_stderr("note: the export omits DynamoDB tables; use `quorate backup` to save them");
+        }
         if let hints @ 1.. = hints.await? {
             output::print_stderr(&format!(
                 "warning: fallback nodes held {} when the export started, so writes that had not reached \
@@ -121,10 +127,18 @@ fn is_object_table(table: &TableName) -> bool {
     TableOwner::of(table.as_bytes()) == TableOwner::ObjectStore
 }
 
-/// Returns whether an export need not read a listed item. The scan also lists deleted items, so bucket records and
-/// unknown items are read to find out whether they exist.
+/// Returns whether a table belongs to the DynamoDB API. Its items mean nothing without their definition and its ID.
+fn is_dynamodb_table(table: &TableName) -> bool {
+    TableOwner::of(table.as_bytes()) == TableOwner::DynamoDb
+}
+
+/// Returns whether an export need not read a listed item. The scan also lists deleted items, so bucket records, the
+/// DynamoDB catalog and unknown items are read to find out whether they exist.
 fn is_skipped(address: &Address) -> bool {
-    is_object_table(address.table()) && address.table().as_str() != BUCKETS_TABLE && require_known(address).is_ok()
+    let table = address.table();
+    (is_object_table(table) || is_dynamodb_table(table))
+        && ![BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE].contains(&table.as_str())
+        && require_known(address).is_ok()
 }
 
 /// Creates a file that only its owner can read. An existing file is removed first, because it would keep its mode.
@@ -148,6 +162,7 @@ struct ExportStats {
     items: u64,
     with_siblings: u64,
     omitted_buckets: u64,
+    omits_dynamodb: bool,
 }
 
 /// The maximum number of items that an export fetches per range read. It bounds the memory used by results that are
@@ -274,6 +289,10 @@ async fn export(
                 }
                 if address.table().as_str() == BUCKETS_TABLE {
                     stats.omitted_buckets += u64::from(!read.is_absent());
+                    continue;
+                }
+                if is_dynamodb_table(address.table()) {
+                    stats.omits_dynamodb |= !read.is_absent();
                     continue;
                 }
                 out.write_items(&encode_lines(&address, &read)?)?;

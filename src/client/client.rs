@@ -166,6 +166,12 @@ impl Client {
         ObjectStore::new(ClientItemStore::for_objects(&self.0))
     }
 
+    /// Returns the store on which data models run. Unlike [`Self::put`], it can write their internal tables.
+    #[must_use]
+    pub fn model_store(&self) -> ClientItemStore {
+        ClientItemStore::new(&self.0, self.0.timeouts.request).by_model(true)
+    }
+
     /// Returns a cursor over the item addresses of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn scan(&self, table: Option<&TableName>) -> Scan {

@@ -33,7 +33,7 @@ const OBJECTS_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct ClientItemStore {
     shared: Arc<ClientInner>,
-    /// Whether writes may modify the object store's tables.
+    /// Whether writes may modify the tables of the object store and of the DynamoDB API.
     by_model: bool,
     /// Timeout for each request, including retries.
     request_timeout: Duration,
@@ -52,9 +52,14 @@ impl ClientItemStore {
         Self { deadline: Some(Instant::now() + timeout), ..Self::new(shared, timeout) }
     }
 
-    /// Creates a handle for reading and writing items that may also modify the tables reserved for object storage.
+    /// Creates a handle for reading and writing items that may also modify the tables of data models.
     pub(crate) fn for_objects(shared: &Arc<ClientInner>) -> Self {
         Self { by_model: true, ..Self::new(shared, OBJECTS_TIMEOUT) }
+    }
+
+    /// Sets whether writes may modify the tables of data models.
+    pub(crate) fn by_model(self, by_model: bool) -> Self {
+        Self { by_model, ..self }
     }
 
     fn require_writable(&self, address: &Address) -> Result<(), ClientError> {

@@ -129,6 +129,8 @@ pub struct Put<'a> {
     ttl: Option<Ttl>,
     preserved_time: Option<Hlc>,
     revision_floor: Option<Revision>,
+    /// Whether the item may be in a `.cas` table of a data model.
+    by_model: bool,
     timeout: Duration,
 }
 
@@ -149,6 +151,7 @@ impl<'a> Put<'a> {
             ttl: None,
             preserved_time: None,
             revision_floor: None,
+            by_model: false,
             timeout: shared.timeouts.request,
         }
     }
@@ -320,6 +323,12 @@ impl<'a> Put<'a> {
         write(shared, &self.into_request()?, attempt, timeout).await.map(WriteResult::from_reply)
     }
 
+    /// Permits a write to an internal `.cas` table, for a caller that keeps the rules of its data model.
+    pub const fn allow_model_table(mut self) -> Self {
+        self.by_model = true;
+        self
+    }
+
     async fn send_conditional(self) -> Result<WriteResult, ClientError> {
         self.address.table().require_linearizable()?;
         if let Some(feature) = self.ordinary_feature {
@@ -338,7 +347,7 @@ impl<'a> Put<'a> {
             _ if is_delete => return invalid("a delete cannot have a TTL"),
             expires_at => Change::Put { value: self.value, expires_at, preserved_time: self.preserved_time },
         };
-        let store = ClientItemStore::with_total_timeout(self.shared, self.timeout);
+        let store = ClientItemStore::with_total_timeout(self.shared, self.timeout).by_model(self.by_model);
         let decision =
             register::apply(&store, self.address, self.write_id, condition, change, self.revision_floor).await?;
         Ok(WriteResult {

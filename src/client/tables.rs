@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use quorate_model::item_store::QuorumOptions;
 use quorate_model::tables::{ItemAction, ItemCounts, KeyPosition, keep_latest};
+use quorate_protocol::formats::ClusterFormats;
 use quorate_protocol::merkle::{PartitionUsage, Usage};
 use quorate_protocol::ring::{TableEntry, TableSettings, Tables};
 use quorate_protocol::types::{Address, PartitionId, TableName};
@@ -131,6 +132,14 @@ impl TableAdmin {
     pub async fn check_admin(&self, name: &TableName) -> Result<(), ClientError> {
         let check = &TableAdminCheck { name: name.as_str().to_owned(), starts_drop: false };
         self.ask_any_member(|member| async move { member.check_table_admin(check).await }).await
+    }
+
+    /// Returns the cluster's format levels, which decide the kinds of tables that it can store.
+    ///
+    /// # Errors
+    /// Fails if no member responds.
+    pub async fn formats(&self) -> Result<ClusterFormats, ClientError> {
+        self.ask_any_member(|member| async move { Ok(member.status().await?.formats.cluster) }).await
     }
 
     /// Records in the audit log that the client is about to drop a table with [`Self::delete_all`].

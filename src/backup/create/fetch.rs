@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{Address, ClientItemStore, Value, Versions};
 use quorate_model::objects::{BucketName, Object, ObjectError, ObjectName, object_at};
+use quorate_protocol::types::TableOwner;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::base::BaseEntry;
@@ -41,7 +42,7 @@ type FetchedEntry = Option<(IndexEntry, EntryData)>;
 
 impl PendingEntry {
     fn is_object(&self) -> bool {
-        self.address.table().is_model_table()
+        TableOwner::of(self.address.table().as_bytes()) == TableOwner::ObjectStore
     }
 
     /// Estimates the memory that the entry needs once it has been read.
@@ -64,6 +65,8 @@ impl PendingEntry {
         let store = |Value { bytes, hlc, expires_at, .. }| StoredValue { bytes, write_time: hlc, expires_at };
         let mut values = versions.values.into_iter().map(store);
         let data = match revision {
+            // A DynamoDB table is restored under a new ID, so the revisions of its deleted items do not matter.
+            Some(_) if count == 0 && self.address.table().dynamodb_id().is_some() => return None,
             Some(revision) => EntryData::Register { revision: revision.as_u64(), value: values.next() },
             None if count == 0 => return None,
             None => EntryData::Siblings(values.collect()),

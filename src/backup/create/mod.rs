@@ -1,7 +1,7 @@
 //! Creates a backup.
 //!
 //! 1. Upload a marker, which protects the parent from `prune`.
-//! 2. Read the table settings, the buckets and the access policy.
+//! 2. Read the table settings, the buckets, the DynamoDB catalog and the access policy.
 //! 3. Bring the copy of each partition up to date (`partition`).
 //! 4. Verify the files, read the new ones back, and upload the manifest.
 //!
@@ -13,6 +13,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_dynamodb::tables::{TableDefinition, TableStatus, list_definitions};
 use quorate_model::objects::ObjectError;
 use quorate_protocol::ring::Tables;
 use quorate_protocol::types::{TableOwner, plural};
@@ -21,8 +22,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::PARTITION_CONCURRENCY;
 use crate::access::AccessSnapshot;
 use crate::cluster::Cluster;
+use crate::dynamodb::DynamoDbTables;
 use crate::error::{BackupError, Defects, Result};
-use crate::manifest::{BackupManifest, BucketSummary, ItemCounts};
+use crate::manifest::{BackupManifest, BucketSummary, ItemCounts, MANIFEST_FORMAT_MAX};
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::prune::PrunePlan;
@@ -48,6 +50,8 @@ struct BackupJob<'a> {
     scrub: Scrub,
     /// The table settings at the start.
     settings: Tables,
+    /// Whether the client could read the DynamoDB catalog at the start. If not, its scans fail at any item of that API.
+    has_read_catalog: bool,
     manifest: RefCell<BackupManifest>,
     /// The unusable files of the parent.
     defects: RefCell<Defects>,
@@ -126,6 +130,7 @@ impl<'a> BackupJob<'a> {
         let (cluster_id, order) = (cluster.client.view().cluster, cluster.client.scan_order());
         let source = format!("{:x} {:x} {}", cluster_id.as_u128(), order.hash_seed, order.partitions);
         let manifest = RefCell::new(BackupManifest {
+            format: None,
             id,
             cluster: cluster_id.to_string(),
             started: cluster.client.now(),
@@ -137,13 +142,14 @@ impl<'a> BackupJob<'a> {
             tables: [].into(),
             unlisted: None,
             buckets: [].into(),
+            dynamodb_tables: DynamoDbTables::default(),
             access: None,
             source: xxh3_64(source.as_bytes()),
             partitions: cluster.partitions().map(|_| None).collect(),
         });
         let scrub = Scrub { share_of: (depth == VerifyDepth::Files).then_some(id), memory: MemoryBudget::new() };
         let (resumes, settings, defects) = Default::default();
-        Self { cluster, repository, id, parent, resumes, scrub, settings, manifest, defects }
+        Self { cluster, repository, id, parent, resumes, scrub, settings, has_read_catalog: false, manifest, defects }
     }
 
     fn parent_id(&self) -> Option<BackupId> {
@@ -152,11 +158,13 @@ impl<'a> BackupJob<'a> {
 
     async fn run(mut self, depth: VerifyDepth) -> Result<BackupManifest> {
         self.settings = self.copy_settings().await?;
+        self.select_dynamodb_tables().await?;
         let partitions = stream::iter(self.cluster.partitions()).map(Ok);
         let copy = partitions.try_for_each_concurrent(PARTITION_CONCURRENCY, |it| partition::back_up(&self, it));
         tokio::try_join!(self.count_hints(), self.estimate_size(), self.copy_access(), copy)?;
         // Tables and buckets that were created in the meantime may have items in the backup.
         self.copy_settings().await?;
+        self.confirm_dynamodb_tables().await?;
         self.report_defects().await?;
         let parent = self.parent_id();
         let is_new = |_, file: &FileRef| Some(file.backup) > parent;
@@ -203,6 +211,37 @@ impl<'a> BackupJob<'a> {
             ));
         }
         Ok(tables)
+    }
+
+    async fn list_dynamodb_tables(&self) -> Result<Vec<TableDefinition>> {
+        let store = self.cluster.client.model_store();
+        self.cluster.retry(async || Ok(list_definitions(&store).await?)).await
+    }
+
+    /// Adds the active DynamoDB tables to the manifest, so that their items are copied.
+    async fn select_dynamodb_tables(&mut self) -> Result<()> {
+        let mut tables = match self.list_dynamodb_tables().await {
+            Err(error) if error.is_access_denied() => return Ok(()),
+            tables => tables?,
+        };
+        for TableDefinition { name, .. } in tables.extract_if(.., |table| table.status != TableStatus::Active) {
+            self.cluster.progress.warn(format!("DynamoDB table {name} is left out, because it is being restored"));
+        }
+        self.manifest.get_mut().dynamodb_tables = DynamoDbTables::new(tables);
+        self.has_read_catalog = true;
+        Ok(())
+    }
+
+    /// Omits the DynamoDB tables that were deleted during the copy, and sets the format that the others need.
+    async fn confirm_dynamodb_tables(&mut self) -> Result<()> {
+        if self.manifest.get_mut().dynamodb_tables.is_empty() {
+            return Ok(());
+        }
+        let current = self.list_dynamodb_tables().await?;
+        let manifest = self.manifest.get_mut();
+        manifest.dynamodb_tables.confirm(current).into_iter().for_each(|warning| self.cluster.progress.warn(warning));
+        manifest.format = (!manifest.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
+        Ok(())
     }
 
     async fn copy_access(&self) -> Result<()> {

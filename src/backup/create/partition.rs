@@ -20,7 +20,6 @@ use super::BackupJob;
 use super::base::{BaseCursor, BaseEntry};
 use super::fetch::{Fetcher, PendingEntry};
 use super::writer::{RunWriter, Uploader};
-use crate::cluster::Cluster;
 use crate::error::{BackupError, Defects, Result};
 use crate::repository::{FileKind, FileRef, Inventory};
 use crate::segment::{PartitionManifest, append};
@@ -62,7 +61,7 @@ pub(super) async fn back_up(job: &BackupJob<'_>, partition: PartitionId) -> Resu
     };
     let mut scan = job.cluster.client.scan_partition(partition, None);
     while let Some(listed) = job.cluster.next_entry(&mut scan).await? {
-        if is_backed_up(job.cluster, &listed).await? {
+        if is_backed_up(job, &listed).await? {
             this.compare(listed).await?;
         }
         if this.pending_bytes >= BATCH_BYTES {
@@ -100,20 +99,27 @@ async fn find_base(job: &BackupJob<'_>, inventory: &Inventory<'_>) -> Result<Opt
 /// Returns whether a listed item may need an entry. A linearizable one must be read to know whether it is deleted.
 ///
 /// Fails for an unknown item, unless it has no value: a mere read can leave the record of a linearizable item behind.
-async fn is_backed_up(cluster: &Cluster<'_>, listed: &ScanEntry) -> Result<bool> {
+async fn is_backed_up(job: &BackupJob<'_>, listed: &ScanEntry) -> Result<bool> {
     let ScanEntry { address, live, .. } = listed;
     if let Err(unknown) = require_known(address)
-        && cluster.exists(listed).await.map_err(|error| error.for_item(address))?
+        && job.cluster.exists(listed).await.map_err(|error| error.for_item(address))?
     {
         return Err(unknown.into());
     }
     Ok(match TableClass::of(address.table().as_bytes()).backup {
         BackupRule::Items => *live || address.table().is_linearizable(),
         BackupRule::Objects => object_at(address).is_some(),
-        BackupRule::DynamoDbCatalog | BackupRule::DynamoDbItems => {
-            return Err(BackupError::Refused("backups of DynamoDB tables are not supported".to_owned()));
+        BackupRule::DynamoDbCatalog | BackupRule::DynamoDbItems if !job.has_read_catalog => {
+            let message = "the grant on dynamodb:* was added after the backup had begun; repeat the command";
+            return Err(BackupError::Refused(message.to_owned()));
         }
-        BackupRule::Buckets | BackupRule::ObjectContent | BackupRule::Omit | BackupRule::Fail => false,
+        // The other items await their purge, or belong to a table that is newer than the backup or being restored.
+        BackupRule::DynamoDbItems => job.manifest.borrow().dynamodb_tables.0.contains_key(address.table().as_str()),
+        BackupRule::DynamoDbCatalog
+        | BackupRule::Buckets
+        | BackupRule::ObjectContent
+        | BackupRule::Omit
+        | BackupRule::Fail => false,
     })
 }
 

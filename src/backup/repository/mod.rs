@@ -28,7 +28,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, Defect, Defects, FileDefect, Result};
-use crate::manifest::BackupManifest;
+use crate::manifest::{BackupManifest, MANIFEST_FORMAT_MAX};
 
 mod codec;
 pub mod fuzzing;
@@ -46,7 +46,7 @@ pub use marker::MarkerGuard;
 pub(crate) use marker::{MarkerKind, OwnerState, StoredMarker};
 pub(crate) use partition::{FileKind, FileRef, FileState, Inventory, PartitionDirectory};
 
-/// The version of the layout and of all file formats in a repository.
+/// The version of the layout and of the file formats in a repository. A manifest can have a higher one.
 pub(crate) const FORMAT: u64 = 1;
 const CONFIG: &str = "config.json";
 const MARKERS: &str = "started";
@@ -62,6 +62,12 @@ struct RepositoryConfig {
     format: u64,
     /// A file that was encrypted with the key and holds the [`Binding`], in base64. `None` without encryption.
     key_check: Option<String>,
+}
+
+/// The version of a manifest that needs more than the format of its repository.
+#[derive(Deserialize)]
+struct FileFormat {
+    format: u64,
 }
 
 /// The rule for the manifests and markers that belong to an encrypted repository.
@@ -252,6 +258,14 @@ impl Repository {
         let file = self.decode(path.clone()).await?;
         if self.binding.is_some_and(|own| file.repository.map_or(!own.accepts_unbound, |id| id != own.id)) {
             return Err(FileDefect { path, defect: Defect::Foreign }.into());
+        }
+        if let Ok(FileFormat { format }) = serde_json::from_slice(&file.content)
+            && format > MANIFEST_FORMAT_MAX
+        {
+            // Treating it as corrupt would let `prune` delete older files that it refers to.
+            return Err(BackupError::Refused(format!(
+                "{path} has format {format}, but this version supports up to {MANIFEST_FORMAT_MAX}; upgrade Quorate"
+            )));
         }
         serde_json::from_slice(&file.content).map_err(|_| corrupt(path))
     }

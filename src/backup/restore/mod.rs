@@ -30,11 +30,13 @@ use crate::segment::{IndexEntry, Segment};
 
 mod bucket_config;
 mod delete;
+mod dynamodb;
 mod plan;
 mod selection;
 mod write;
 
-pub use selection::{Collection, Selection};
+use dynamodb::DynamoDbRestore;
+pub use selection::{Collection, DynamoDbName, Selection};
 use write::EntryWriter;
 
 /// The treatment of items and objects that the cluster already has.
@@ -121,6 +123,8 @@ pub struct RestorePlan<'a> {
     options: RestoreOptions,
     run: RestoreRun,
     targets: BTreeMap<Collection, RestoreTarget>,
+    /// The selected DynamoDB tables, by the names of their internal tables in the backup.
+    dynamodb: BTreeMap<TableName, DynamoDbRestore>,
     access_additions: AccessPolicy,
     raised_settings: SettingValues,
     /// The sizes of the selected records that the cluster had at the time of the plan.
@@ -159,7 +163,9 @@ impl RestorePlan<'_> {
         for (collection, target) in &self.targets {
             self.cluster.retry(async || self.prepare(collection, target).await).await?;
         }
+        self.begin_dynamodb().await?;
         self.for_each_segment(async |directory, segment| self.restore_segment(directory, segment).await).await?;
+        self.finish_dynamodb().await?;
         let RestoreStats { restored, unchanged, skipped, expired, .. } = *self.stats.borrow();
         let handled = restored + unchanged + skipped + expired;
         assert!(handled == expected.items || !self.is_intact(), "handled {handled} of {} entries", expected.items);
@@ -223,7 +229,7 @@ impl RestorePlan<'_> {
                     self.cluster.progress.warn(format!("the settings of {collection} have not yet reached {members}"));
                 }
             }
-            Collection::Table(_) => {}
+            Collection::Table(_) | Collection::DynamoDb(_) => {}
         }
         Ok(())
     }
@@ -231,11 +237,15 @@ impl RestorePlan<'_> {
     async fn restore_segment(&self, directory: &PartitionDirectory<'_>, segment: &Segment) -> Result<()> {
         let _memory = self.cluster.copied_items.reserve(segment.bytes).await;
         let index = segment.read_index(directory).await?;
-        if index.clone().flatten().all(|(_, entry)| self.destination(&entry).is_none()) {
+        if index.clone().flatten().all(|(_, entry)| !self.is_selected(&entry)) {
             return Ok(());
         }
         let entries = index.zip(segment.read_data(directory).await?).map(|(entry, data)| Ok((entry?.1, data?.1)));
         let restore = async |(entry, data): (IndexEntry, _)| {
+            if let Some(restore) = self.dynamodb.get(entry.address.table()) {
+                let write = Box::pin(self.write_dynamodb_item(restore, directory, segment, &entry, data));
+                return self.absorb(write.await).map(drop);
+            }
             let Some((address, target)) = self.destination(&entry) else { return Ok(()) };
             let writer = EntryWriter { plan: self, directory, target, address: &address, entry: &entry };
             self.absorb(writer.write(data).await.map_err(|error| error.for_item(&address))).map(drop)
@@ -269,13 +279,17 @@ impl RestorePlan<'_> {
         self.cluster.retry(apply).await
     }
 
-    /// Returns the address to which an entry is restored, or `None` if it is not selected.
+    fn is_selected(&self, entry: &IndexEntry) -> bool {
+        self.dynamodb.contains_key(entry.address.table()) || self.destination(entry).is_some()
+    }
+
+    /// Returns the address to which an entry is restored, or `None` if it is not selected or is a DynamoDB item.
     fn destination(&self, IndexEntry { address, .. }: &IndexEntry) -> Option<(Address, &RestoreTarget)> {
         let source = Collection::of(address);
         match &self.options.selection {
             None => Some((address.clone(), self.targets.get(&source)?)),
             Some(only) if only.source == source && only.matches_key(address) => {
-                Some((only.target.relocate(address), self.targets.get(&only.target)?))
+                Some((only.target.relocate(address)?, self.targets.get(&only.target)?))
             }
             Some(_) => None,
         }
@@ -295,10 +309,15 @@ impl RestorePlan<'_> {
         visit: impl AsyncFn(&PartitionDirectory<'_>, &[Segment]) -> Result<()>,
     ) -> Result<()> {
         let files = self.manifest.partitions.iter().enumerate().filter_map(|(at, file)| Some(Ok((at, (*file)?))));
+        let selection = self.options.selection.as_ref();
+        let only = selection.and_then(|only| only.source.table().or_else(|| self.dynamodb.keys().next().cloned()));
+        let may_be_selected = |Segment { tables: [first, last], .. }: &Segment| {
+            only.as_ref().is_none_or(|table| (first..=last).contains(&table.as_bytes()))
+        };
         let visit = async |(partition, file)| {
             let directory = self.repository.partition(self.manifest.source, partition);
             let mut segments = self.absorb(directory.read_manifest(&file).await)?.unwrap_or_default().segments;
-            segments.retain(|segment| self.options.selection.as_ref().is_none_or(|only| only.may_be_in(segment)));
+            segments.retain(may_be_selected);
             if segments.is_empty() { Ok(()) } else { visit(&directory, &segments).await }
         };
         stream::iter(files).try_for_each_concurrent(PARTITION_CONCURRENCY, visit).await
@@ -321,7 +340,11 @@ impl RestorePlan<'_> {
     /// Scans the cluster, and visits the selected records of the targets concurrently.
     async fn for_each_existing(&self, visit: impl AsyncFn(ScanEntry) -> Result<()>) -> Result<()> {
         let (client, selection) = (self.cluster.client, self.options.selection.as_ref());
-        let table: Option<TableName> = selection.map(|only| only.target.table());
+        let table = match selection.map(|only| only.target.table()) {
+            // A DynamoDB table is always new.
+            Some(None) => return Ok(()),
+            table => table.flatten(),
+        };
         let only = selection.and_then(Selection::target_key).map(|key| client.scan_order().partition(&key));
         let is_selected = |address: &Address| {
             self.targets.contains_key(&Collection::of(address)) && selection.is_none_or(|it| it.matches_key(address))

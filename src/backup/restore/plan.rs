@@ -48,6 +48,7 @@ impl<'a> RestorePlan<'a> {
             options,
             run,
             targets,
+            dynamodb: BTreeMap::new(),
             access_additions,
             raised_settings: SettingValues::new(),
             existing_sizes,
@@ -55,6 +56,7 @@ impl<'a> RestorePlan<'a> {
             defects,
             stats,
         };
+        plan.check_dynamodb().await?;
         plan.check_access().await?;
         plan.check_cluster_settings().await?;
         plan.check_backup().await?;
@@ -158,7 +160,8 @@ impl<'a> RestorePlan<'a> {
             let (_, entry) = entry?;
             entry.require_supported(self.manifest.id)?;
             // A full restore counts every entry, so that the totals reveal one whose table is not in the manifest.
-            if self.options.selection.is_none() || self.destination(&entry).is_some() {
+            let is_omitted = self.manifest.dynamodb_tables.is_omitted(entry.address.table().as_str());
+            if self.options.selection.is_none() && !is_omitted || self.is_selected(&entry) {
                 counts += entry.counts();
                 entry.blob_files().iter().try_for_each(|file| self.absorb(inventory.require(file)).map(drop))?;
             }
@@ -242,8 +245,11 @@ fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result
         };
         Some((Collection::Bucket(BucketName::new(name).ok()?), target))
     });
+    let dynamodb = manifest.dynamodb_tables.saved().map(|(table, counts)| {
+        Some((Collection::DynamoDb(table.name.clone()), RestoreTarget { counts, ..RestoreTarget::default() }))
+    });
     let mut all: BTreeMap<_, _> =
-        tables.chain(buckets).collect::<Option<_>>().ok_or_else(|| invalid_manifest(manifest.id))?;
+        tables.chain(buckets).chain(dynamodb).collect::<Option<_>>().ok_or_else(|| invalid_manifest(manifest.id))?;
     let Some(only) = &options.selection else { return Ok(all) };
     let (id, source, target) = (manifest.id, &only.source, &only.target);
     let Some(selected) = all.remove(source) else {

@@ -3,10 +3,9 @@
 use std::fmt;
 
 use bytes::Bytes;
+pub use quorate_dynamodb::tables::TableName as DynamoDbName;
 use quorate_model::objects::{BucketName, first_manifest_address, object_at};
 use quorate_protocol::types::{Address, TableName};
-
-use crate::segment::Segment;
 
 /// A table or a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,29 +14,33 @@ pub enum Collection {
     Table(TableName),
     /// A bucket of the object store.
     Bucket(BucketName),
+    /// A table of the DynamoDB API.
+    DynamoDb(DynamoDbName),
 }
 
 impl Collection {
-    /// Returns the collection of an item or an object's manifest.
+    /// Returns the collection of an item or an object's manifest. A DynamoDB item has its internal table.
     pub(crate) fn of(address: &Address) -> Self {
         object_at(address).map_or_else(|| Self::Table(address.table().clone()), |(bucket, _)| Self::Bucket(bucket))
     }
 
-    /// Returns the table that holds the items or the manifests.
-    pub(super) fn table(&self) -> TableName {
+    /// Returns the table that holds the items or the manifests. That of a DynamoDB table does not follow from its name.
+    pub(super) fn table(&self) -> Option<TableName> {
         match self {
-            Self::Table(table) => table.clone(),
-            Self::Bucket(bucket) => first_manifest_address(bucket).table().clone(),
+            Self::Table(table) => Some(table.clone()),
+            Self::Bucket(bucket) => Some(first_manifest_address(bucket).table().clone()),
+            Self::DynamoDb(_) => None,
         }
     }
 
     /// Moves an address from a collection of the same kind into this one.
-    pub(super) fn relocate(&self, address: &Address) -> Address {
+    pub(super) fn relocate(&self, address: &Address) -> Option<Address> {
         let (table, key) = match self {
             Self::Table(table) => (table, address.key().clone()),
             Self::Bucket(bucket) => (address.table(), bucket.to_string().into()),
+            Self::DynamoDb(_) => return None,
         };
-        Address::new(table.as_bytes().clone(), key, address.sort().clone()).expect("all parts are already validated")
+        Address::new(table.as_bytes().clone(), key, address.sort().clone()).ok()
     }
 }
 
@@ -46,6 +49,7 @@ impl fmt::Display for Collection {
         match self {
             Self::Table(table) => write!(f, "table {}", table.as_str()),
             Self::Bucket(bucket) => write!(f, "bucket {bucket}"),
+            Self::DynamoDb(name) => write!(f, "DynamoDB table {name}"),
         }
     }
 }
@@ -57,7 +61,7 @@ pub struct Selection {
     pub source: Collection,
     /// The name in the cluster. It must be of the same kind as `source`.
     pub target: Collection,
-    /// Limits the restore to the items of one key, or to the object with this name.
+    /// Limits the restore to the items of one key, or to the object with this name. Not for DynamoDB tables.
     pub key: Option<Bytes>,
 }
 
@@ -68,6 +72,7 @@ impl Selection {
                 source.is_linearizable() == target.is_linearizable() && !target.is_model_table()
             }
             (Collection::Bucket(_), Collection::Bucket(_)) => true,
+            (Collection::DynamoDb(_), Collection::DynamoDb(_)) => self.key.is_none(),
             _ => false,
         }
     }
@@ -75,13 +80,9 @@ impl Selection {
     /// Returns whether an address within the source or the target is selected.
     pub(super) fn matches_key(&self, address: &Address) -> bool {
         self.key.as_ref().is_none_or(|key| match self.source {
-            Collection::Table(_) => key == address.key(),
+            Collection::Table(_) | Collection::DynamoDb(_) => key == address.key(),
             Collection::Bucket(_) => key == address.sort(),
         })
-    }
-
-    pub(super) fn may_be_in(&self, Segment { tables: [first, last], .. }: &Segment) -> bool {
-        (first..=last).contains(&self.source.table().as_bytes())
     }
 
     /// Returns an address in the only partition that the restore writes to, or `None` if it writes to all.
@@ -89,6 +90,7 @@ impl Selection {
         match &self.target {
             Collection::Table(table) => Address::new(table.as_bytes().clone(), self.key.clone()?, Bytes::new()).ok(),
             Collection::Bucket(bucket) => Some(first_manifest_address(bucket)),
+            Collection::DynamoDb(_) => None,
         }
     }
 }

@@ -3,8 +3,8 @@
 use anyhow::{Context as _, bail};
 use clap::{Args, ValueEnum};
 use quorate_backup::{
-    BackupId, Collection, Defects, ExistingPolicy, MarkerGuard, Progress, Repository, RestoreOptions, RestorePlan,
-    RestoreStats, RestoreTarget, Selection,
+    BackupId, Collection, Defects, DynamoDbName, ExistingPolicy, MarkerGuard, Progress, Repository, RestoreOptions,
+    RestorePlan, RestoreStats, RestoreTarget, Selection,
 };
 use quorate_client::Client;
 use quorate_model::objects::BucketName;
@@ -27,6 +27,9 @@ use crate::cli::{output, units};
 ///
 /// A full restore needs an administrator's profile, and also adds the grants and credentials. For one table, admin
 /// access to it is enough.
+///
+/// A DynamoDB table is always restored as a new table, so its name must be free. It is CREATING until it has all of its
+/// items. This needs admin access to dynamodb:*.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub(super) struct RestoreArgs {
@@ -38,6 +41,10 @@ pub(super) struct RestoreArgs {
     /// Restore only this bucket.
     #[arg(long, group = "only", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
+    /// Restore only this table of the DynamoDB API.
+    #[arg(long, group = "only", value_name = "NAME")]
+    #[arg(conflicts_with_all = ["key", "existing", "delete_others", "exact_bucket_config"])]
+    dynamodb_table: Option<DynamoDbName>,
     /// Restore only the items of this key in the table, or this object in the bucket.
     #[arg(long, requires = "only", allow_hyphen_values = true)]
     key: Option<String>,
@@ -97,6 +104,7 @@ impl std::fmt::Display for Interrupted {
 impl RestoreArgs {
     pub(super) fn validate(&self) -> Result<RestoreOptions, UsageError> {
         let source = self.table.clone().map(Collection::Table).or_else(|| self.bucket.clone().map(Collection::Bucket));
+        let source = source.or_else(|| self.dynamodb_table.clone().map(Collection::DynamoDb));
         let existing = match (self.existing, self.resume) {
             (None, false) => ExistingPolicy::Refuse,
             (None, true) | (Some(ExistingAction::Skip), _) => ExistingPolicy::Skip,
@@ -120,6 +128,7 @@ impl RestoreArgs {
             (Some(name), Collection::Bucket(_)) => {
                 BucketName::new(name).map(Collection::Bucket).map_err(|it| it.to_string())
             }
+            (Some(name), Collection::DynamoDb(_)) => name.parse().map(Collection::DynamoDb).map_err(|it| it.message),
         };
         let key = match &self.key {
             Some(text) if self.base64 => Some(from_base64(text).ok_or_else(|| invalid_base64("--key", text))?),
@@ -194,6 +203,7 @@ fn new_settings(collection: &Collection, target: &RestoreTarget) -> Option<Strin
     match collection {
         Collection::Table(table) => Some(describe_settings(table, &target.new_settings?)),
         Collection::Bucket(_) => target.new_config.as_ref().map(ToString::to_string),
+        Collection::DynamoDb(_) => None,
     }
 }
 
@@ -223,6 +233,7 @@ fn plan_json(plan: &RestorePlan<'_>) -> Json {
         let (kind, name) = match collection {
             Collection::Table(table) => ("table", table.as_str()),
             Collection::Bucket(bucket) => ("bucket", bucket.as_str()),
+            Collection::DynamoDb(name) => ("dynamodb_table", name.as_str()),
         };
         json!({
             kind: name,

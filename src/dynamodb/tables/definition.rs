@@ -88,6 +88,8 @@ pub struct TableDefinition {
     pub key_schema: KeySchema,
     pub(super) settings: Settings,
     pub(super) tags: BTreeMap<String, String>,
+    /// The backup and the table in it from which this one was restored. A resumed restore finds its table by this.
+    pub restored_from: Option<String>,
 }
 
 impl TableDefinition {
@@ -95,6 +97,11 @@ impl TableDefinition {
     #[must_use]
     pub const fn storage(&self) -> &types::TableName {
         self.id.storage()
+    }
+
+    /// Removes the tags, which are the only part of a definition that can be large.
+    pub fn remove_tags(&mut self) {
+        self.tags.clear();
     }
 
     /// Returns the form in which a backup holds the definition.

@@ -260,6 +260,7 @@ impl CreateTable {
             key_schema,
             settings,
             tags,
+            restored_from: None,
         })
     }
 }

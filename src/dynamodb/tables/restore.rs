@@ -27,6 +27,7 @@ pub async fn begin_restore<S: Store>(
     store: &S,
     saved: &TableDefinition,
     name: &TableName,
+    origin: &str,
 ) -> Result<TableDefinition, Error> {
     let table = TableDefinition {
         name: name.without_arn(),
@@ -34,6 +35,7 @@ pub async fn begin_restore<S: Store>(
         version: 1,
         status: TableStatus::Restoring,
         created_at: store.now(),
+        restored_from: Some(origin.to_owned()),
         ..saved.clone()
     };
     catalog::create(store, store, table, &|_| false).await

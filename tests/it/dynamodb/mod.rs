@@ -1,6 +1,7 @@
 //! The DynamoDB API on real processes.
 
 mod applications;
+mod backup;
 mod bad_requests;
 mod clients;
 

@@ -1,0 +1,104 @@
+//! The tables of the DynamoDB API in a manifest.
+//!
+//! Their items are ordinary entries, under the name of the internal table that stores them. The definitions are read
+//! from the catalog before and after the items are copied. Only a table that has the same ID both times is complete,
+//! because the purge of a deleted table may have run during the copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_dynamodb::tables::TableDefinition;
+use serde::{Deserialize, Serialize};
+
+use crate::manifest::ItemCounts;
+
+/// The maximum total size of the definitions with their tags. Clients can create tables, and must not make the manifest
+/// exceed the size of a file.
+const DEFINITIONS_BYTES_MAX: usize = 16 << 20;
+
+/// The DynamoDB tables of a backup, by the names of their internal tables.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct DynamoDbTables(pub(crate) BTreeMap<String, DynamoDbSummary>);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DynamoDbSummary {
+    /// `None` if the table was deleted during the backup. Its entries are then verified, but never restored.
+    definition: Option<SavedDefinition>,
+    pub(crate) counts: ItemCounts,
+}
+
+/// A definition, which is stored in base64.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+struct SavedDefinition(TableDefinition);
+
+impl TryFrom<String> for SavedDefinition {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let bytes = STANDARD.decode(text).map_err(|error| error.to_string())?;
+        TableDefinition::decode(&bytes).map(Self).map_err(|error| error.message)
+    }
+}
+
+impl From<SavedDefinition> for String {
+    fn from(saved: SavedDefinition) -> Self {
+        STANDARD.encode(saved.0.encode())
+    }
+}
+
+impl DynamoDbTables {
+    /// Selects the tables whose items a backup copies.
+    pub(crate) fn new(tables: Vec<TableDefinition>) -> Self {
+        let summary =
+            |table| DynamoDbSummary { definition: Some(SavedDefinition(table)), counts: ItemCounts::default() };
+        Self(tables.into_iter().map(|table| (table.storage().as_str().to_owned(), summary(table))).collect())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Iterates over the tables that can be restored.
+    pub(crate) fn saved(&self) -> impl Iterator<Item = (&TableDefinition, ItemCounts)> {
+        self.0.values().filter_map(|table| Some((&table.definition.as_ref()?.0, table.counts)))
+    }
+
+    /// Returns whether the internal table `storage` belongs to a table that was deleted during the backup.
+    pub(crate) fn is_omitted(&self, storage: &str) -> bool {
+        self.0.get(storage).is_some_and(|table| table.definition.is_none())
+    }
+
+    /// Returns whether each table is listed under its own ID, and has a name of its own.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let mut names = BTreeSet::new();
+        self.0.iter().all(|(storage, table)| match &table.definition {
+            Some(SavedDefinition(table)) => table.storage().as_str() == storage && names.insert(&table.name),
+            None => storage.starts_with("quorate.ddb."),
+        })
+    }
+
+    /// Replaces the definitions by those that the catalog has after the copy. Returns warnings about what is omitted.
+    pub(crate) fn confirm(&mut self, current: Vec<TableDefinition>) -> Vec<String> {
+        let mut current = Self::new(current).0;
+        let mut warnings = Vec::new();
+        self.0.retain(|storage, table| {
+            let definition = current.remove(storage).and_then(|table| table.definition);
+            let previous = std::mem::replace(&mut table.definition, definition);
+            if let (Some(SavedDefinition(previous)), None) = (previous, &table.definition) {
+                warnings
+                    .push(format!("DynamoDB table {} is left out, because it was deleted meanwhile", previous.name));
+            }
+            table.definition.is_some() || table.counts != ItemCounts::default()
+        });
+        if self.saved().map(|(table, _)| table.encode().len()).sum::<usize>() > DEFINITIONS_BYTES_MAX {
+            let share = DEFINITIONS_BYTES_MAX / self.0.len();
+            let tables = self.0.values_mut().filter_map(|table| table.definition.as_mut());
+            tables.filter(|table| table.0.encode().len() > share).for_each(|table| table.0.remove_tags());
+            warnings.push(format!("the tags of DynamoDB tables are left out where they exceed {share} bytes"));
+        }
+        warnings
+    }
+}

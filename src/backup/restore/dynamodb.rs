@@ -1,0 +1,232 @@
+//! Restores the tables of the DynamoDB API.
+//!
+//! Each table is created with a new ID and the status `CREATING`, in which it serves no items. It becomes active only
+//! after all of its entries were written. Its definition records the backup and the table that it comes from, so that a
+//! resumed restore continues this table and no other.
+//!
+//! Nothing in the backup is trusted: an image is written only if it is a valid item whose key is that of its entry.
+
+use std::cell::{Cell, OnceCell};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::RegisterOutcome;
+use quorate_dynamodb::envelope::Envelope;
+use quorate_dynamodb::tables::{
+    TableDefinition, TableStatus, abort_restore, begin_restore, finish_restore, read_definition,
+};
+use quorate_dynamodb::{Error, ErrorKind};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, TableName};
+use tokio::time::Instant;
+
+use super::{Collection, DynamoDbName, ExistingPolicy, RestorePlan};
+use crate::error::{BackupError, Result};
+use crate::repository::PartitionDirectory;
+use crate::segment::{EntryData, IndexEntry, Segment};
+use crate::verify::invalid_manifest;
+
+/// The time after which a restore checks again that its table exists. The purge of a deleted table goes on for a
+/// minute, so it also finds the items that were written until the check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The restore of one table.
+pub(super) struct DynamoDbRestore {
+    saved: TableDefinition,
+    /// The name in the cluster.
+    name: DynamoDbName,
+    /// The backup and the ID of the table in it.
+    origin: String,
+    action: TableAction,
+    /// The new table, once it is being written.
+    table: OnceCell<TableDefinition>,
+    checked_at: Cell<Instant>,
+    expected_items: u64,
+    handled_items: Cell<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TableAction {
+    /// Create the table, or continue an interrupted restore of it.
+    Write,
+    /// The cluster has an active table of this name, which stays as it is.
+    Keep,
+}
+
+impl DynamoDbRestore {
+    fn is_origin_of(&self, table: &TableDefinition) -> bool {
+        table.restored_from.as_ref() == Some(&self.origin)
+    }
+
+    /// Returns the address and the value that an entry gets in `table`, or `None` if the entry is invalid.
+    fn convert(table: &TableDefinition, entry: &IndexEntry, data: EntryData) -> Option<(Address, Bytes)> {
+        let EntryData::Register { value: Some(value), .. } = data else { return None };
+        let image = Envelope::decode(&value.bytes).ok()?.image?;
+        let address = table.key_schema.encode_item_key(&image).ok()?.address(table.storage());
+        let is_valid =
+            entry.values == 1 && address.key() == entry.address.key() && address.sort() == entry.address.sort();
+        is_valid.then(|| (address, Envelope { definition_version: table.version, image: Some(image) }.encode()))
+    }
+}
+
+impl RestorePlan<'_> {
+    /// Decides what happens to each selected table.
+    pub(super) async fn check_dynamodb(&mut self) -> Result<()> {
+        for (saved, counts) in self.manifest.dynamodb_tables.saved() {
+            let name = match self.options.selection.as_ref().map(|only| (&only.source, &only.target)) {
+                None => &saved.name,
+                Some((Collection::DynamoDb(source), Collection::DynamoDb(target))) if *source == saved.name => target,
+                Some(_) => continue,
+            };
+            if self.dynamodb.is_empty() {
+                self.check_dynamodb_access().await?;
+            }
+            let mut restore = DynamoDbRestore {
+                saved: saved.clone(),
+                name: name.clone(),
+                origin: format!("{}/{}", self.manifest.id, saved.id),
+                action: TableAction::Write,
+                table: OnceCell::new(),
+                checked_at: Cell::new(Instant::now()),
+                expected_items: counts.items,
+                handled_items: Cell::new(0),
+            };
+            if let Some(current) = self.cluster.retry(async || self.read_definition(name).await).await? {
+                restore.action = self.action_for_existing(&restore, &current)?;
+            }
+            self.dynamodb.insert(saved.storage().clone(), restore);
+        }
+        Ok(())
+    }
+
+    /// Checks that the cluster can store DynamoDB tables, and that the client may write them.
+    async fn check_dynamodb_access(&self) -> Result<()> {
+        let tables = self.cluster.client.tables();
+        let formats = self.cluster.retry(async || Ok(tables.formats().await?)).await?;
+        let enabled = formats.require(FormatLevel::V2, "restoring a DynamoDB table");
+        enabled.map_err(|failure| BackupError::Refused(failure.message))?;
+        let catalog = TableName::new(DYNAMODB_CATALOG_TABLE.into()).expect("the catalog has a valid name");
+        self.cluster.retry(async || Ok(tables.check_admin(&catalog).await?)).await
+    }
+
+    fn action_for_existing(&self, restore: &DynamoDbRestore, current: &TableDefinition) -> Result<TableAction> {
+        let name = &restore.name;
+        let may_resume = matches!(self.options.existing, ExistingPolicy::Skip | ExistingPolicy::ReplaceDifferent);
+        let is_own = restore.is_origin_of(current);
+        let may_keep = self.options.existing == ExistingPolicy::Skip
+            && self.options.selection.is_none()
+            && !self.options.delete_others;
+        let reason = match (current.status, is_own) {
+            (TableStatus::Restoring, true) if may_resume => return Ok(TableAction::Write),
+            (TableStatus::Active, _) if may_keep || is_own && may_resume => {
+                let state = if is_own { "was already restored" } else { "already exists" };
+                self.cluster.progress.warn(format!("DynamoDB table {name} {state}, and stays as it is"));
+                return Ok(TableAction::Keep);
+            }
+            (TableStatus::Restoring, true) => "is being restored; continue with --resume, or delete it",
+            (TableStatus::Restoring, false) => "is being restored from another backup or table",
+            (TableStatus::Active, _) => "already exists; delete it, or use --dynamodb-table with --as",
+        };
+        Err(BackupError::Refused(format!("nothing was changed, because DynamoDB table {name} {reason}")))
+    }
+
+    async fn read_definition(&self, name: &DynamoDbName) -> Result<Option<TableDefinition>> {
+        Ok(read_definition(&self.cluster.client.model_store(), name).await?)
+    }
+
+    /// Creates the tables, or finds those of an interrupted restore.
+    pub(super) async fn begin_dynamodb(&self) -> Result<()> {
+        for restore in self.dynamodb.values().filter(|restore| restore.action == TableAction::Write) {
+            let DynamoDbRestore { saved, name, origin, .. } = restore;
+            let begin = async || match self.read_definition(name).await? {
+                Some(table) if restore.is_origin_of(&table) && table.status == TableStatus::Restoring => Ok(table),
+                _ => begin_restore(&self.cluster.client.model_store(), saved, name, origin).await.map_err(repeatable),
+            };
+            let table = self.cluster.retry(begin).await?;
+            restore.table.set(table).expect("a plan is executed once");
+        }
+        Ok(())
+    }
+
+    /// Writes one item, unless the table already has it.
+    pub(super) async fn write_dynamodb_item(
+        &self,
+        restore: &DynamoDbRestore,
+        directory: &PartitionDirectory<'_>,
+        segment: &Segment,
+        entry: &IndexEntry,
+        data: EntryData,
+    ) -> Result<()> {
+        let mut is_written = false;
+        if let Some(table) = restore.table.get() {
+            let converted = DynamoDbRestore::convert(table, entry, data);
+            let (address, value) = converted.ok_or_else(|| directory.corrupt(&segment.data))?;
+            self.cluster.throttle(entry.inline_bytes()).await;
+            let client = self.cluster.client;
+            // Another run of this restore may activate the table, and this one must then lose to the applications.
+            let write = async || {
+                self.require_restoring(restore, table).await?;
+                let put = || client.put(address.clone(), value.clone()).no_expiry().allow_model_table();
+                Ok(self.run.create_register(client, &address, put).await?)
+            };
+            is_written = matches!(self.cluster.retry(write).await?, RegisterOutcome::Written);
+        }
+        let counts = entry.counts();
+        self.cluster.progress.advance(counts.bytes);
+        restore.handled_items.update(|items| items + counts.items);
+        let stats = &mut *self.stats.borrow_mut();
+        *match restore.action {
+            TableAction::Write if is_written => &mut stats.restored,
+            TableAction::Write => &mut stats.unchanged,
+            TableAction::Keep => &mut stats.skipped,
+        } += counts.items;
+        Ok(())
+    }
+
+    /// Fails if the table was deleted or finished by another command. Reads the catalog once per [`CHECK_INTERVAL`].
+    async fn require_restoring(&self, restore: &DynamoDbRestore, table: &TableDefinition) -> Result<()> {
+        if restore.checked_at.get().elapsed() < CHECK_INTERVAL {
+            return Ok(());
+        }
+        let started = Instant::now();
+        match self.read_definition(&table.name).await?.filter(|current| current.id == table.id) {
+            Some(current) if current.status == TableStatus::Restoring => restore.checked_at.set(started),
+            current => {
+                // If this process was paused, it may have written items after the purge. This schedules another.
+                abort_restore(&self.cluster.client.model_store(), table).await.map_err(repeatable)?;
+                let event = if current.is_some() { "finished by another restore" } else { "deleted" };
+                return Err(BackupError::Refused(format!("DynamoDB table {} was {event}", table.name)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Activates the complete tables. With `partial`, it also activates those whose files are not all intact.
+    pub(super) async fn finish_dynamodb(&self) -> Result<()> {
+        let is_complete = |restore: &DynamoDbRestore| restore.handled_items.get() == restore.expected_items;
+        if self.is_intact() && !self.dynamodb.values().all(is_complete) {
+            self.defects.borrow_mut().insert(self.manifest.id, invalid_manifest(self.manifest.id));
+        }
+        let store = self.cluster.client.model_store();
+        for restore in self.dynamodb.values() {
+            let Some(table) = restore.table.get() else { continue };
+            if is_complete(restore) || self.options.partial {
+                self.cluster.retry(async || finish_restore(&store, table).await.map_err(repeatable)).await?;
+            } else {
+                self.cluster.progress.warn(format!(
+                    "DynamoDB table {} lacks items and stays CREATING; delete it, or pass --resume --partial to use it",
+                    table.name
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts the error of a catalog change that is safe to repeat, so that an unknown outcome is retried.
+fn repeatable(error: Error) -> BackupError {
+    match error.kind {
+        ErrorKind::InternalServerError => Error { kind: ErrorKind::ServiceUnavailable, ..error }.into(),
+        _ => error.into(),
+    }
+}
