@@ -67,6 +67,8 @@ pub struct LocalClusterOptions {
     pub write_quorum: u8,
     /// Whether each node serves the S3 API, on the TCP port with the same number as its UDP control port.
     pub s3: bool,
+    /// Whether each node serves the DynamoDB API, on the TCP port after that one.
+    pub dynamodb: bool,
     /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
     pub storage: Vec<(&'static str, &'static str)>,
     /// The offset from a node's real ports to its advertised ports, on which the caller runs a proxy. Zero without one.
@@ -94,6 +96,7 @@ impl Default for LocalClusterOptions {
             read_quorum: 2,
             write_quorum: 2,
             s3: false,
+            dynamodb: false,
             storage: Vec::new(),
             proxy_port_offset: 0,
         }
@@ -158,6 +161,12 @@ impl LocalCluster {
         self.addresses.iter().copied()
     }
 
+    /// Returns the address of a node's DynamoDB listener. It is open only if [`LocalClusterOptions::dynamodb`] is set.
+    #[must_use]
+    pub fn dynamodb_address(&self, node: usize) -> SocketAddr {
+        dynamodb_address(self.ports.control(node))
+    }
+
     /// Returns the addresses of the nodes' HTTP listeners.
     #[must_use]
     pub fn http_addresses(&self) -> Vec<SocketAddr> {
@@ -176,7 +185,7 @@ impl LocalCluster {
         self.dir.0.join(node)
     }
 
-    /// Creates an S3 access key, installs it on every node, and returns its ID and secret.
+    /// Creates an access key, installs it on every node, and returns its ID and secret.
     pub async fn create_access_key(&self) -> Result<(String, String), LocalClusterError> {
         let (id, secret) = generate_access_key()?;
         self.change_access(&AccessPolicy::new_access_key(principal(), id.clone(), secret.clone(), wall_clock_now()))
@@ -353,10 +362,18 @@ fn check_options(options: &LocalClusterOptions) -> Result<(), LocalClusterError>
     Ok(())
 }
 
+const fn dynamodb_address(control: SocketAddr) -> SocketAddr {
+    SocketAddr::new(control.ip(), control.port() + 1)
+}
+
 fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr, http: SocketAddr) -> String {
     let LocalClusterOptions { durability, shards, read_quorum, write_quorum, .. } = options;
     let advertise = options.advertised(control);
     let s3 = if options.s3 { format!("[s3]\nlisten = \"{advertise}\"\ntls = \"off\"\n") } else { String::new() };
+    let dynamodb = match options.dynamodb {
+        true => format!("[dynamodb]\nlisten = \"{}\"\ntls = \"off\"\n", dynamodb_address(control)),
+        false => String::new(),
+    };
     // The cache sizes are fixed, so that results do not depend on the memory of the machine.
     let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
     let storage: BTreeMap<_, _> = caches.iter().chain(&options.storage).copied().collect();
@@ -368,7 +385,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
          durability = \"{durability}\"\nread_quorum = {read_quorum}\nwrite_quorum = {write_quorum}\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
          [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
-         [log]\nlevel = \"error\"\n{s3}"
+         [log]\nlevel = \"error\"\n{s3}{dynamodb}"
     )
 }
 

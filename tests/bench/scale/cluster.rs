@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Opens an HTTP connection to the node with this index.
     pub(crate) async fn http(&self, node: usize) -> Result<HttpConnection> {
-        HttpConnection::open(self.nodes.http_addresses()[node], self.nodes.http_token()).await
+        HttpConnection::open(self.nodes.http_addresses()[node], Some(self.nodes.http_token())).await
     }
 
     /// Returns the sum of a metric over its labels on the node with this index.

@@ -109,7 +109,7 @@ async fn run_round(options: &Options, fault: Fault, route: Route, workers: usize
     let fault_at = Instant::now() + BEFORE_FAULT;
     let end = fault_at + options.round(SECONDS_AFTER_FAULT);
     let work = async |worker: usize| {
-        let mut http = HttpConnection::open(listeners[others[worker / 2 % 2]], &token).await?;
+        let mut http = HttpConnection::open(listeners[others[worker / 2 % 2]], Some(&token)).await?;
         let (is_writer, mut samples) = (worker.is_multiple_of(2), Vec::new());
         while Instant::now() < end {
             let started = Instant::now();

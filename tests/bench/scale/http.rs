@@ -14,28 +14,52 @@ pub(crate) struct HttpConnection {
 }
 
 impl HttpConnection {
-    pub(crate) async fn open(address: SocketAddr, token: &str) -> Result<Self> {
+    pub(crate) async fn open(address: SocketAddr, token: Option<&str>) -> Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let headers = format!("host: {address}\r\nauthorization: Bearer {token}\r\n");
+        let authorization = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
+        let headers = format!("host: {address}\r\n{authorization}");
         Ok(Self { stream: BufReader::new(stream), headers })
     }
 
     /// Sends a request and returns the response body. Fails unless the status is 200, or 300 for siblings.
     pub(crate) async fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>> {
-        let head = format!("{method} {path} HTTP/1.1\r\n{}content-length: {}\r\n\r\n", self.headers, body.len());
+        Ok(self.send(method, path, "", body).await?.body)
+    }
+
+    /// Like [`Self::request`], with further header lines, and returns the whole response.
+    pub(crate) async fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<HttpResponse> {
+        let head =
+            format!("{method} {path} HTTP/1.1\r\n{}{headers}content-length: {}\r\n\r\n", self.headers, body.len());
         self.stream.write_all(&[head.as_bytes(), body].concat()).await?;
         let mut head = String::with_capacity(512);
         while !head.ends_with("\r\n\r\n") {
             ensure!(self.stream.read_line(&mut head).await? > 0, "{method} {path}: the connection was closed");
         }
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.context("the response has no content-length")?.parse()?];
+        let length = header(&head, "content-length")?;
+        let mut body = vec![0; length.parse()?];
         self.stream.read_exact(&mut body).await?;
         let is_success = matches!(head.split(' ').nth(1), Some("200" | "300"));
         ensure!(is_success, "{method} {path}: {head}{}", String::from_utf8_lossy(&body));
-        Ok(body)
+        Ok(HttpResponse { head, body })
     }
+}
+
+/// A successful response.
+pub(crate) struct HttpResponse {
+    head: String,
+    pub body: Vec<u8>,
+}
+
+impl HttpResponse {
+    pub(crate) fn header(&self, name: &str) -> Result<&str> {
+        header(&self.head, name)
+    }
+}
+
+fn header<'a>(head: &'a str, name: &str) -> Result<&'a str> {
+    let value = head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+    value.with_context(|| format!("the response has no {name}"))
 }
 
 /// Returns the path of an item that has no sort key and needs no percent-encoding.

@@ -18,6 +18,7 @@
 mod backup;
 mod cas;
 mod cluster;
+mod dynamodb;
 mod etcd;
 mod failover;
 #[path = "../../it/support/fault_proxy.rs"]
@@ -92,6 +93,8 @@ enum Scenario {
     CasCost,
     /// Time until a .cas item is served normally after its first owner was killed, paused or slowed down.
     CasFailover,
+    /// CPU time of DynamoDB requests, relative to HTTP requests to a .cas table, and writers of one counter.
+    Dynamodb,
     /// Request rates of a .cas table, relative to etcd. Needs `etcd` in the PATH.
     Etcd,
     /// Disk space after everything was deleted. The nodes idle while later scenarios run.
@@ -149,6 +152,7 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::Queue => requests::queue(options).await,
             Scenario::CasCost => cas::cpu_cost(options).await,
             Scenario::CasFailover => failover::recovery_time(options).await,
+            Scenario::Dynamodb => dynamodb::figures(options).await,
             Scenario::Etcd => cas::versus_etcd(options).await,
             Scenario::Space => storage::delete_everything(options).await.map(|tasks| idle_nodes.extend(tasks)),
             Scenario::Repair => repair::missed_writes(options, Keys::Distinct("repair"), Hints::Enabled).await,
