@@ -30,13 +30,18 @@ impl Envelope {
     /// Returns the stored form. The image must be within the limits of size and depth, or it cannot be decoded.
     #[must_use]
     pub fn encode(&self) -> Bytes {
+        Self::encode_parts(self.definition_version, self.image.as_ref())
+    }
+
+    /// Like [`Self::encode`], for an image that the caller does not own.
+    pub(crate) fn encode_parts(definition_version: u64, image: Option<&Item>) -> Bytes {
         // The estimate saves reallocations unless the item has many small nested values.
-        let image_bytes = self.image.as_ref().map_or(0, |image| item_size(image) + 4 * image.len());
+        let image_bytes = image.map_or(0, |image| item_size(image) + 4 * image.len());
         let mut output = Vec::with_capacity(16 + image_bytes);
         output.push(FORMAT);
-        write_integer(self.definition_version, &mut output);
-        output.push(if self.image.is_some() { SECTION_IMAGE } else { 0 });
-        if let Some(image) = &self.image {
+        write_integer(definition_version, &mut output);
+        output.push(if image.is_some() { SECTION_IMAGE } else { 0 });
+        if let Some(image) = image {
             write_image(image, &mut output);
         }
         output.into()

@@ -9,9 +9,26 @@ pub enum InjectedBug {
     KeepLease,
     /// A table gets the ID of the deleted table of the same name, and thereby its items.
     ReuseTableId,
+    /// A write whose outcome is unknown is evaluated and sent again, so `ADD` can count twice.
+    EvaluateAfterUnknownOutcome,
+    /// A write whose outcome is unknown is answered with `ServiceUnavailable`, which promises that it had no effect.
+    ReportUnknownAsUnavailable,
+    /// An absent item is written if it is still absent, whatever its revision. A delayed write can then take effect
+    /// after the item was created and deleted.
+    AbsentHasNoRevision,
+    /// An item is written without any condition, so concurrent updates are lost.
+    WriteWithoutRevision,
 }
 
 impl InjectedBug {
     /// All bugs.
-    pub const ALL: &[Self] = &[Self::SkipLeaseWait, Self::KeepLease, Self::ReuseTableId];
+    pub const ALL: &[Self] = &[
+        Self::SkipLeaseWait,
+        Self::KeepLease,
+        Self::ReuseTableId,
+        Self::EvaluateAfterUnknownOutcome,
+        Self::ReportUnknownAsUnavailable,
+        Self::AbsentHasNoRevision,
+        Self::WriteWithoutRevision,
+    ];
 }

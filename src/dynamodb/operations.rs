@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::tables::{self, TableName};
 use crate::value::decode_request;
-use crate::{Error, ErrorKind, Session, Store, queries};
+use crate::{Error, ErrorKind, Session, Store, items, queries};
 
 /// The part of `X-Amz-Target` that precedes the name of an operation on tables or items.
 const TABLES_TARGET: &str = "DynamoDB_20120810";
@@ -92,6 +92,12 @@ macro_rules! operations {
 
 operations! {
     supported {
+        items::BatchGetItem,
+        items::BatchWriteItem,
+        items::DeleteItem,
+        items::GetItem,
+        items::PutItem,
+        items::UpdateItem,
         queries::Query,
         queries::Scan,
         tables::CreateTable,
@@ -111,7 +117,6 @@ operations! {
         tables::UpdateTimeToLive,
     }
     refused {
-        BatchGetItem, BatchWriteItem, DeleteItem, GetItem, PutItem, UpdateItem,
         // Transactions
         TransactGetItems, TransactWriteItems,
         // Streams

@@ -86,8 +86,8 @@ pub struct TableDefinition {
     pub created_at: WallTime,
     /// The attributes of the primary key, which never change.
     pub key_schema: KeySchema,
-    pub(super) settings: Settings,
-    pub(super) tags: BTreeMap<String, String>,
+    pub(crate) settings: Settings,
+    pub(crate) tags: BTreeMap<String, String>,
     /// The backup and the table in it from which this one was restored. A resumed restore finds its table by this.
     pub restored_from: Option<String>,
 }

@@ -27,7 +27,7 @@ mod tags;
 #[cfg(test)]
 pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_address};
 pub use definition::{TableDefinition, TableId, TableStatus};
-pub(crate) use lease::LeaseCache;
+pub(crate) use lease::{Lease, LeaseCache};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
 pub use purger::{PurgeStats, Purger};

@@ -32,7 +32,7 @@ pub(super) enum TableClass {
 
 /// The stored settings of a table. Each array has the value for reads, and then that for writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Settings {
+pub(crate) struct Settings {
     /// The provisioned capacity, or `None` if the billing mode is `PAY_PER_REQUEST`.
     provisioned: Option<[u64; 2]>,
     /// The time at which the billing mode last became `PAY_PER_REQUEST`.
@@ -66,7 +66,7 @@ pub(super) struct WarmThroughput {
 
 /// The parameters for settings that `CreateTable` and `UpdateTable` share.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct SettingsChange {
+pub(crate) struct SettingsChange {
     pub(super) billing_mode: Option<BillingMode>,
     pub(super) provisioned: Option<ProvisionedThroughput>,
     pub(super) on_demand: OnDemandThroughput,

@@ -3,7 +3,9 @@
 //! A [`TestCluster`] has three nodes on one copy of the items, a virtual clock and an executor of its own. Each request
 //! to the store takes [`LATENCY`] each way, and a [hook](TestCluster::set_hook) can fail or delay it.
 
+mod items;
 mod store;
+mod write_path;
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -47,12 +47,16 @@ pub(crate) struct StoreRequest {
     pub(crate) is_for_caller: bool,
     pub(crate) kind: RequestKind,
     pub(crate) table: Bytes,
+    /// The size of the value that a write stores, or 0.
+    pub(crate) value_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The request fails without any effect.
     Fail(FailureCode),
+    /// The request fails after this time, without any effect.
+    TimeOut(Duration),
     /// The request takes this much longer to arrive.
     DelayRequest(Duration),
     /// The reply takes this much longer to return.
@@ -235,7 +239,17 @@ impl TestStore {
 
     /// Logs a request, and returns the fault that the hook chooses for it.
     fn begin(&self, kind: RequestKind, table: &Bytes) -> Option<Fault> {
-        let request = StoreRequest { node: self.node, is_for_caller: self.is_for_caller, kind, table: table.clone() };
+        self.begin_with_value(kind, table, 0)
+    }
+
+    fn begin_with_value(&self, kind: RequestKind, table: &Bytes, value_bytes: usize) -> Option<Fault> {
+        let request = StoreRequest {
+            node: self.node,
+            is_for_caller: self.is_for_caller,
+            kind,
+            table: table.clone(),
+            value_bytes,
+        };
         let mut state = self.shared.lock();
         let fault = (state.hook)(&request);
         state.requests.push(request);
@@ -246,6 +260,10 @@ impl TestStore {
         self.sleep(LATENCY).await;
         match fault {
             Some(Fault::Fail(code)) => return Err(Failure::new(code, "injected failure")),
+            Some(Fault::TimeOut(delay)) => {
+                self.sleep(delay).await;
+                return Err(no_reply());
+            }
             Some(Fault::DelayRequest(delay)) => self.sleep(delay).await,
             _ => {}
         }
@@ -331,7 +349,8 @@ impl TimedItemStore for TestStore {
 
 impl RegisterStore for TestStore {
     async fn send_update(&self, request: &UpdateRequest, attempt: Attempt) -> Result<UpdateReply, WriteError<Failure>> {
-        let fault = self.begin(RequestKind::Write, request.address.table().as_bytes());
+        let value_bytes = request.change.value().map_or(0, Bytes::len);
+        let fault = self.begin_with_value(RequestKind::Write, request.address.table().as_bytes(), value_bytes);
         let result = if let Some(Fault::ApplyLate(delay)) = fault {
             let store = self.clone();
             let late = request.clone();

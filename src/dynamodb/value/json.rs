@@ -304,7 +304,8 @@ impl<'de, T: Scalar> Visitor<'de> for SetDecoder<'_, T> {
 }
 
 /// A JSON object whose keys are unique, for the maps in requests (`Key`, `RequestItems`, ..).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct UniqueMap<K, V>(pub BTreeMap<K, V>);
 
 impl<K, V> Default for UniqueMap<K, V> {

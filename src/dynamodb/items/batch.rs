@@ -1,0 +1,188 @@
+//! `BatchWriteItem`.
+//!
+//! It never returns unprocessed items, because widely used programs discard that field. It retries them instead.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_model::registers::UpdateDeadlines;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::{Address, backoff};
+use serde::{Deserialize, Serialize};
+
+use super::draft::{Action, ItemWrite};
+use super::options::{ReturnOptions, ReturnParameters};
+use super::require_distinct;
+use super::write::deadlines;
+use crate::capacity::{Capacity, ConsumedCapacity};
+use crate::operations::Request;
+use crate::tables::{TableDefinition, TableName};
+use crate::value::{ItemParameter, UniqueMap, Value};
+use crate::{Error, ErrorKind, Session, Store};
+
+/// Maximum number of writes in a batch, as at AWS.
+const WRITES_MAX: usize = 25;
+/// The delay before the first retry of a write: enough for the other writes of its batch to free their memory.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+/// The cap on that delay, which doubles with each retry.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(crate) struct BatchWriteItem {
+    request_items: UniqueMap<TableName, Vec<WriteRequest>>,
+    return_consumed_capacity: Option<String>,
+    return_item_collection_metrics: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct WriteRequest {
+    put_request: Option<PutRequest>,
+    delete_request: Option<DeleteRequest>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct PutRequest {
+    item: ItemParameter,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct DeleteRequest {
+    key: UniqueMap<String, Value>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct BatchWriteResponse {
+    /// Always empty.
+    unprocessed_items: serde_json::Map<String, serde_json::Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumed_capacity: Vec<ConsumedCapacity>,
+}
+
+/// A write that has passed all checks.
+struct Element<'a> {
+    name: &'a TableName,
+    table: Arc<TableDefinition>,
+    address: Address,
+    write: Arc<ItemWrite>,
+}
+
+impl WriteRequest {
+    fn into_write(self) -> Result<Arc<ItemWrite>, Error> {
+        let action = match (self.put_request, self.delete_request) {
+            (Some(put), None) => Action::Put(Arc::new(put.item.0)),
+            (None, Some(delete)) => Action::Delete { key: delete.key.0 },
+            _ => return Err(Error::validation("A WriteRequest must have exactly one of PutRequest and DeleteRequest")),
+        };
+        Ok(Arc::new(ItemWrite { action, condition: None, options: ReturnOptions::default() }))
+    }
+}
+
+impl BatchWriteItem {
+    /// Makes the checks that need no table, and returns the writes of each table.
+    fn validate(self) -> Result<(BTreeMap<TableName, Vec<Arc<ItemWrite>>>, ReturnOptions), Error> {
+        let tables = self.request_items.0;
+        if tables.is_empty() {
+            return Err(Error::validation("The requestItems parameter is required for BatchWriteItem"));
+        }
+        if let Some((name, writes)) = tables.iter().find(|(_, writes)| !(1..=WRITES_MAX).contains(&writes.len())) {
+            return Err(Error::validation(format!(
+                "1 validation error detected: Value '{{{name}=[{} requests]}}' at 'requestItems' failed to satisfy \
+                 constraint: Map value must satisfy constraint: [Member must have length less than or equal to \
+                 {WRITES_MAX}, Member must have length greater than or equal to 1]",
+                writes.len()
+            )));
+        }
+        let returned = ReturnParameters {
+            consumed_capacity: self.return_consumed_capacity,
+            item_collection_metrics: self.return_item_collection_metrics,
+            ..ReturnParameters::default()
+        };
+        let options = returned.parse()?;
+        if tables.values().map(Vec::len).sum::<usize>() > WRITES_MAX {
+            return Err(Error::validation("Too many items requested for the BatchWriteItem call"));
+        }
+        let mut writes = BTreeMap::new();
+        for (name, requests) in tables {
+            writes.insert(name, requests.into_iter().map(WriteRequest::into_write).collect::<Result<_, _>>()?);
+        }
+        Ok((writes, options))
+    }
+}
+
+impl Request for BatchWriteItem {
+    type Response = BatchWriteResponse;
+
+    const LEVEL: AccessLevel = AccessLevel::Write;
+
+    fn tables(&self) -> impl Iterator<Item = &TableName> {
+        self.request_items.0.keys()
+    }
+
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<BatchWriteResponse, Error> {
+        let (tables, options) = self.validate()?;
+        let deadlines = deadlines(session.store.instant());
+        let mut elements = Vec::new();
+        for (name, writes) in &tables {
+            let table = session.table(name).await?;
+            for write in writes {
+                let address = write.action.address(&table)?;
+                elements.push(Element { name, table: table.clone(), address, write: write.clone() });
+            }
+        }
+        require_distinct(elements.iter().map(|element| &element.address))?;
+        // A failure waits for all other writes too, so that none of them begins after the answer.
+        let results = join_all(elements.iter().map(|element| write_with_retries(session, element, deadlines))).await;
+        respond(&elements, &results, options)
+    }
+}
+
+async fn write_with_retries<S: Store>(
+    session: &Session<'_, S>,
+    element: &Element<'_>,
+    deadlines: UpdateDeadlines,
+) -> Result<Capacity, Error> {
+    let mut retries = 0;
+    loop {
+        let error = match session.write_item(&element.table, &element.address, &element.write, deadlines).await {
+            Ok(written) => return Ok(written.capacity),
+            Err(error) => error,
+        };
+        let retry_at = session.store.instant().after(backoff(RETRY_DELAY_MIN, retries, RETRY_DELAY_MAX));
+        // These kinds mean that the write was not applied. Any other write could overwrite a later one.
+        if !matches!(error.kind, ErrorKind::Throttling | ErrorKind::ServiceUnavailable) || retry_at >= deadlines.apply {
+            return Err(error);
+        }
+        session.store.sleep_until(retry_at).await;
+        retries += 1;
+    }
+}
+
+fn respond(
+    elements: &[Element<'_>],
+    results: &[Result<Capacity, Error>],
+    options: ReturnOptions,
+) -> Result<BatchWriteResponse, Error> {
+    let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    if let Some(&error) = errors.iter().find(|error| error.kind == ErrorKind::InternalServerError).or(errors.first()) {
+        // Every kind but `InternalServerError` promises that the request had no effect.
+        let applied = results.len() - errors.len();
+        if applied == 0 {
+            return Err(error.clone());
+        }
+        let message = format!("only {applied} of {} writes are known to have been applied: {error}", results.len());
+        return Err(Error::new(ErrorKind::InternalServerError, message));
+    }
+    let mut capacities = BTreeMap::<_, Capacity>::new();
+    for (element, capacity) in elements.iter().zip(results.iter().flatten()) {
+        *capacities.entry(element.name).or_default() += *capacity;
+    }
+    let reports = capacities.into_iter().filter_map(|(name, capacity)| capacity.report(name, options.capacity));
+    Ok(BatchWriteResponse { unprocessed_items: serde_json::Map::new(), consumed_capacity: reports.collect() })
+}

@@ -1,0 +1,168 @@
+//! The effect of a write on an item, as a pure function.
+//!
+//! The writes that share a batch pass one decoded item from each to the next, so a batch decodes and encodes it once.
+
+use std::sync::Arc;
+
+use quorate_model::registers::Draft;
+use quorate_protocol::register::{self, Change};
+use quorate_protocol::types::Address;
+
+use super::options::{ReturnOptions, ReturnValues};
+use crate::capacity::Capacity;
+use crate::envelope::Envelope;
+use crate::expression::{Condition, Update};
+use crate::tables::TableDefinition;
+use crate::value::{Item, item_size};
+use crate::{Error, ErrorKind};
+
+/// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
+/// so this bounds both the time for which a batch occupies its thread and the memory of its return values.
+const BATCH_BYTES_MAX: usize = 4_000 * 1024;
+
+/// The change that a write asks for.
+pub(super) enum Action {
+    Put(Arc<Item>),
+    Update { key: Item, update: Update },
+    Delete { key: Item },
+}
+
+/// A validated `PutItem`, `UpdateItem` or `DeleteItem`, or an element of `BatchWriteItem`.
+pub(super) struct ItemWrite {
+    pub(super) action: Action,
+    pub(super) condition: Option<Condition>,
+    pub(super) options: ReturnOptions,
+}
+
+/// The result of a write whose condition held.
+pub(super) struct Written {
+    /// The attributes that `ReturnValues` asks for, unless there are none.
+    pub(super) attributes: Option<Item>,
+    pub(super) capacity: Capacity,
+}
+
+impl Action {
+    /// Checks the action against the key schema of `table`, and returns the address of its item.
+    pub(super) fn address(&self, table: &TableDefinition) -> Result<Address, Error> {
+        let schema = &table.key_schema;
+        let key = match self {
+            Self::Put(item) => schema.encode_item_key(item)?,
+            Self::Update { key, .. } | Self::Delete { key } => schema.encode_key(key)?,
+        };
+        if let Self::Update { update, .. } = self {
+            update.check_key(schema)?;
+        }
+        Ok(key.address(table.storage()))
+    }
+
+    /// Returns the item that the action makes of `old`.
+    fn apply(&self, old: Option<&Item>) -> Result<Option<Arc<Item>>, Error> {
+        match self {
+            Self::Put(item) => Ok(Some(item.clone())),
+            Self::Update { key, update } => {
+                let new = update.apply(old.unwrap_or(key))?;
+                Ok((old.is_some() || update.creates_item()).then(|| Arc::new(new)))
+            }
+            Self::Delete { .. } => Ok(None),
+        }
+    }
+}
+
+impl ItemWrite {
+    /// Returns whether the write can remove an item that cannot be decoded, because nothing depends on its attributes.
+    fn is_blind_delete(&self) -> bool {
+        matches!(self.action, Action::Delete { .. })
+            && self.condition.is_none()
+            && self.options.values == ReturnValues::None
+    }
+
+    fn check_condition(&self, old: Option<&Item>) -> Result<(), Error> {
+        let Some(condition) = &self.condition else { return Ok(()) };
+        if condition.evaluate(old.unwrap_or(&Item::new()))? {
+            return Ok(());
+        }
+        let item = old.filter(|_| self.options.values_on_failure == ReturnValues::AllOld).cloned();
+        Err(Error { item, ..Error::new(ErrorKind::ConditionalCheckFailed, "The conditional request failed") })
+    }
+
+    fn returned_attributes(&self, old: Option<Arc<Item>>, new: Option<&Item>) -> Option<Item> {
+        let attributes = match (self.options.values, &self.action) {
+            (ReturnValues::AllOld, _) => Arc::unwrap_or_clone(old?),
+            (ReturnValues::AllNew, _) => new?.clone(),
+            (ReturnValues::UpdatedOld, Action::Update { update, .. }) => update.updated(&*old?),
+            (ReturnValues::UpdatedNew, Action::Update { update, .. }) => update.updated(new?),
+            _ => return None,
+        };
+        (!attributes.is_empty()).then_some(attributes)
+    }
+}
+
+/// An item with the changes that a batch has made so far.
+pub(super) struct ItemDraft {
+    /// The condition under which the changes may be stored.
+    condition: register::Condition,
+    /// The item, or the reason why its envelope cannot be decoded.
+    image: Result<Option<Arc<Item>>, Error>,
+    /// The size of `image`.
+    bytes: usize,
+    definition_version: u64,
+    /// Whether any write has changed the item, even if another has changed it back. The revision must then rise, or an
+    /// earlier write with an unknown outcome could still take effect.
+    is_changed: bool,
+    /// The sum of the item's sizes in all writes so far.
+    batch_bytes: usize,
+}
+
+impl ItemDraft {
+    /// Starts a batch on the stored envelope, if there is one.
+    pub(super) fn new(condition: register::Condition, envelope: Option<Result<Envelope, Error>>) -> Self {
+        let (definition_version, image) = match envelope {
+            None => (0, Ok(None)),
+            Some(Ok(envelope)) => (envelope.definition_version, Ok(envelope.image.map(Arc::new))),
+            Some(Err(error)) => (0, Err(error)),
+        };
+        let bytes = image.iter().flatten().map(|image| item_size(image)).sum();
+        Self { condition, image, bytes, definition_version, is_changed: false, batch_bytes: 0 }
+    }
+
+    /// Returns the version of the definition under which the item was last changed.
+    pub(super) const fn definition_version(&self) -> u64 {
+        self.definition_version
+    }
+
+    /// Applies `write` under this version of the table's definition. After an error, the item is unchanged.
+    pub(super) fn apply(&mut self, write: &ItemWrite, definition_version: u64) -> Result<Written, Error> {
+        self.batch_bytes += self.bytes;
+        let old = match &self.image {
+            Ok(image) => image.as_deref(),
+            Err(_) if write.is_blind_delete() => None,
+            Err(error) => return Err(error.clone()),
+        };
+        write.check_condition(old)?;
+        let new = write.action.apply(old)?;
+        if self.image.is_err() || new.as_deref() != old {
+            self.is_changed = true;
+            self.definition_version = definition_version;
+        }
+        let old_bytes = std::mem::replace(&mut self.bytes, new.as_deref().map_or(0, item_size));
+        self.batch_bytes += self.bytes.saturating_sub(old_bytes);
+        let old = std::mem::replace(&mut self.image, Ok(new.clone())).unwrap_or_default();
+        let attributes = write.returned_attributes(old, new.as_deref());
+        Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)) })
+    }
+}
+
+impl Draft for ItemDraft {
+    fn is_full(&self) -> bool {
+        self.batch_bytes >= BATCH_BYTES_MAX
+    }
+
+    fn into_write(self) -> Option<(register::Condition, Change)> {
+        let change = match self.image.ok().filter(|_| self.is_changed)? {
+            Some(image) => Change::put(Envelope::encode_parts(self.definition_version, Some(&image))),
+            // Unlike an empty envelope, a delete is accepted over a storage quota and on a full disk.
+            None => Change::Delete,
+        };
+        Some((self.condition, change))
+    }
+}

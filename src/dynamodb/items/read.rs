@@ -1,0 +1,260 @@
+//! `GetItem` and `BatchGetItem`. Each read is linearizable, so `ConsistentRead` changes only the reported capacity.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, stream};
+use quorate_model::registers::Snapshot;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::Address;
+use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::{decode_envelope, require_distinct};
+use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
+use crate::expression::{Names, Parameters, Projection};
+use crate::operations::Request;
+use crate::tables::{Lease, TableName};
+use crate::value::{Item, UniqueMap, Value, item_size};
+use crate::{Error, Session, Store};
+
+/// Maximum number of keys in a batch, as at AWS.
+const KEYS_MAX: usize = 100;
+/// Maximum total size of the items that a batch reads, as at AWS.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of the JSON of those items. Only many tiny values or control characters take twice their size.
+const BATCH_JSON_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+/// Maximum number of concurrent reads of a batch. Their replies take at most about 6 MiB.
+const READS_MAX: usize = 16;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(crate) struct GetItem {
+    table_name: TableName,
+    key: UniqueMap<String, Value>,
+    attributes_to_get: Option<Vec<String>>,
+    consistent_read: Option<bool>,
+    expression_attribute_names: Option<Names>,
+    projection_expression: Option<String>,
+    return_consumed_capacity: Option<ReturnConsumedCapacity>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct GetResponse {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    item: Option<Item>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumed_capacity: Option<ConsumedCapacity>,
+}
+
+impl Request for GetItem {
+    type Response = GetResponse;
+
+    const LEVEL: AccessLevel = AccessLevel::Read;
+
+    fn tables(&self) -> impl Iterator<Item = &TableName> {
+        std::iter::once(&self.table_name)
+    }
+
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<GetResponse, Error> {
+        let projection =
+            parse_projection(self.attributes_to_get, self.projection_expression, self.expression_attribute_names)?;
+        let lease = session.lease(&self.table_name).await?;
+        let address = address_of(&lease, &self.key.0)?;
+        let stored = session.read_stored(&address).await?;
+        let item = session.image_of(&lease, &address, stored).await?;
+        let capacity = Capacity::read(item.as_ref().map_or(0, item_size), self.consistent_read.into());
+        Ok(GetResponse {
+            item: item.map(|item| project(projection.as_ref(), item)),
+            consumed_capacity: capacity.report(&self.table_name, self.return_consumed_capacity),
+        })
+    }
+}
+
+fn parse_projection(
+    attributes_to_get: Option<Vec<String>>,
+    projection_expression: Option<String>,
+    names: Option<Names>,
+) -> Result<Option<Projection>, Error> {
+    Ok(Parameters { names, projection_expression, attributes_to_get, ..Parameters::default() }.parse()?.projection)
+}
+
+fn project(projection: Option<&Projection>, item: Item) -> Item {
+    match projection {
+        Some(projection) => projection.apply(&item),
+        None => item,
+    }
+}
+
+fn address_of(lease: &Lease, key: &Item) -> Result<Address, Error> {
+    Ok(lease.definition.key_schema.encode_key(key)?.address(lease.definition.storage()))
+}
+
+impl<S: Store> Session<'_, S> {
+    async fn read_stored(&self, address: &Address) -> Result<Snapshot, Error> {
+        Snapshot::read(&self.store, address).await.map_err(|error| Error::from_store::<S>(&error))
+    }
+
+    /// Returns the item that was read at `address` under `lease`.
+    async fn image_of(&self, lease: &Lease, address: &Address, stored: Snapshot) -> Result<Option<Item>, Error> {
+        let envelope = stored.value.map(|bytes| decode_envelope(&self.store, address, &bytes)).transpose()?;
+        let version = envelope.as_ref().map_or(0, |envelope| envelope.definition_version);
+        // After a slow read, an item may be absent only because its table was deleted and purged.
+        if version > lease.definition.version || envelope.is_none() && lease.has_ended(self.store.instant()) {
+            Box::pin(self.current_version(&lease.definition, version)).await?;
+        }
+        Ok(envelope.and_then(|envelope| envelope.image))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(crate) struct BatchGetItem {
+    request_items: UniqueMap<TableName, KeysAndAttributes>,
+    return_consumed_capacity: Option<ReturnConsumedCapacity>,
+}
+
+/// The reads of a batch in one table. `UnprocessedKeys` has the same form, so that a client can send it as it is.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+struct KeysAndAttributes {
+    keys: Vec<UniqueMap<String, Value>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attributes_to_get: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consistent_read: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expression_attribute_names: Option<Names>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    projection_expression: Option<String>,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct BatchGetResponse {
+    /// The items are kept as JSON, because a decoded item can take a hundred times its size.
+    responses: BTreeMap<TableName, Vec<Box<RawValue>>>,
+    unprocessed_keys: BTreeMap<TableName, KeysAndAttributes>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumed_capacity: Vec<ConsumedCapacity>,
+}
+
+/// The progress of a batch in one table.
+struct TableReads {
+    name: TableName,
+    request: KeysAndAttributes,
+    projection: Option<Projection>,
+    /// The number of keys that were read, which are the first ones.
+    processed: usize,
+    items: Vec<Box<RawValue>>,
+    capacity: Capacity,
+}
+
+/// Makes the checks of a batch that need no table.
+fn validate(tables: BTreeMap<TableName, KeysAndAttributes>) -> Result<Vec<TableReads>, Error> {
+    let invalid_length = |path: &str, rule: &str| {
+        Err(Error::validation(format!(
+            "1 validation error detected: Value at '{path}' failed to satisfy constraint: Member must have length {rule}"
+        )))
+    };
+    if tables.is_empty() {
+        return Err(Error::validation("The requestItems parameter is required for BatchGetItem"));
+    }
+    if let Some((name, request)) = tables.iter().find(|(_, request)| !(1..=KEYS_MAX).contains(&request.keys.len())) {
+        let path = format!("RequestItems.{name}.member.Keys");
+        return match request.keys.is_empty() {
+            true => invalid_length(&path, "greater than or equal to 1"),
+            false => invalid_length(&path, &format!("less than or equal to {KEYS_MAX}")),
+        };
+    }
+    if tables.values().map(|request| request.keys.len()).sum::<usize>() > KEYS_MAX {
+        return Err(Error::validation("Too many items requested for the BatchGetItem call"));
+    }
+    if tables.values().any(|request| request.attributes_to_get.is_some())
+        && tables.values().any(|request| request.projection_expression.is_some())
+    {
+        // AWS refuses the two forms together even if they are for different tables.
+        parse_projection(Some(Vec::new()), Some(String::new()), None)?;
+    }
+    let start = |(name, request): (TableName, KeysAndAttributes)| {
+        let projection = parse_projection(
+            request.attributes_to_get.clone(),
+            request.projection_expression.clone(),
+            request.expression_attribute_names.clone(),
+        )?;
+        Ok(TableReads { name, request, projection, processed: 0, items: Vec::new(), capacity: Capacity::default() })
+    };
+    tables.into_iter().map(start).collect()
+}
+
+/// The bytes that the response to a batch may still take. The first item always fits.
+struct ResponseBudget {
+    items: usize,
+    json: usize,
+}
+
+impl TableReads {
+    /// Adds the result of the next key. Returns `None` instead if it exceeds the budget.
+    fn add(&mut self, item: Option<Item>, budget: &mut ResponseBudget) -> Option<()> {
+        let bytes = item.as_ref().map_or(0, item_size);
+        budget.items = budget.items.checked_sub(bytes)?;
+        if let Some(item) = item {
+            let json = to_raw_value(&project(self.projection.as_ref(), item)).expect("an item has strings as keys");
+            budget.json = budget.json.checked_sub(json.get().len())?;
+            self.items.push(json);
+        }
+        self.capacity += Capacity::read(bytes, self.request.consistent_read.into());
+        self.processed += 1;
+        Some(())
+    }
+}
+
+fn respond(tables: Vec<TableReads>, mode: Option<ReturnConsumedCapacity>) -> BatchGetResponse {
+    let mut response = BatchGetResponse::default();
+    for TableReads { name, mut request, processed, items, capacity, .. } in tables {
+        response.consumed_capacity.extend(capacity.report(&name, mode));
+        request.keys.drain(..processed);
+        if !request.keys.is_empty() {
+            response.unprocessed_keys.insert(name.clone(), request);
+        }
+        response.responses.insert(name, items);
+    }
+    response
+}
+
+impl Request for BatchGetItem {
+    type Response = BatchGetResponse;
+
+    const LEVEL: AccessLevel = AccessLevel::Read;
+
+    fn tables(&self) -> impl Iterator<Item = &TableName> {
+        self.request_items.0.keys()
+    }
+
+    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<BatchGetResponse, Error> {
+        let mut tables = validate(self.request_items.0)?;
+        let mut leases = Vec::new();
+        // The position of each key's table, and the key's address.
+        let mut keys = Vec::new();
+        for (position, table) in tables.iter().enumerate() {
+            let lease = session.lease(&table.name).await?;
+            for key in &table.request.keys {
+                keys.push((position, address_of(&lease, &key.0)?));
+            }
+            leases.push(lease);
+        }
+        require_distinct(keys.iter().map(|(_, address)| address))?;
+
+        let mut budget = ResponseBudget { items: BATCH_BYTES_MAX, json: BATCH_JSON_BYTES_MAX };
+        let mut reads =
+            stream::iter(0..keys.len()).map(|index| session.read_stored(&keys[index].1)).buffered(READS_MAX);
+        for (position, address) in &keys {
+            let stored = reads.next().await.expect("each key has a read")?;
+            let item = session.image_of(&leases[*position], address, stored).await?;
+            if tables[*position].add(item, &mut budget).is_none() {
+                break;
+            }
+        }
+        Ok(respond(tables, self.return_consumed_capacity))
+    }
+}

@@ -1,0 +1,119 @@
+//! The write path, which every put, update and delete takes, with or without a condition.
+//!
+//! A write joins the queue of its item ([`run_queued`]). The queue reads the item, applies the waiting writes to an
+//! [`ItemDraft`], and stores the result if the revision is unchanged. That condition is what keeps a delayed write from
+//! taking effect after a later one, so an absent item is written by its revision too.
+//!
+//! Only `InternalServerError` leaves the outcome open. After any other error, the write never takes effect.
+
+use std::future::ready;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use quorate_model::registers::{QueuedUpdate, Snapshot, UpdateDeadlines, WriteError, run_queued};
+use quorate_protocol::register::Condition;
+use quorate_protocol::types::{Address, Instant};
+
+use super::decode_envelope;
+use super::draft::{ItemDraft, ItemWrite, Written};
+use crate::tables::TableDefinition;
+use crate::{Error, ErrorKind, InjectedBug, Session, Store};
+
+/// The time limit of a request. The store of a [`Session`] enforces it too.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The age of a request from which its write is no longer applied. The rest of its time is for learning the outcome.
+///
+/// The purge of a deleted table begins later than this, so no write mistakes a purged item for an absent one.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Returns the deadlines of the writes of a request that starts now. It must not have asked for a lease yet.
+pub(super) fn deadlines(now: Instant) -> UpdateDeadlines {
+    UpdateDeadlines { apply: now.after(APPLY_TIMEOUT), resolve: now.after(REQUEST_TIMEOUT) }
+}
+
+/// An [`ItemWrite`] in the queue of its item.
+struct QueuedWrite {
+    /// The request owns the write. If its client disconnects, the memory is freed together with its charge.
+    write: Weak<ItemWrite>,
+    /// The version of the definition that the request has.
+    definition_version: u64,
+    /// The highest version in an envelope for which the request need not read the catalog.
+    checked_version: u64,
+    /// The injected bug in the condition of the write, if any.
+    bug: Option<InjectedBug>,
+}
+
+enum Evaluation {
+    Done(Result<Written, Error>),
+    /// The write was not applied, because the item was changed under this newer version of the definition.
+    NewerDefinition(u64),
+}
+
+impl<S: Store> QueuedUpdate<S> for QueuedWrite {
+    type Draft = ItemDraft;
+    type Output = Evaluation;
+
+    fn load(
+        &mut self,
+        store: &S,
+        address: &Address,
+        stored: Snapshot,
+    ) -> impl Future<Output = Result<ItemDraft, S::Error>> + Send {
+        let condition = match self.bug {
+            Some(InjectedBug::WriteWithoutRevision) => Condition::None,
+            Some(InjectedBug::AbsentHasNoRevision) if stored.value.is_none() => Condition::Absent,
+            _ => Condition::Revision(stored.revision),
+        };
+        ready(Ok(ItemDraft::new(condition, stored.value.map(|bytes| decode_envelope(store, address, &bytes)))))
+    }
+
+    fn apply(&mut self, _: &S, draft: &mut ItemDraft) -> Evaluation {
+        if draft.definition_version() > self.checked_version {
+            return Evaluation::NewerDefinition(draft.definition_version());
+        }
+        Evaluation::Done(match self.write.upgrade() {
+            Some(write) => draft.apply(&write, self.definition_version),
+            None => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
+        })
+    }
+}
+
+impl<S: Store> Session<'_, S> {
+    /// Applies `write` to the item of `table` at `address`.
+    ///
+    /// The write succeeds even if the table is deleted while it runs. It began under a lease, before that deletion was
+    /// answered, and so counts as the earlier of the two. An error would be wrong, because a read may have seen it.
+    pub(super) async fn write_item(
+        &self,
+        table: &TableDefinition,
+        address: &Address,
+        write: &Arc<ItemWrite>,
+        mut deadlines: UpdateDeadlines,
+    ) -> Result<Written, Error> {
+        let has_bug = |bug| self.database.has_bug(bug);
+        let bug =
+            [InjectedBug::WriteWithoutRevision, InjectedBug::AbsentHasNoRevision].into_iter().find(|it| has_bug(*it));
+        if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) || has_bug(InjectedBug::ReportUnknownAsUnavailable) {
+            deadlines.resolve = Instant::default();
+        }
+        let mut definition_version = table.version;
+        let mut checked_version = table.version;
+        // The queue ends this loop at the deadline.
+        loop {
+            let queued = QueuedWrite { write: Arc::downgrade(write), definition_version, checked_version, bug };
+            match run_queued(&self.store, address.clone(), deadlines, queued).await {
+                Ok(Evaluation::Done(result)) => return result,
+                Ok(Evaluation::NewerDefinition(version)) => {
+                    definition_version = Box::pin(self.current_version(table, version)).await?;
+                    // A version that the catalog has never had must not make the item unwritable.
+                    checked_version = version.max(definition_version);
+                }
+                Err(WriteError::OutcomeUnknown { .. }) if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) => {}
+                Err(WriteError::OutcomeUnknown { cause, .. }) if has_bug(InjectedBug::ReportUnknownAsUnavailable) => {
+                    return Err(Error::new(ErrorKind::ServiceUnavailable, cause.to_string()));
+                }
+                Err(error) => return Err(Error::from_write::<S>(&error)),
+            }
+        }
+    }
+}

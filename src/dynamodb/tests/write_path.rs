@@ -1,0 +1,326 @@
+//! The write path under concurrency and faults.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
+use quorate_protocol::types::Address;
+use quorate_protocol::wire::FailureCode;
+use serde_json::{Value as Json, json};
+
+use super::items::{batch_of_puts, cluster, get, key, key_request, put_request, sized_item, with};
+use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster};
+use crate::envelope::Envelope;
+use crate::value::{Item, Value};
+use crate::{Error, ErrorKind, InjectedBug, Operation, Session};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn increment() -> Json {
+    let update = json!({"UpdateExpression": "ADD n :n", "ExpressionAttributeValues": {":n": {"N": "1"}}});
+    with(with(key_request("a"), &update), &json!({"ReturnValues": "UPDATED_NEW"}))
+}
+
+fn create_request() -> Json {
+    with(put_request(&key("a")), &json!({"ConditionExpression": "attribute_not_exists(pk)"}))
+}
+
+fn counter(item: &Json) -> usize {
+    item["n"]["N"].as_str().map_or(0, |number| number.parse().unwrap())
+}
+
+fn failure<T>(result: Result<T, Error>) -> Option<ErrorKind> {
+    result.err().map(|error| error.kind)
+}
+
+fn address(cluster: &TestCluster) -> Address {
+    let table = cluster.definition("things");
+    let key = Item::from([("pk".to_owned(), Value::String("a".to_owned()))]);
+    table.key_schema.encode_key(&key).unwrap().address(table.storage())
+}
+
+/// Returns a cluster whose first node has a lease, so that requests reach the queue in the order in which they start.
+fn warm_cluster() -> TestCluster {
+    let cluster = cluster();
+    get(&cluster, "a");
+    cluster.take_requests();
+    cluster
+}
+
+/// Lets `hook` decide the fate of each write, given the number of earlier ones.
+fn on_write(cluster: &TestCluster, mut hook: impl FnMut(usize, &StoreRequest) -> Option<Fault> + Send + 'static) {
+    let mut numbers = 0..usize::MAX;
+    cluster.set_hook(move |request| {
+        (request.kind == RequestKind::Write).then(|| hook(numbers.next().unwrap(), request)).flatten()
+    });
+}
+
+/// Applies `fault` to the next write, and fails all later ones, so that its outcome stays unknown.
+fn leave_unknown(cluster: &TestCluster, fault: Fault) {
+    on_write(cluster, move |number, _| Some(if number == 0 { fault } else { Fault::Fail(FailureCode::NotApplied) }));
+}
+
+fn count_writes(cluster: &TestCluster) -> usize {
+    cluster.take_requests().iter().filter(|request| request.kind == RequestKind::Write).count()
+}
+
+/// Starts the requests on the first node in this order, and returns the kinds of their errors.
+fn run_together<const N: usize>(cluster: &TestCluster, requests: [(&str, Json); N]) -> Vec<Option<ErrorKind>> {
+    cluster.run(join_all(requests.map(|(operation, body)| cluster.nodes[0].call(operation, body).map(failure))))
+}
+
+#[test]
+fn sixteen_writers_on_three_nodes_each_get_a_sum_of_their_own() {
+    for (bug, is_correct) in [(None, true), (Some(InjectedBug::WriteWithoutRevision), false)] {
+        let cluster = cluster();
+        bug.into_iter().for_each(|bug| cluster.nodes[0].database.inject_bug(bug));
+        let writer = async |index: usize| {
+            let mut sums = Vec::new();
+            for _ in 0..20 {
+                let response = cluster.nodes[index % 3].call("UpdateItem", increment()).await.unwrap();
+                sums.push(counter(&response["Attributes"]));
+            }
+            sums
+        };
+        let mut sums = cluster.run(join_all((0..16).map(writer))).concat();
+        sums.sort_unstable();
+        assert_eq!(sums == Vec::from_iter(1..=320), is_correct);
+    }
+}
+
+#[test]
+fn put_that_is_repeated_after_a_conflict_keeps_all_attributes() {
+    let cluster = warm_cluster();
+    cluster.fail_next(RequestKind::Write, Fault::DelayRequest(SECOND));
+    let item = sized_item("a", 20);
+    let put = cluster.nodes[0].call("PutItem", with(put_request(&item), &json!({"ReturnValues": "ALL_OLD"})));
+    let (put, other) = cluster.run(join(put, cluster.nodes[1].call("UpdateItem", increment())));
+    assert_eq!((counter(&put.unwrap()["Attributes"]), failure(other)), (1, None));
+    assert_eq!(get(&cluster, "a"), item);
+}
+
+#[test]
+fn write_that_changes_nothing_is_answered_from_the_read() {
+    let cluster = warm_cluster();
+    cluster.call("DeleteItem", key_request("a")).unwrap();
+    assert_eq!(count_writes(&cluster), 0);
+    // The item is absent again afterward, but its revision must rise.
+    assert_eq!(run_together(&cluster, [("PutItem", create_request()), ("DeleteItem", key_request("a"))]), [None; 2]);
+    assert_eq!(count_writes(&cluster), 1);
+    for writes in [1, 0] {
+        cluster.call("PutItem", put_request(&key("a"))).unwrap();
+        assert_eq!(count_writes(&cluster), writes);
+    }
+}
+
+#[test]
+fn unknown_outcome_is_resolved_and_the_update_counts_once() {
+    for (fault, bug, sum) in [
+        (Fault::LoseReply, None, 1),
+        (Fault::ApplyLate(SECOND), None, 1),
+        (Fault::Fail(FailureCode::QuorumNotMet), None, 1),
+        (Fault::LoseReply, Some(InjectedBug::EvaluateAfterUnknownOutcome), 2),
+    ] {
+        let cluster = cluster();
+        bug.into_iter().for_each(|bug| cluster.nodes[0].database.inject_bug(bug));
+        on_write(&cluster, move |number, _| match number {
+            0 => Some(fault),
+            1 if bug.is_none() => Some(Fault::LoseReply),
+            _ => None,
+        });
+        assert_eq!(counter(&cluster.call("UpdateItem", increment()).unwrap()["Attributes"]), sum);
+        cluster.advance(2 * SECOND);
+        assert_eq!(counter(&get(&cluster, "a")), sum, "{fault:?}");
+    }
+}
+
+#[test]
+fn outcome_that_stays_unknown_is_a_500_at_the_deadline() {
+    let cluster = cluster();
+    leave_unknown(&cluster, Fault::LoseReply);
+    let started = cluster.elapsed();
+    assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::InternalServerError));
+    assert!((10 * SECOND..=10 * SECOND + 2 * LATENCY).contains(&(cluster.elapsed() - started)));
+    assert_eq!(counter(&get(&cluster, "a")), 1);
+
+    cluster.nodes[0].database.inject_bug(InjectedBug::ReportUnknownAsUnavailable);
+    leave_unknown(&cluster, Fault::LoseReply);
+    assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::ServiceUnavailable));
+}
+
+#[test]
+fn delayed_write_does_not_take_effect_after_a_create_and_a_delete() {
+    for bug in [None, Some(InjectedBug::AbsentHasNoRevision)] {
+        let cluster = cluster();
+        bug.into_iter().for_each(|bug| cluster.nodes[0].database.inject_bug(bug));
+        leave_unknown(&cluster, Fault::ApplyLate(20 * SECOND));
+        assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::InternalServerError));
+        cluster.set_hook(|_| None);
+        cluster.call("PutItem", create_request()).unwrap();
+        cluster.call("DeleteItem", key_request("a")).unwrap();
+        cluster.advance(20 * SECOND);
+        assert_eq!(get(&cluster, "a").is_null(), bug.is_none());
+    }
+}
+
+#[test]
+fn write_that_timed_out_or_was_dropped_in_the_queue_never_takes_effect() {
+    let cluster = warm_cluster();
+    cluster.fail_next(RequestKind::Get, Fault::DelayReply(8 * SECOND));
+    assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::ServiceUnavailable));
+
+    get(&cluster, "a");
+    let mut dropped = Box::pin(cluster.nodes[0].call("UpdateItem", increment()));
+    assert!((&mut dropped).now_or_never().is_none());
+    cluster.advance(LATENCY);
+    drop(dropped);
+    cluster.advance(20 * SECOND);
+    assert_eq!(count_writes(&cluster), 0);
+}
+
+#[test]
+fn failed_condition_counts_only_if_its_batch_commits() {
+    use ErrorKind::{ConditionalCheckFailed, InternalServerError, ServiceUnavailable};
+    for (code, expected) in [
+        (None, [None, Some(ConditionalCheckFailed)]),
+        (Some(FailureCode::NotApplied), [Some(ServiceUnavailable); 2]),
+        (Some(FailureCode::TimedOut), [Some(InternalServerError); 2]),
+    ] {
+        let cluster = warm_cluster();
+        on_write(&cluster, move |_, _| code.map(Fault::Fail));
+        assert_eq!(run_together(&cluster, [("PutItem", create_request()), ("PutItem", create_request())]), expected);
+    }
+}
+
+/// A quota and a full disk refuse puts, but not deletes.
+#[test]
+fn refused_value_fails_only_its_own_write() {
+    for code in [FailureCode::TooLarge, FailureCode::DiskFull] {
+        let cluster = warm_cluster();
+        cluster.call("PutItem", put_request(&key("a"))).unwrap();
+        on_write(&cluster, move |_, request| (request.value_bytes > 100).then_some(Fault::Fail(code)));
+        let large = put_request(&sized_item("a", 200));
+        let requests = [("DeleteItem", key_request("a")), ("PutItem", large), ("UpdateItem", increment())];
+        assert_eq!(run_together(&cluster, requests), [None, Some(code.into()), None]);
+
+        on_write(&cluster, move |_, request| (request.value_bytes > 0).then_some(Fault::Fail(code)));
+        cluster.call("DeleteItem", key_request("a")).unwrap();
+        assert_eq!(get(&cluster, "a"), Json::Null);
+    }
+}
+
+#[test]
+fn write_does_not_inherit_the_quota_of_an_earlier_caller() {
+    for kind in [RequestKind::Get, RequestKind::Write] {
+        let cluster = warm_cluster();
+        cluster
+            .set_hook(move |it| (it.is_for_caller && it.kind == kind).then_some(Fault::Fail(FailureCode::Overloaded)));
+        let node = &cluster.nodes[0];
+        let other = Session { store: node.store.clone(), ..node.session(&ADMIN) };
+        let body = increment().to_string();
+        let (first, second) =
+            cluster.run(join(node.call("UpdateItem", increment()), other.call(Operation::UpdateItem, body.as_bytes())));
+        assert_eq!((failure(first), failure(second)), (Some(ErrorKind::Throttling), None));
+    }
+}
+
+/// The second and third write share a batch, whose read fails when only the third has time left.
+#[test]
+fn write_does_not_inherit_the_deadline_of_an_earlier_caller() {
+    let cluster = warm_cluster();
+    let table = address(&cluster).table().as_bytes().clone();
+    let mut faults = [Fault::DelayReply(6 * SECOND), Fault::TimeOut(3 * SECOND)].into_iter();
+    cluster.set_hook(move |it| (it.kind == RequestKind::Get && it.table == table).then(|| faults.next()).flatten());
+    let write_at = async |seconds| {
+        cluster.sleep(seconds * SECOND).await;
+        failure(cluster.nodes[0].call("UpdateItem", increment()).await)
+    };
+    assert_eq!(cluster.run(join_all([0, 1, 5].map(write_at))), [None, Some(ErrorKind::ServiceUnavailable), None]);
+    assert_eq!(counter(&get(&cluster, "a")), 2);
+}
+
+#[test]
+fn batch_on_a_large_item_takes_few_writes_at_a_time() {
+    for (bytes, writes) in [(409_000, 3), (100, 1)] {
+        let cluster = warm_cluster();
+        cluster.call("PutItem", put_request(&sized_item("a", bytes))).unwrap();
+        cluster.take_requests();
+        assert_eq!(run_together(&cluster, [(); 30].map(|()| ("UpdateItem", increment()))), [None; 30]);
+        assert_eq!((count_writes(&cluster), counter(&get(&cluster, "a"))), (writes, 30));
+    }
+}
+
+#[test]
+fn undecodable_item_is_a_500_until_a_plain_delete_removes_it() {
+    let cluster = cluster();
+    let address = address(&cluster);
+    cluster.state().put(address, "garbage");
+    for (operation, request) in [
+        ("GetItem", key_request("a")),
+        ("BatchGetItem", json!({"RequestItems": {"things": {"Keys": [key("a")]}}})),
+        ("PutItem", put_request(&key("a"))),
+        ("UpdateItem", increment()),
+        ("DeleteItem", with(key_request("a"), &json!({"ReturnValues": "ALL_OLD"}))),
+        ("DeleteItem", with(key_request("a"), &json!({"ConditionExpression": "attribute_not_exists(n)"}))),
+    ] {
+        let error = cluster.call(operation, request).unwrap_err();
+        assert!(error.kind == ErrorKind::InternalServerError && error.message.contains("DeleteItem"), "{error:?}");
+    }
+    cluster.call("DeleteItem", key_request("a")).unwrap();
+    assert_eq!(get(&cluster, "a"), Json::Null);
+}
+
+#[test]
+fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
+    for (operation, request) in [("GetItem", key_request("a")), ("UpdateItem", increment())] {
+        let cluster = warm_cluster();
+        let address = address(&cluster);
+        let image = Some(Item::from([("pk".to_owned(), Value::String("a".to_owned()))]));
+        cluster.state().put(address.clone(), Envelope { definition_version: 99, image }.encode());
+        cluster.take_requests();
+        cluster.call(operation, request).unwrap();
+        let requests = cluster.take_requests();
+        assert_eq!(requests.iter().filter(|it| it.table != address.table().as_bytes()).count(), 1, "{operation}");
+    }
+}
+
+#[test]
+fn request_that_overlaps_the_replacement_of_its_table_belongs_to_the_old_one() {
+    for (operation, kind, expected) in
+        [("UpdateItem", RequestKind::Write, None), ("GetItem", RequestKind::Get, Some(ErrorKind::ResourceNotFound))]
+    {
+        let cluster = warm_cluster();
+        cluster.fail_next(kind, Fault::DelayRequest(5 * SECOND));
+        let replace = async {
+            cluster.sleep(SECOND).await;
+            let node = &cluster.nodes[1];
+            node.call("DeleteTable", json!({"TableName": "things"})).await.unwrap();
+            node.call("CreateTable", super::create_table_request("things", ("pk", "S"), None)).await.unwrap();
+        };
+        let (result, ()) = cluster.run(join(cluster.nodes[0].call(operation, key_request("a")), replace));
+        assert_eq!(failure(result), expected);
+        assert_eq!(get(&cluster, "a"), Json::Null);
+    }
+}
+
+#[test]
+fn batch_write_retries_and_never_claims_that_nothing_happened() {
+    use ErrorKind::{InsufficientStorage, InternalServerError, Throttling};
+    use FailureCode::{DiskFull, NotApplied, Overloaded, TimedOut};
+    for (failing, code, expected, applied) in [
+        (1..9, Overloaded, None, 3),
+        (0..9, NotApplied, None, 3),
+        (0..usize::MAX, Overloaded, Some(Throttling), 0),
+        (0..usize::MAX, DiskFull, Some(InsufficientStorage), 0),
+        (0..usize::MAX, TimedOut, Some(InternalServerError), 0),
+        (1..usize::MAX, Overloaded, Some(InternalServerError), 1),
+        (0..1, DiskFull, Some(InternalServerError), 2),
+    ] {
+        let cluster = cluster();
+        on_write(&cluster, move |number, _| failing.contains(&number).then_some(Fault::Fail(code)));
+        assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), expected, "{code:?}");
+        cluster.set_hook(|_| None);
+        cluster.advance(20 * SECOND);
+        assert_eq!((0..3).filter(|name| !get(&cluster, name).is_null()).count(), applied, "{code:?}");
+    }
+}
