@@ -70,6 +70,16 @@ macro_rules! operations {
                 matches!(self, $(Self::$name)|*)
             }
 
+            /// Decodes a request without running it, for the fuzz target. It is inline so that only that compiles it.
+            #[doc(hidden)]
+            #[inline]
+            pub fn check_decoding(self, body: &[u8]) -> Result<(), Error> {
+                match self {
+                    $(Self::$name => decode_request::<$module::$name>(body).map(drop),)*
+                    _ => Err(Error::not_supported(self.name())),
+                }
+            }
+
             fn from_name(name: &str) -> Option<Self> {
                 match name {
                     $(stringify!($name) => Some(Self::$name),)*

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cap::Cap;
 
 mod backup;
+mod dynamodb;
 mod protocol;
 mod s3;
 #[cfg(test)]
@@ -22,6 +23,10 @@ mod values;
 pub static TARGETS: &[Target] = &[
     // The largest files are only a few bytes long when compressed.
     Target { name: "backup", decode: backup::decode, base_bytes: 104 << 20 },
+    // An item of 400 KB that consists of tiny maps takes about 60 MiB, and a round trip holds two copies.
+    Target { name: "dynamodb-envelope", decode: dynamodb::envelope, base_bytes: 160 << 20 },
+    Target { name: "dynamodb-expression", decode: dynamodb::expression, base_bytes: 160 << 20 },
+    Target { name: "dynamodb-request", decode: dynamodb::request, base_bytes: 160 << 20 },
     Target { name: "protocol", decode: protocol::decode, base_bytes: 8 << 20 },
     Target { name: "s3", decode: s3::decode, base_bytes: 8 << 20 },
     Target { name: "values", decode: values::decode, base_bytes: 8 << 20 },
