@@ -81,8 +81,9 @@ impl Condition {
     }
 
     /// Returns whether the condition holds. An absent item is an empty one.
-    pub fn evaluate(&self, item: &Item) -> Result<bool, Error> {
-        Ok(self.predicate.holds(item))
+    #[must_use]
+    pub fn holds(&self, item: &Item) -> bool {
+        self.predicate.holds(item)
     }
 
     /// Refuses the filter of a query if it names a key attribute.

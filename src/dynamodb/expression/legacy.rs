@@ -114,10 +114,7 @@ fn top_level(attribute: String) -> Result<Path, Error> {
 
 fn convert_projection(attributes: Vec<String>) -> Result<Projection, Error> {
     if attributes.is_empty() {
-        return Err(Error::validation(
-            "1 validation error detected: Value '[]' at 'attributesToGet' failed to satisfy constraint: Member must \
-             have length greater than or equal to 1",
-        ));
+        return Err(Error::constraint("[]", "attributesToGet", "have length greater than or equal to 1"));
     }
     check_count("AttributesToGet", "attributes", attributes.len(), ENTRIES_MAX)?;
     let paths = attributes.into_iter().map(top_level).collect::<Result<Vec<_>, _>>()?;
@@ -206,11 +203,7 @@ fn convert_conditions(parameter: &str, conditions: Vec<(String, LegacyCondition)
         let path = top_level(attribute)?;
         let Some(operator) = condition.comparison_operator else {
             let member = parameter[..1].to_lowercase() + &parameter[1..];
-            return Err(Error::validation(format!(
-                "1 validation error detected: Value null at '{member}.{}.member.comparisonOperator' failed to \
-                 satisfy constraint: Member must not be null",
-                path.attribute
-            )));
+            return Err(Error::missing(&format!("{member}.{:.255}.member.comparisonOperator", path.attribute)));
         };
         predicates.push(convert_condition(path, &operator, condition.attribute_value_list.unwrap_or_default())?);
     }

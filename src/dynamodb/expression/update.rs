@@ -114,18 +114,6 @@ impl Update {
     pub fn updated(&self, item: &Item) -> Item {
         self.targets.project(item)
     }
-
-    /// Returns the attributes for `UPDATED_OLD`.
-    #[must_use]
-    pub fn updated_old(&self, old: &Item) -> Item {
-        self.updated(old)
-    }
-
-    /// Returns the attributes for `UPDATED_NEW`.
-    #[must_use]
-    pub fn updated_new(&self, _old: &Item, new: &Item) -> Item {
-        self.updated(new)
-    }
 }
 
 impl Action {

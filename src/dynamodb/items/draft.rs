@@ -78,7 +78,7 @@ impl ItemWrite {
 
     fn check_condition(&self, old: Option<&Item>) -> Result<(), Error> {
         let Some(condition) = &self.condition else { return Ok(()) };
-        if condition.evaluate(old.unwrap_or(&Item::new()))? {
+        if condition.holds(old.unwrap_or(&Item::new())) {
             return Ok(());
         }
         let item = old.filter(|_| self.options.values_on_failure == ReturnValues::AllOld).cloned();

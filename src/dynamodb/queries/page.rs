@@ -113,7 +113,7 @@ impl PageBuilder {
         self.page.scanned_count += 1;
         self.bytes += item_size(&item);
         let last_key = (self.items_left() == 0 || self.bytes_left() == 0).then(|| schema.key_of(&item));
-        if self.filter.as_ref().map_or(Ok(true), |filter| filter.evaluate(&item))? {
+        if self.filter.as_ref().is_none_or(|filter| filter.holds(&item)) {
             self.page.count += 1;
             if let Some(items) = &mut self.page.items {
                 items.push(self.projection.as_ref().map(|projection| projection.apply(&item)).unwrap_or(item));

@@ -16,7 +16,7 @@ fn assert_conditions(expected: bool, conditions: &str) {
     }));
     for text in conditions.split(';') {
         let condition = parse(CONDITION, text).unwrap_or_else(|error| panic!("{text}: {error}")).condition.unwrap();
-        assert_eq!(condition.evaluate(&subject), Ok(expected), "{text}");
+        assert_eq!(condition.holds(&subject), expected, "{text}");
     }
 }
 

@@ -12,7 +12,7 @@ fn condition(operator: &str, values: &Json) -> Json {
 
 fn holds(request: &Json) -> bool {
     let subject = item(&json!({"n": 2, "a.b": "hello", "l": [true]}));
-    parameters(request).parse().unwrap().condition.unwrap().evaluate(&subject).unwrap()
+    parameters(request).parse().unwrap().condition.unwrap().holds(&subject)
 }
 
 #[test]

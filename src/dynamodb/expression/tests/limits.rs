@@ -61,7 +61,7 @@ fn deepest_expressions_need_less_than_1_mib_of_stack() {
     let run = move || {
         let subject = item(&json!({"a": [], "b": []}));
         for text in [nest("(NOT", "(a<>b)", ")", 299), nest("(", "a=b", " OR a=b)", 149)] {
-            assert_eq!(parse(CONDITION, &text).unwrap().condition.unwrap().evaluate(&subject), Ok(true));
+            assert!(parse(CONDITION, &text).unwrap().condition.unwrap().holds(&subject));
         }
         let update = parse(UPDATE, &format!("SET a={}", nest("list_append(", "a", ",b)", 272))).unwrap().update;
         assert_eq!(update.unwrap().apply(&subject), Ok(subject));
@@ -122,5 +122,5 @@ fn contains_takes_linear_time_on_binary_values() {
         ("a".to_owned(), Value::Binary(vec![0; 2 << 20].into())),
         ("b".to_owned(), Value::Binary(part.into())),
     ]);
-    assert_eq!(parse(CONDITION, "contains(a, b)").unwrap().condition.unwrap().evaluate(&subject), Ok(false));
+    assert!(!parse(CONDITION, "contains(a, b)").unwrap().condition.unwrap().holds(&subject));
 }
