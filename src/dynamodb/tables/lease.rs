@@ -25,7 +25,7 @@ const REFRESH_AGE: Duration = Duration::from_millis(150);
 /// The time limit of a refresh. A request may wait for two, which together stay within its own limit.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of cached definitions, each of which takes at most about 16 KiB.
-const CACHE_MAX: usize = 4_096;
+pub(crate) const CACHE_MAX: usize = 4_096;
 
 /// The definition of an active table, with the time until which it may be used.
 #[derive(Debug, Clone)]

@@ -3,8 +3,10 @@
 //! A [`TestCluster`] has three nodes on one copy of the items, a virtual clock and an executor of its own. Each request
 //! to the store takes [`LATENCY`] each way, and a [hook](TestCluster::set_hook) can fail or delay it.
 
+mod catalog;
 mod items;
 mod store;
+mod tables;
 mod write_path;
 
 use std::pin::pin;

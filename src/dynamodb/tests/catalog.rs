@@ -1,0 +1,372 @@
+//! Tests of the catalog: its format and limits, leases, restores and purges.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join, join_all};
+use quorate_model::item_store::ItemStore as _;
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
+use quorate_protocol::wire::FailureCode;
+use serde_json::{Value as Json, json};
+
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestStore, create_table_request};
+use crate::tables::{
+    CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, Purger, TableDefinition, TableId, TableName, abort_restore,
+    begin_restore, catalog_address, finish_restore, list_definitions,
+};
+use crate::{Error, ErrorKind, InjectedBug};
+
+const fn millis(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+fn name(name: &str) -> TableName {
+    name.parse().unwrap()
+}
+
+fn things() -> Json {
+    json!({"TableName": "things"})
+}
+
+fn create_request() -> Json {
+    create_table_request("things", ("pk", "S"), None)
+}
+
+fn cluster_with_table() -> TestCluster {
+    let cluster = TestCluster::new();
+    cluster.call("CreateTable", create_request()).unwrap();
+    cluster
+}
+
+/// Returns the definition with which `node` would serve a request for an item.
+async fn used(node: &TestNode) -> Result<TableDefinition, Error> {
+    Ok((*node.session(&ADMIN).table(&name("things")).await?).clone())
+}
+
+fn entry(cluster: &TestCluster) -> CatalogEntry {
+    CatalogEntry::from_reply(&name("things"), &cluster.state().get(&catalog_address(&name("things")))).unwrap()
+}
+
+fn store_entry(cluster: &TestCluster, table: &str, entry: &CatalogEntry) {
+    cluster.state().put(catalog_address(&name(table)), entry.encode());
+}
+
+fn put_item(cluster: &TestCluster, table: &TableDefinition, key: u32) {
+    let address = Address::new(table.storage().as_bytes().clone(), key.to_string().into(), Bytes::new()).unwrap();
+    cluster.state().put(address, "value");
+}
+
+fn count_items(cluster: &TestCluster, table: &TableDefinition) -> usize {
+    let state = cluster.state();
+    state.items.keys().filter(|at| at.table() == table.storage() && !state.get(at).versions.is_empty()).count()
+}
+
+#[test]
+fn stored_entry_keeps_its_format() {
+    let golden: &[&[u8]] = &[
+        b"\x01\x01\x06things",
+        &[0xaa; 16],
+        // The version, the status and the time of creation.
+        b"\x07\x01\xe8\x07",
+        b"\x02pk\x02\x01\x02sk\x01",
+        // The capacity, the time of the last switch to on-demand, the maximums, the warm throughput and the class.
+        b"\x01\x05\x06\x01\xd0\x0f\x00\x01\x09\x0a\x0b\x01\x01",
+        b"\x01\x01\x01k\x01v",
+        b"\x01",
+        &[0xbb; 16],
+    ];
+    let golden = golden.concat();
+    let cluster = TestCluster::new();
+    cluster.state().put(catalog_address(&name("things")), golden.clone());
+    let decoded = entry(&cluster);
+    assert_eq!(decoded.encode(), golden);
+    let table = decoded.table.unwrap();
+    assert_eq!(
+        serde_json::to_value(&table).unwrap(),
+        json!({
+            "name": "things", "id": ([0xaa; 16]), "version": 7, "status": "Restoring", "created_at": 1_000,
+            "key_schema": {"partition": {"name": "pk", "kind": "B"}, "sort": {"name": "sk", "kind": "N"}},
+            "settings": {
+                "provisioned": [5, 6], "on_demand_since": 2_000, "on_demand_max": [null, 9], "warm": [10, 11],
+                "class": "STANDARD_INFREQUENT_ACCESS", "deletion_protection": true,
+            },
+            "tags": {"k": "v"},
+        })
+    );
+    assert_eq!(decoded.dropped, [TableId::from([0xbb; 16])]);
+
+    let saved = table.encode();
+    assert_eq!(saved, [b"\x01", &golden[2..golden.len() - 17]].concat());
+    assert_eq!(TableDefinition::decode(&saved), Ok(table));
+    let truncated = (0..saved.len()).map(|length| saved[..length].to_vec());
+    for bytes in truncated.chain([[&saved[..], b"\0"].concat(), [b"\x02", &saved[1..]].concat()]) {
+        assert_eq!(TableDefinition::decode(&bytes).unwrap_err().kind, ErrorKind::InternalServerError);
+    }
+}
+
+#[test]
+fn corrupt_entry_fails_its_table_and_backups_but_not_the_listing() {
+    let cluster = cluster_with_table();
+    // An entry under another name would give that name's grants the items of the table.
+    store_entry(&cluster, "alias", &entry(&cluster));
+    cluster.state().put(catalog_address(&name("garbage")), "garbage");
+    for table in ["alias", "garbage"] {
+        let error = cluster.call("Scan", json!({"TableName": table})).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::InternalServerError);
+    }
+    assert_eq!(cluster.call("ListTables", json!({})).unwrap(), json!({"TableNames": ["things"]}));
+    assert!(cluster.run(list_definitions(&cluster.nodes[0].store)).is_err());
+}
+
+#[test]
+fn table_in_use_is_refreshed_ahead_with_the_store_of_the_node() {
+    let cluster = cluster_with_table();
+    cluster.run(used(&cluster.nodes[1])).unwrap();
+    cluster.take_requests();
+    for _ in 0..100 {
+        cluster.advance(millis(10));
+        let asked = cluster.elapsed();
+        cluster.run(join_all([0; 3].map(|_| used(&cluster.nodes[1]))));
+        assert_eq!(cluster.elapsed(), asked);
+    }
+    cluster.advance(Duration::from_secs(10));
+    let reads = cluster.take_requests();
+    assert!(reads.len() == 6 && reads.iter().all(|read| !read.is_for_caller), "{reads:?}");
+}
+
+#[test]
+fn requests_share_one_refresh_and_its_failure() {
+    let cluster = cluster_with_table();
+    cluster.run(used(&cluster.nodes[1])).unwrap();
+    for fault in [Fault::Fail(FailureCode::QuorumNotMet), Fault::DelayReply(Duration::from_secs(1))] {
+        cluster.advance(millis(250));
+        cluster.take_requests();
+        cluster.fail_next(RequestKind::Get, fault);
+        let results = cluster.run(join_all([0; 20].map(|_| used(&cluster.nodes[1]))));
+        assert!(results.iter().all(|result| result.is_ok() == matches!(fault, Fault::DelayReply(_))), "{results:?}");
+        assert!(matches!(&cluster.take_requests()[..], [read] if !read.is_for_caller));
+    }
+    // The slow read served the requests that waited for it, but its lease was over when it returned.
+    cluster.run(used(&cluster.nodes[1])).unwrap();
+    assert_eq!(cluster.take_requests().len(), 1);
+}
+
+#[test]
+fn absence_is_not_cached_and_is_read_with_the_store_of_the_caller() {
+    let cluster = TestCluster::new();
+    assert_eq!(cluster.run(used(&cluster.nodes[1])).unwrap_err().kind, ErrorKind::ResourceNotFound);
+    assert!(matches!(&cluster.take_requests()[..], [read] if read.is_for_caller && read.node == 1));
+    cluster.call("CreateTable", create_request()).unwrap();
+    assert!(cluster.run(used(&cluster.nodes[1])).is_ok() && cluster.elapsed() < millis(100));
+}
+
+#[test]
+fn newer_version_forces_a_refresh_before_the_lease_ends() {
+    let cluster = cluster_with_table();
+    let session = cluster.nodes[1].session(&ADMIN);
+    let lease = cluster.run(session.lease(&name("things"))).unwrap();
+    let newer = TableDefinition { version: 2, ..cluster.definition("things") };
+    store_entry(&cluster, "things", &CatalogEntry { table: Some(newer), dropped: Vec::new() });
+    for (wanted, found) in [(1, 1), (2, 2), (9, 2)] {
+        assert_eq!(cluster.run(session.lease_of_version(&name("things"), wanted)).unwrap().definition.version, found);
+    }
+    assert!(!lease.has_ended(session.store.instant()) && lease.has_ended(session.store.instant().after(millis(250))));
+}
+
+#[test]
+fn cache_is_bounded_and_makes_room_once_leases_end() {
+    let cluster = cluster_with_table();
+    let template = cluster.definition("things");
+    let names: Vec<_> = (0..=CACHE_MAX).map(|number| name(&format!("table{number}"))).collect();
+    for name in &names {
+        let table = Some(TableDefinition { name: name.clone(), ..template.clone() });
+        store_entry(&cluster, name.as_str(), &CatalogEntry { table, dropped: Vec::new() });
+    }
+    let session = cluster.nodes[0].session(&ADMIN);
+    assert!(cluster.run(join_all(names.iter().map(|name| session.table(name)))).iter().all(Result::is_ok));
+    assert_eq!(session.database.leases.len(), CACHE_MAX);
+    cluster.advance(millis(250));
+    cluster.run(used(&cluster.nodes[0])).unwrap();
+    assert_eq!(session.database.leases.len(), 1);
+}
+
+/// Returns whether another node serves an old definition after the reply to `then`. That request follows `first`, whose
+/// outcome is unknown.
+fn is_stale_after(first: Option<(&str, &Json)>, then: (&str, &Json), bug: Option<InjectedBug>) -> bool {
+    let cluster = cluster_with_table();
+    if let Some(bug) = bug {
+        for node in &cluster.nodes {
+            node.database.inject_bug(bug);
+        }
+    }
+    cluster.run(used(&cluster.nodes[1])).unwrap();
+    cluster.fail_next(RequestKind::Write, if first.is_some() { Fault::LoseReply } else { Fault::DelayReply(LATENCY) });
+    let first = async {
+        if let Some((operation, request)) = first {
+            let error = cluster.nodes[2].call(operation, request.clone()).await.unwrap_err();
+            assert_eq!(error.kind, ErrorKind::InternalServerError);
+        }
+    };
+    let then = async {
+        // The first request has made its change by now, but is not answered yet.
+        cluster.sleep(millis(10)).await;
+        drop(cluster.nodes[0].call(then.0, then.1.clone()).await);
+        used(&cluster.nodes[1]).await.ok() != entry(&cluster).table
+    };
+    cluster.run(join(first, then)).1
+}
+
+#[test]
+fn no_node_serves_the_old_definition_after_a_change_or_its_retry_is_answered() {
+    let delete = ("DeleteTable", &things());
+    let update = ("UpdateTable", &json!({"TableName": "things", "DeletionProtectionEnabled": true}));
+    let create = ("CreateTable", &create_request());
+    for (first, then) in
+        [(None, delete), (None, update), (Some(delete), delete), (Some(update), update), (Some(delete), create)]
+    {
+        assert!(!is_stale_after(first, then, None), "{first:?} {then:?}");
+        for bug in [InjectedBug::SkipLeaseWait, InjectedBug::KeepLease] {
+            assert!(is_stale_after(first, then, Some(bug)), "{first:?} {then:?} {bug:?}");
+        }
+    }
+}
+
+#[test]
+fn one_of_concurrent_creations_wins_and_concurrent_changes_all_apply() {
+    let cluster = TestCluster::new();
+    let results = cluster.run(join_all(cluster.nodes.iter().map(|node| node.call("CreateTable", create_request()))));
+    let errors: Vec<_> = results.iter().filter_map(|result| Some(result.as_ref().err()?.kind)).collect();
+    assert_eq!(errors, [ErrorKind::ResourceInUse; 2]);
+    let arn = &results.iter().flatten().next().unwrap()["TableDescription"]["TableArn"];
+    let tag = |key: usize| json!({"ResourceArn": arn, "Tags": [{"Key": key.to_string(), "Value": ""}]});
+    let results = cluster.run(join_all((0..9).map(|key| cluster.nodes[key % 3].call("TagResource", tag(key)))));
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(cluster.definition("things").version, 10);
+}
+
+#[test]
+fn table_that_is_created_again_has_none_of_the_old_items() {
+    for is_buggy in [false, true] {
+        let cluster = cluster_with_table();
+        if is_buggy {
+            cluster.nodes[0].database.inject_bug(InjectedBug::ReuseTableId);
+        }
+        put_item(&cluster, &cluster.definition("things"), 1);
+        cluster.call("DeleteTable", things()).unwrap();
+        cluster.call("CreateTable", create_request()).unwrap();
+        assert_eq!(count_items(&cluster, &cluster.definition("things")), usize::from(is_buggy));
+    }
+}
+
+#[test]
+fn limits_refuse_a_creation_but_never_a_deletion() {
+    let cluster = cluster_with_table();
+    let dropped = |count| vec![TableId::from([1; 16]); count];
+    store_entry(&cluster, "things", &CatalogEntry { dropped: dropped(DROPPED_IDS_MAX - 1), ..entry(&cluster) });
+    cluster.call("DeleteTable", things()).unwrap();
+    assert_eq!(cluster.call("CreateTable", create_request()).unwrap_err().kind, ErrorKind::LimitExceeded);
+
+    for number in 2..NAMES_MAX {
+        store_entry(&cluster, &format!("table{number}"), &CatalogEntry { table: None, dropped: dropped(1) });
+    }
+    let create = |name| cluster.call("CreateTable", create_table_request(name, ("pk", "S"), None));
+    create("last").unwrap();
+    assert_eq!(create("excess").unwrap_err().kind, ErrorKind::LimitExceeded);
+    create("table2").unwrap();
+}
+
+#[test]
+fn restored_table_serves_requests_only_when_finished() {
+    let cluster = TestCluster::new();
+    let mut request = create_table_request("saved", ("pk", "S"), None);
+    request["DeletionProtectionEnabled"] = true.into();
+    cluster.call("CreateTable", request).unwrap();
+    let saved = cluster.definition("saved");
+    let store = &cluster.nodes[2].store;
+    let begin = |table| cluster.run(begin_restore(store, &saved, &name(table)));
+    assert_eq!(begin("saved").unwrap_err().kind, ErrorKind::ResourceInUse);
+
+    let deleted = begin("things").unwrap();
+    assert!(deleted.id != saved.id && deleted.key_schema == saved.key_schema);
+    assert_eq!(cluster.call("DescribeTable", things()).unwrap()["Table"]["TableStatus"], "CREATING");
+    assert_eq!(cluster.call("Scan", things()).unwrap_err().kind, ErrorKind::ResourceNotFound);
+    let update = json!({"TableName": "things", "TableClass": "STANDARD"});
+    assert_eq!(cluster.call("UpdateTable", update).unwrap_err().kind, ErrorKind::ResourceInUse);
+    cluster.call("DeleteTable", things()).unwrap();
+
+    // The purge ends, the name is used again, and the first restore must not finish the second.
+    store_entry(&cluster, "things", &CatalogEntry::default());
+    let aborted = begin("things").unwrap();
+    assert_eq!(cluster.run(finish_restore(store, &deleted)).unwrap_err().kind, ErrorKind::ResourceNotFound);
+    cluster.run(abort_restore(store, &aborted)).unwrap();
+    assert_eq!(entry(&cluster), CatalogEntry { table: None, dropped: vec![deleted.id, aborted.id] });
+
+    let restored = begin("things").unwrap();
+    cluster.run(finish_restore(store, &restored)).unwrap();
+    cluster.run(abort_restore(store, &restored)).unwrap();
+    let active = cluster.run(used(&cluster.nodes[0])).unwrap();
+    assert_eq!(active.id, restored.id);
+    assert_eq!(cluster.run(list_definitions(store)).unwrap(), [saved, active]);
+}
+
+/// Runs rounds as a node does for `seconds`, and returns the number of deleted items.
+fn purge_for(cluster: &TestCluster, purger: &mut Purger<TestStore>, seconds: u64) -> u64 {
+    let end = cluster.elapsed() + Duration::from_secs(seconds);
+    let mut items = 0;
+    while cluster.elapsed() < end {
+        items += cluster.run(purger.run_round(&|_| true)).items;
+        cluster.advance(Purger::<TestStore>::INTERVAL);
+    }
+    items
+}
+
+#[test]
+fn purge_deletes_late_writes_and_spares_the_new_table() {
+    let cluster = cluster_with_table();
+    let old = cluster.definition("things");
+    cluster.call("DeleteTable", things()).unwrap();
+    cluster.call("CreateTable", create_request()).unwrap();
+    let new = cluster.definition("things");
+    for key in 0..100 {
+        put_item(&cluster, &old, key);
+        put_item(&cluster, &new, key);
+    }
+    let purger = &mut Purger::new(cluster.nodes[1].store.clone());
+    assert_eq!(purge_for(&cluster, purger, 11), 0);
+    assert_eq!(purge_for(&cluster, purger, 40), 100);
+    put_item(&cluster, &old, 100);
+    assert_eq!(purge_for(&cluster, purger, 30), 1);
+    assert_eq!([&old, &new].map(|table| count_items(&cluster, table)), [0, 100]);
+    assert_eq!(entry(&cluster), CatalogEntry { table: Some(new), dropped: Vec::new() });
+}
+
+#[test]
+fn purge_outlasts_failures_and_a_new_purger_waits_again() {
+    let cluster = cluster_with_table();
+    let table = cluster.definition("things");
+    put_item(&cluster, &table, 1);
+    cluster.call("DeleteTable", things()).unwrap();
+    cluster.set_hook(|request| (request.table != DYNAMODB_CATALOG_TABLE).then_some(Fault::Fail(FailureCode::TimedOut)));
+    let purger = &mut Purger::new(cluster.nodes[0].store.clone());
+    purge_for(&cluster, purger, 100);
+    let stats = cluster.run(purger.run_round(&|_| true));
+    assert!(stats.error.is_some() && stats.pending == 1 && stats.tables == 0, "{stats:?}");
+
+    cluster.set_hook(|_| None);
+    let purger = &mut Purger::new(cluster.nodes[1].store.clone());
+    assert_eq!(purge_for(&cluster, purger, 55), 1);
+    assert_eq!(entry(&cluster).dropped, [table.id]);
+    // A round that cannot read the catalog does not restart the delay.
+    cluster.fail_next(RequestKind::Get, Fault::Fail(FailureCode::TimedOut));
+    purge_for(&cluster, purger, 15);
+    assert!(cluster.state().get(&catalog_address(&name("things"))).versions.is_empty());
+}
+
+#[test]
+fn purger_without_work_sends_nothing_to_other_nodes() {
+    let cluster = TestCluster::new();
+    let mut purger = Purger::new(cluster.nodes[0].store.clone());
+    cluster.run(purger.run_round(&|partition| partition.as_u16() < 5));
+    let kinds: Vec<_> = cluster.take_requests().iter().map(|request| request.kind).collect();
+    assert_eq!(kinds, [RequestKind::LocalScan; 5]);
+}
