@@ -25,12 +25,12 @@ use crate::{DEADLINE, wait_for};
 
 pub(crate) const ONE_NODE: ClusterOptions = ClusterOptions { nodes: 1, ..ClusterOptions::SMALL };
 /// The exit code of a denied command.
-const DENIED: i32 = 8;
+pub(crate) const DENIED: i32 = 8;
 /// The shortest `--timeout` that running members meet on a busy machine. A command waits that long for a stopped one.
 const TIMEOUT: &str = "--timeout 2s";
 
 /// Issues a certificate and writes a profile for the principal `carol`, which has no grants.
-fn add_carol(cluster: &TestCluster) {
+pub(crate) fn add_carol(cluster: &TestCluster) {
     CliCommand::new().current_dir(&cluster.path("")).args(["cert", "client", "carol"]).run().expect_code(0);
     cluster.write_profile("carol.toml", "carol");
 }
@@ -41,7 +41,7 @@ fn start(options: ClusterOptions) -> TestCluster {
     cluster
 }
 
-fn as_carol(cluster: &TestCluster, line: &str) -> CommandOutput {
+pub(crate) fn as_carol(cluster: &TestCluster, line: &str) -> CommandOutput {
     cluster.command("carol.toml").args(line.split(' ')).run()
 }
 
@@ -74,12 +74,13 @@ fn put(table: &'static str, preserved_time: Option<Hlc>) -> Frame {
     frame(Kind::Put, 1, request.to_body())
 }
 
-fn scan(partition: PartitionId, table: &'static str, after: Bytes, use_quorum: bool) -> Frame {
-    frame(Kind::Scan, 1, ScanRequest { partition, limit: u16::MAX, table: table.into(), after, use_quorum }.to_body())
+pub(crate) fn scan(partition: PartitionId, table: &str, after: Bytes, use_quorum: bool) -> Frame {
+    let table = Bytes::copy_from_slice(table.as_bytes());
+    frame(Kind::Scan, 1, ScanRequest { partition, limit: u16::MAX, table, after, use_quorum }.to_body())
 }
 
 /// A blocking connection for handcrafted frames, which never reconnects.
-struct Connection(RawConnection, Runtime);
+pub(crate) struct Connection(RawConnection, Runtime);
 
 impl Connection {
     fn open(cluster: &TestCluster, identity: &str, address: SocketAddr) -> Self {
@@ -88,12 +89,12 @@ impl Connection {
         Self(raw.expect("a valid certificate is accepted"), runtime)
     }
 
-    fn to_shard(cluster: &TestCluster, identity: &str, node: usize) -> Self {
+    pub(crate) fn to_shard(cluster: &TestCluster, identity: &str, node: usize) -> Self {
         let control = cluster.address(node);
         Self::open(cluster, identity, (control.ip(), control.port() + 1).into())
     }
 
-    fn call(&mut self, request: &Frame) -> Result<Bytes, Failure> {
+    pub(crate) fn call(&mut self, request: &Frame) -> Result<Bytes, Failure> {
         self.1.block_on(self.0.send(request));
         let reply = self.1.block_on(self.0.next()).expect("the node replies");
         match reply.kind() {
@@ -103,7 +104,7 @@ impl Connection {
     }
 
     /// Asserts that a request is denied for good, and returns the message.
-    fn expect_denied(&mut self, request: &Frame) -> String {
+    pub(crate) fn expect_denied(&mut self, request: &Frame) -> String {
         match self.call(request) {
             Err(Failure { code: FailureCode::NotAllowed, message, .. }) => message,
             other => panic!("{:?} was not denied: {other:?}\n{request:?}", request.kind()),
@@ -111,7 +112,7 @@ impl Connection {
     }
 }
 
-fn partitions(cluster: &TestCluster) -> Vec<PartitionId> {
+pub(crate) fn partitions(cluster: &TestCluster) -> Vec<PartitionId> {
     let ring = runtime().block_on(async {
         AdminClient::connect(&cluster.credentials("app"), cluster.address(0), DEADLINE).await?.ring().await
     });

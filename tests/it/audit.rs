@@ -33,7 +33,7 @@ fn has_parts(line: &str, pattern: &str) -> bool {
 }
 
 /// Waits until the output of `quorate audit` ends with one line per pattern, and returns all of it.
-fn wait_for_last_lines(cluster: &TestCluster, patterns: &[&str]) -> String {
+pub(crate) fn wait_for_last_lines(cluster: &TestCluster, patterns: &[&str]) -> String {
     wait_for(&format!("the audit log ends with {patterns:#?}"), || {
         let output = admin(cluster, "audit");
         let text = output.text();

@@ -1,5 +1,6 @@
 //! The DynamoDB API on real processes.
 
+mod access;
 mod applications;
 mod backup;
 mod bad_requests;
