@@ -1,11 +1,12 @@
 //! The grants of the principal that signed a request, and the audit entry of a request that changes a table.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Caller, Error, ErrorKind, Operation};
+use quorate_dynamodb::{Caller, Error, ErrorKind, Operation, StorageQuota};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
-use quorate_frontend::{Backend, ClientIdentity};
+use quorate_frontend::{Backend, ClientIdentity, StorageMeter};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 
@@ -21,6 +22,8 @@ pub(crate) struct SignedCaller<'a> {
     endpoint: &'a str,
     /// The audit entry. It starts with the authorization, which is the first step that knows the table.
     action: OnceLock<PendingActions>,
+    /// Whether the authorization failed. The error may not say so: a node without a majority asks for a retry instead.
+    is_denied: AtomicBool,
 }
 
 impl<'a> SignedCaller<'a> {
@@ -31,7 +34,15 @@ impl<'a> SignedCaller<'a> {
         operation: Operation,
         endpoint: &'a str,
     ) -> Self {
-        Self { backend, principal, source, operation, endpoint, action: OnceLock::new() }
+        Self {
+            backend,
+            principal,
+            source,
+            operation,
+            endpoint,
+            action: OnceLock::new(),
+            is_denied: AtomicBool::new(false),
+        }
     }
 
     /// Records the outcome of an administrative request. If the caller is dropped instead, the outcome is unknown.
@@ -39,17 +50,19 @@ impl<'a> SignedCaller<'a> {
         let Some(action) = self.action.into_inner() else { return };
         match error.map(|error| error.kind) {
             None => action.finish(AuditOutcome::Ok, None),
-            Some(ErrorKind::AccessDenied) => action.finish(AuditOutcome::Denied, None),
+            Some(kind) if kind == ErrorKind::AccessDenied || self.is_denied.into_inner() => {
+                action.finish(AuditOutcome::Denied, None);
+            }
             Some(kind @ ErrorKind::InternalServerError) => action.finish(AuditOutcome::Unknown, Some(kind.name())),
             Some(kind) => action.finish(AuditOutcome::Failed, Some(kind.name())),
         }
     }
 
     fn start_action(&self, table: &TableName) -> PendingActions {
-        let action = match self.operation.name() {
-            "CreateTable" => Action::new("dynamodb.create", table.as_str()),
-            "DeleteTable" => Action::new("dynamodb.delete", table.as_str()),
-            operation => Action::new("dynamodb.change", format!("{} {operation}", table.as_str())),
+        let action = match self.operation {
+            Operation::CreateTable => Action::new("dynamodb.create", table.as_str()),
+            Operation::DeleteTable => Action::new("dynamodb.delete", table.as_str()),
+            operation => Action::new("dynamodb.change", format!("{} {}", table.as_str(), operation.name())),
         };
         PendingActions::start(self.backend.clone(), self.principal, self.source.to_string(), vec![action])
     }
@@ -60,7 +73,8 @@ impl Caller for SignedCaller<'_> {
         if level == AccessLevel::Admin {
             self.action.get_or_init(|| self.start_action(table));
         }
-        self.backend.authorize(self.principal, Resource::DynamoDb(table.as_str()), level).map_err(refusal)
+        let result = self.backend.authorize(self.principal, Resource::DynamoDb(table.as_str()), level);
+        result.inspect_err(|_| self.is_denied.store(true, Ordering::Relaxed)).map_err(refusal)
     }
 
     fn may_read(&self, table: &TableName) -> bool {
@@ -69,5 +83,18 @@ impl Caller for SignedCaller<'_> {
 
     fn endpoint(&self) -> &str {
         self.endpoint
+    }
+
+    fn storage_quota(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        Some(Arc::new(MeteredQuota(self.backend.dynamodb_meter(table.as_str())?)))
+    }
+}
+
+/// The storage quota of a table, as this node's meter enforces it.
+struct MeteredQuota(Arc<StorageMeter>);
+
+impl StorageQuota for MeteredQuota {
+    fn admit(&self, bytes: u64) -> Result<(), Error> {
+        self.0.admit(bytes).map_err(refusal)
     }
 }

@@ -24,6 +24,17 @@ pub trait Caller: Send + Sync {
 
     /// Returns the host and port to which the caller sent the request, for `DescribeEndpoints`.
     fn endpoint(&self) -> &str;
+
+    /// Returns the storage quota of a table, if it has one. By default, no table does.
+    fn storage_quota(&self, _table: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        None
+    }
+}
+
+/// A limit on the bytes in one table.
+pub trait StorageQuota: Send + Sync {
+    /// Admits a write that makes the table grow by `bytes`, or fails if it does not fit.
+    fn admit(&self, bytes: u64) -> Result<(), Error>;
 }
 
 /// The state that all requests to one node share.

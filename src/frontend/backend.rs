@@ -76,6 +76,9 @@ pub trait Backend: Debug + Send + Sync {
     /// Returns the meter of a bucket that has a storage quota. Requests to shards do not name their bucket.
     fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>>;
 
+    /// Returns the meter of a DynamoDB table that has a storage quota. Requests to shards name only its ID.
+    fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>>;
+
     /// Records an action that was requested at `time`. Front ends use [`crate::audit::PendingActions`].
     fn audit(&self, time: WallTime, event: AuditEvent);
 

@@ -395,6 +395,10 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
+    fn dynamodb_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
+        None
+    }
+
     fn bucket_meter(&self, _: &str) -> Option<Arc<crate::StorageMeter>> {
         None
     }

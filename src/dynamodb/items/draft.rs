@@ -14,11 +14,13 @@ use crate::envelope::Envelope;
 use crate::expression::{Condition, Update};
 use crate::tables::TableDefinition;
 use crate::value::{Item, item_size};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, StorageQuota};
 
 /// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
 /// so this bounds both the time for which a batch occupies its thread and the memory of its return values.
 const BATCH_BYTES_MAX: usize = 4_000 * 1024;
+/// The approximate size of a stored item apart from its address and its attributes.
+const RECORD_BYTES: usize = 100;
 
 /// The change that a write asks for.
 pub(super) enum Action {
@@ -97,6 +99,28 @@ impl ItemWrite {
     }
 }
 
+/// The storage quota of a table, as it applies to one item.
+pub(super) struct ItemQuota {
+    table: Arc<dyn StorageQuota>,
+    /// The bytes that the item takes in addition to its attributes.
+    overhead: usize,
+}
+
+impl ItemQuota {
+    pub(super) fn new(table: Arc<dyn StorageQuota>, address: &Address) -> Self {
+        Self { table, overhead: RECORD_BYTES + address.key().len() + address.sort().len() }
+    }
+
+    /// Admits a change of the item's size. Only growth counts, so that a full table can still shrink and renew locks.
+    fn admit(&self, old_bytes: usize, new_bytes: usize) -> Result<(), Error> {
+        match (old_bytes, new_bytes.saturating_sub(old_bytes)) {
+            (_, 0) => Ok(()),
+            (0, growth) => self.table.admit((growth + self.overhead) as u64),
+            (_, growth) => self.table.admit(growth as u64),
+        }
+    }
+}
+
 /// An item with the changes that a batch has made so far.
 pub(super) struct ItemDraft {
     /// The condition under which the changes may be stored.
@@ -131,7 +155,12 @@ impl ItemDraft {
     }
 
     /// Applies `write` under this version of the table's definition. After an error, the item is unchanged.
-    pub(super) fn apply(&mut self, write: &ItemWrite, definition_version: u64) -> Result<Written, Error> {
+    pub(super) fn apply(
+        &mut self,
+        write: &ItemWrite,
+        definition_version: u64,
+        quota: Option<&ItemQuota>,
+    ) -> Result<Written, Error> {
         self.batch_bytes += self.bytes;
         let old = match &self.image {
             Ok(image) => image.as_deref(),
@@ -140,11 +169,13 @@ impl ItemDraft {
         };
         write.check_condition(old)?;
         let new = write.action.apply(old)?;
+        let new_bytes = new.as_deref().map_or(0, item_size);
+        quota.map_or(Ok(()), |quota| quota.admit(self.bytes, new_bytes))?;
         if self.image.is_err() || new.as_deref() != old {
             self.is_changed = true;
             self.definition_version = definition_version;
         }
-        let old_bytes = std::mem::replace(&mut self.bytes, new.as_deref().map_or(0, item_size));
+        let old_bytes = std::mem::replace(&mut self.bytes, new_bytes);
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);
         let old = std::mem::replace(&mut self.image, Ok(new.clone())).unwrap_or_default();
         let attributes = write.returned_attributes(old, new.as_deref());

@@ -15,7 +15,7 @@ use quorate_protocol::register::Condition;
 use quorate_protocol::types::{Address, Instant};
 
 use super::decode_envelope;
-use super::draft::{ItemDraft, ItemWrite, Written};
+use super::draft::{ItemDraft, ItemQuota, ItemWrite, Written};
 use crate::tables::TableDefinition;
 use crate::{Error, ErrorKind, InjectedBug, Session, Store};
 
@@ -39,6 +39,8 @@ struct QueuedWrite {
     definition_version: u64,
     /// The highest version in an envelope for which the request need not read the catalog.
     checked_version: u64,
+    /// The storage quota of the table, if it has one.
+    quota: Option<ItemQuota>,
     /// The injected bug in the condition of the write, if any.
     bug: Option<InjectedBug>,
 }
@@ -72,7 +74,7 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite {
             return Evaluation::NewerDefinition(draft.definition_version());
         }
         Evaluation::Done(match self.write.upgrade() {
-            Some(write) => draft.apply(&write, self.definition_version),
+            Some(write) => draft.apply(&write, self.definition_version, self.quota.as_ref()),
             None => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
         })
     }
@@ -100,7 +102,8 @@ impl<S: Store> Session<'_, S> {
         let mut checked_version = table.version;
         // The queue ends this loop at the deadline.
         loop {
-            let queued = QueuedWrite { write: Arc::downgrade(write), definition_version, checked_version, bug };
+            let quota = self.caller.storage_quota(&table.name).map(|quota| ItemQuota::new(quota, address));
+            let queued = QueuedWrite { write: Arc::downgrade(write), definition_version, checked_version, quota, bug };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {
                 Ok(Evaluation::Done(result)) => return result,
                 Ok(Evaluation::NewerDefinition(version)) => {

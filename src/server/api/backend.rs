@@ -93,6 +93,10 @@ impl Backend for NodeShared {
         self.quotas.bucket_meter(bucket)
     }
 
+    fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>> {
+        self.quotas.dynamodb_meter(table)
+    }
+
     fn audit(&self, time: WallTime, event: AuditEvent) {
         audit::record(self, time, event);
     }

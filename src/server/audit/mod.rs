@@ -48,10 +48,16 @@ const REFUSED_CLIENTS_MAX: usize = 16;
 const ADMIN_TARGET_BYTES_MAX: usize = 16 * 1024;
 /// Maximum length of a client's target. It fits a table name with its settings.
 const CLIENT_TARGET_BYTES_MAX: usize = 256;
+/// Maximum length of the target of a client's DynamoDB action. It fits the longest table name and an operation.
+const DYNAMODB_TARGET_BYTES_MAX: usize = 320;
 
 /// Records an action that was requested at `time`, with its target escaped and abridged.
 pub(crate) fn record(shared: &NodeShared, time: WallTime, event: AuditEvent) {
-    let target_max = if event.role.is_operator() { ADMIN_TARGET_BYTES_MAX } else { CLIENT_TARGET_BYTES_MAX };
+    let target_max = match event.role.is_operator() {
+        true => ADMIN_TARGET_BYTES_MAX,
+        false if event.action.starts_with("dynamodb.") => DYNAMODB_TARGET_BYTES_MAX,
+        false => CLIENT_TARGET_BYTES_MAX,
+    };
     let target = printable(&event.target, target_max);
     // Harmless rules at the start of a bucket's configuration must not hide the others.
     let may_have_applied = matches!(event.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);

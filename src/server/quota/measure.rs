@@ -1,8 +1,9 @@
 //! Measurement of the tables and buckets that have a storage quota.
 //!
 //! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. If a
-//! partition has more tables than it tracks by name, that member scans it for the others. The first reachable owner of
-//! a bucket's manifests lists the bucket. If two nodes both measure, the later result wins.
+//! partition has more tables than it tracks by name, that member scans it for the others. It also scans for
+//! DynamoDB tables, which share one name there. The first reachable owner of a bucket's manifests lists the bucket. If
+//! two nodes both measure, the later result wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,12 +12,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
+use quorate_dynamodb::tables::{TableName, read_definition};
 use quorate_frontend::{ClientIdentity, NodeItemStore, RetryPolicy, ShardClient, StorageMeter};
 use quorate_model::objects::{BucketName, ListOptions, ObjectError, ObjectStore, first_manifest_address, quota_bytes};
 use quorate_pki::Role;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{KeyHash, partition_of};
-use quorate_protocol::types::{NodeId, PartitionId, TableOwner};
+use quorate_protocol::types::{DYNAMODB_TOTAL_TABLE, NodeId, PartitionId, TableOwner};
 use quorate_protocol::wire::{Failure, RANGE_ITEMS_MAX, ScanRequest, UsageRequest};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -54,12 +56,14 @@ const fn counted_bytes(usage: Usage) -> u64 {
 async fn run_tables(shared: &Arc<NodeShared>) {
     let shards = ShardClient::new(shared.clone(), RetryPolicy::FailFast, TableOwner::Node);
     let client = ClientIdentity::Principal(Role::Node(shared.node));
-    let turn = Arc::new(Mutex::new(()));
+    let scanner = Arc::new(TableScanner { shards: shards.clone(), client: client.clone(), turn: Mutex::new(()) });
     let mut scans = BTreeMap::<String, JoinHandle<()>>::new();
     loop {
         sleep(ROUND_INTERVAL).await;
         let meters = shared.quotas.meters();
-        let Some(view) = shared.view().filter(|_| !meters.tables.is_empty()) else { continue };
+        let Some(view) = shared.view().filter(|_| !meters.tables.is_empty() || !meters.dynamodb.is_empty()) else {
+            continue;
+        };
         if !is_responsible(shared, view.roster.members().iter().map(|member| member.id)) {
             continue;
         }
@@ -69,7 +73,14 @@ async fn run_tables(shared: &Arc<NodeShared>) {
         let replies: Vec<_> = requests.iter().map(fetch).collect();
         let mut replies = stream::iter(replies).buffer_unordered(USAGE_CONCURRENCY);
         let mut sums: BTreeMap<_, _> = meters.tables.keys().map(|name| (name, TableSum::default())).collect();
+        let mut dynamodb = TableSum::default();
         while let Some((partition, reply)) = replies.next().await {
+            match reply.as_ref().map(|usage| (usage.tables().get(DYNAMODB_TOTAL_TABLE.as_bytes()), usage.other())) {
+                Ok((total, other)) => {
+                    dynamodb.untracked.extend((total.unwrap_or(&other).live_items > 0).then_some(partition));
+                }
+                Err(_) => dynamodb.add(None),
+            }
             for (name, sum) in &mut sums {
                 match reply.as_ref().map(|usage| (usage.tables().get(name.as_bytes()), usage.other())) {
                     Ok((Some(usage), _)) => sum.add(Some(counted_bytes(*usage))),
@@ -79,29 +90,40 @@ async fn run_tables(shared: &Arc<NodeShared>) {
             }
         }
         scans.retain(|_, task| !task.is_finished());
-        for ((name, mut sum), meter) in sums.into_iter().zip(meters.tables.values()) {
+        for ((name, sum), meter) in sums.into_iter().zip(meters.tables.values()) {
             if sum.untracked.is_empty() {
                 sum.record(meter, started);
             } else if !scans.contains_key(name) {
-                let shards = shards.clone();
-                let client = client.clone();
+                let scanner = scanner.clone();
                 let table = name.clone();
                 let meter = meter.clone();
-                let turn = turn.clone();
-                let task = tokio::spawn(async move {
-                    for partition in std::mem::take(&mut sum.untracked) {
-                        sum.add(scan_table(&shards, &client, partition, &table, &turn).await.ok());
-                    }
-                    sum.record(&meter, started);
-                });
+                let task = tokio::spawn(async move { scanner.complete(sum, &table).await.record(&meter, started) });
                 scans.insert(name.clone(), task);
             }
+        }
+        for (name, meter) in &meters.dynamodb {
+            let Ok(table) = name.parse::<TableName>() else { continue };
+            // No native table has a colon in its name.
+            scans.entry(format!("dynamodb:{name}")).or_insert_with(|| {
+                let store = shared.item_store();
+                let scanner = scanner.clone();
+                let sum = dynamodb.clone();
+                let meter = meter.clone();
+                tokio::spawn(async move {
+                    // The name is looked up each time, because it gets a new ID when its table is created again.
+                    match paced(&scanner.turn, read_definition(&store, &table)).await {
+                        Ok(Some(it)) => scanner.complete(sum, it.storage().as_str()).await.record(&meter, started),
+                        Ok(None) => meter.record(0, started),
+                        Err(error) => tracing::debug!(%table, %error, "failed to measure a DynamoDB table; will retry"),
+                    }
+                })
+            });
         }
     }
 }
 
 /// The usage of one table, added up over the partitions.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct TableSum {
     bytes: u64,
     /// Whether a partition has failed to report.
@@ -124,24 +146,36 @@ impl TableSum {
     }
 }
 
-/// Returns the bytes of the live items that a table has in one partition.
-async fn scan_table(
-    shards: &ShardClient,
-    client: &ClientIdentity,
-    partition: PartitionId,
-    table: &str,
-    turn: &Mutex<()>,
-) -> Result<u64, Failure> {
-    let table = Bytes::copy_from_slice(table.as_bytes());
-    let mut request = ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after: Bytes::new(), use_quorum: true };
-    let mut bytes = 0;
-    loop {
-        let page = paced(turn, shards.scan(client, &request, TIMEOUT)).await?;
-        let live = page.items.iter().filter(|item| item.live);
-        bytes += live.map(|item| u64::from(item.bytes) + item.key.len() as u64).sum::<u64>();
-        match page.items.last() {
-            Some(last) if page.more => request.after = last.key.clone(),
-            _ => return Ok(bytes),
+/// The scans for tables that partitions do not track by name.
+struct TableScanner {
+    shards: Arc<ShardClient>,
+    client: ClientIdentity,
+    turn: Mutex<()>,
+}
+
+impl TableScanner {
+    /// Adds the items that `table` has in the untracked partitions of `sum`.
+    async fn complete(&self, mut sum: TableSum, table: &str) -> TableSum {
+        for partition in std::mem::take(&mut sum.untracked) {
+            sum.add(self.scan(partition, table).await.ok());
+        }
+        sum
+    }
+
+    /// Returns the bytes of the live items that a table has in one partition.
+    async fn scan(&self, partition: PartitionId, table: &str) -> Result<u64, Failure> {
+        let table = Bytes::copy_from_slice(table.as_bytes());
+        let mut request =
+            ScanRequest { partition, limit: RANGE_ITEMS_MAX, table, after: Bytes::new(), use_quorum: true };
+        let mut bytes = 0;
+        loop {
+            let page = paced(&self.turn, self.shards.scan(&self.client, &request, TIMEOUT)).await?;
+            let live = page.items.iter().filter(|item| item.live);
+            bytes += live.map(|item| u64::from(item.bytes) + item.key.len() as u64).sum::<u64>();
+            match page.items.last() {
+                Some(last) if page.more => request.after = last.key.clone(),
+                _ => return Ok(bytes),
+            }
         }
     }
 }

@@ -164,7 +164,7 @@ impl QuotaControl {
                 QuotaSubject::Table(name) => drop(new.tables.insert(name.clone(), storage(old.tables.get(name)))),
                 QuotaSubject::Bucket(name) => drop(new.buckets.insert(name.clone(), storage(old.buckets.get(name)))),
                 QuotaSubject::DynamoDb(name) => {
-                    drop(new.dynamodb.insert(name.clone(), storage(old.dynamodb.get(name))))
+                    drop(new.dynamodb.insert(name.clone(), storage(old.dynamodb.get(name))));
                 }
                 QuotaSubject::Principal(name) => {
                     let kept = old.principals.get(name).filter(|meter| meter.limit == limit).cloned();
@@ -202,6 +202,10 @@ impl QuotaControl {
 
     pub(crate) fn bucket_meter(&self, bucket: &str) -> Option<Arc<StorageMeter>> {
         self.with_meters(|meters| meters.buckets.get(bucket).cloned())?
+    }
+
+    pub(crate) fn dynamodb_meter(&self, table: &str) -> Option<Arc<StorageMeter>> {
+        self.with_meters(|meters| meters.dynamodb.get(table).cloned())?
     }
 
     /// Returns every quota with its usage, ordered by subject.

@@ -225,7 +225,9 @@ fn native_routes_read_internal_tables_only_with_a_grant_on_all_and_never_write_t
         assert_eq!(listing.matches("quorate.ddb").count(), listing.matches(DYNAMODB_TOTAL_TABLE).count(), "{listing}");
     }
     for (address, _) in &items {
-        reads(address).iter().for_each(|read| assert!(quic.call(read).is_ok(), "{read:?}"));
+        for read in reads(address) {
+            assert!(quic.call(&read).is_ok(), "{read:?}");
+        }
         assert!(quic.expect_denied(&update(address, Change::Delete)).ends_with("carol admin 'dynamodb:*'"));
     }
 
