@@ -18,6 +18,8 @@ pub enum InjectedBug {
     AbsentHasNoRevision,
     /// An item is written without any condition, so concurrent updates are lost.
     WriteWithoutRevision,
+    /// A query ends at a range read that finds only deleted items.
+    QueryEndsAtEmptyRange,
 }
 
 impl InjectedBug {
@@ -30,5 +32,6 @@ impl InjectedBug {
         Self::ReportUnknownAsUnavailable,
         Self::AbsentHasNoRevision,
         Self::WriteWithoutRevision,
+        Self::QueryEndsAtEmptyRange,
     ];
 }

@@ -28,7 +28,7 @@ use crate::tables::TableDefinition;
 use crate::{Error, ErrorKind, Session, Store};
 
 /// Decodes the envelope at `address`. A failure is reported to the node's operator as well as to the caller.
-fn decode_envelope(store: &impl ItemStore, address: &Address, bytes: &Bytes) -> Result<Envelope, Error> {
+pub(crate) fn decode_envelope(store: &impl ItemStore, address: &Address, bytes: &Bytes) -> Result<Envelope, Error> {
     Envelope::decode(bytes).map_err(|error| {
         store.report_undecodable(address, &error);
         let remedy = "to remove the item, send DeleteItem without a condition and without ReturnValues";
@@ -49,7 +49,7 @@ fn require_distinct<'a>(addresses: impl Iterator<Item = &'a Address>) -> Result<
 impl<S: Store> Session<'_, S> {
     /// Returns the version of `table`'s current definition, from the catalog if the cached one is older than `version`.
     /// Fails if the table was deleted, even if another one has taken its name.
-    async fn current_version(&self, table: &TableDefinition, version: u64) -> Result<u64, Error> {
+    pub(crate) async fn current_version(&self, table: &TableDefinition, version: u64) -> Result<u64, Error> {
         let current = self.lease_of_version(&table.name, version).await?.definition;
         match current.storage() == table.storage() {
             true => Ok(current.version),

@@ -5,17 +5,20 @@
 
 use std::time::Duration;
 
+use quorate_model::item_store::ItemStore;
+use quorate_protocol::types::Address;
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
-use crate::envelope::Envelope;
 use crate::error::Violations;
 use crate::expression::{Condition, KeyCondition, Parameters, Projection};
+use crate::items::decode_envelope;
 use crate::key::{EncodedKey, KeySchema};
 use crate::tables::{TableDefinition, TableName};
 use crate::value::{Item, item_size};
-use crate::{Error, ErrorKind, Session, Store};
+use crate::{Error, Session, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
@@ -46,8 +49,9 @@ pub(super) struct PageParameters {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Page {
+    /// The items are kept as JSON, because a decoded item can take a hundred times its size.
     #[serde(skip_serializing_if = "Option::is_none")]
-    items: Option<Vec<Item>>,
+    items: Option<Vec<Box<RawValue>>>,
     count: usize,
     scanned_count: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -61,6 +65,8 @@ pub(super) struct PageBuilder {
     page: Page,
     /// The size of the items that were evaluated.
     bytes: usize,
+    /// The highest version of the table's definition that an envelope has named.
+    definition_version: u64,
     limit: usize,
     index_name: Option<String>,
     consistent_read: Option<bool>,
@@ -80,6 +86,7 @@ impl PageBuilder {
         Ok(Self {
             page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
             bytes: 0,
+            definition_version: 0,
             limit: parameters.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX),
             index_name: parameters.index_name,
             consistent_read: parameters.consistent_read,
@@ -108,18 +115,31 @@ impl PageBuilder {
         PAGE_BYTES.saturating_sub(self.bytes)
     }
 
+    /// Decodes the item that was read at `address`, if it exists.
+    pub(super) fn decode(
+        &mut self,
+        store: &impl ItemStore,
+        address: &Address,
+        reply: &GetReply,
+    ) -> Result<Option<Item>, Error> {
+        let Some(version) = reply.versions.first() else { return Ok(None) };
+        let envelope = decode_envelope(store, address, &version.value)?;
+        self.definition_version = self.definition_version.max(envelope.definition_version);
+        Ok(envelope.image)
+    }
+
     /// Evaluates the next item. Returns its key if the page is then full.
-    pub(super) fn add(&mut self, schema: &KeySchema, item: Item) -> Result<Option<Item>, Error> {
+    pub(super) fn add(&mut self, schema: &KeySchema, item: &Item) -> Option<Item> {
         self.page.scanned_count += 1;
-        self.bytes += item_size(&item);
-        let last_key = (self.items_left() == 0 || self.bytes_left() == 0).then(|| schema.key_of(&item));
-        if self.filter.as_ref().is_none_or(|filter| filter.holds(&item)) {
+        self.bytes += item_size(item);
+        if self.filter.as_ref().is_none_or(|filter| filter.holds(item)) {
             self.page.count += 1;
             if let Some(items) = &mut self.page.items {
-                items.push(self.projection.as_ref().map(|projection| projection.apply(&item)).unwrap_or(item));
+                let projected = self.projection.as_ref().map(|projection| projection.apply(item));
+                items.push(to_raw_value(projected.as_ref().unwrap_or(item)).expect("an item has strings as keys"));
             }
         }
-        Ok(last_key)
+        (self.items_left() == 0 || self.bytes_left() == 0).then(|| schema.key_of(item))
     }
 
     /// Completes the page, which is the last one if it has no `last_evaluated_key`.
@@ -132,18 +152,11 @@ impl PageBuilder {
         table: &TableDefinition,
         last_evaluated_key: Option<Item>,
     ) -> Result<Page, Error> {
-        if session.table(name).await?.storage() != table.storage() {
-            return Err(Error::new(ErrorKind::ResourceNotFound, "Requested resource not found"));
-        }
+        session.current_version(table, self.definition_version).await?;
         let capacity = Capacity::read(self.bytes, self.consistent_read.into());
         let consumed_capacity = capacity.report(name, self.return_consumed_capacity);
         Ok(Page { last_evaluated_key, consumed_capacity, ..self.page })
     }
-}
-
-/// Decodes the item in a reply, if it exists.
-pub(super) fn image(reply: &GetReply) -> Result<Option<Item>, Error> {
-    reply.versions.first().map_or(Ok(None), |version| Ok(Envelope::decode(&version.value)?.image))
 }
 
 /// Encodes an `ExclusiveStartKey`.

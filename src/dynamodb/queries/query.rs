@@ -10,14 +10,14 @@ use quorate_protocol::types::{Consistency, end_of_prefix};
 use quorate_protocol::wire::{RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeRequest};
 use serde::Deserialize;
 
-use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, image};
+use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key};
 use crate::capacity::ReturnConsumedCapacity;
 use crate::expression::{ConditionalOperator, KeyCondition, LegacyCondition, Names, Parameters, SortCondition, Values};
 use crate::key::{EncodedKey, KeySchema};
 use crate::operations::Request;
 use crate::tables::{TableDefinition, TableName};
 use crate::value::{Item, UniqueMap, Value};
-use crate::{Error, ErrorKind, Session, Store};
+use crate::{Error, ErrorKind, InjectedBug, Session, Store};
 
 /// The size that a range read may have beyond the rest of the page. Records are larger than their items, and deleted
 /// items have records too.
@@ -94,26 +94,32 @@ impl Request for Query {
             range.resume(schema, &key.0)?;
         }
         page.filter.as_ref().map(|filter| filter.check_query_filter(schema)).transpose()?;
-        let last_key = fill(&session.store, &table, range, &mut page).await?;
+        let last_key = fill(session, &table, range, &mut page).await?;
         page.finish(session, &self.table_name, &table, last_key).await
     }
 }
 
 /// Adds the items of `range` to `page`. Returns the `LastEvaluatedKey`.
 async fn fill<S: Store>(
-    store: &S,
+    session: &Session<'_, S>,
     table: &TableDefinition,
     mut range: KeyRange,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
+    let store = &session.store;
     let deadline = store.instant().after(PAGE_TIME);
     // Deleted items count toward the limit of a range read if they need a get, so every further read asks for more.
     let mut spare_items = 0;
     while let Some(request) = range.request(table, page.items_left().saturating_add(spare_items), page.bytes_left()) {
+        let mut address = request.first.clone();
         let found = read_page(store, request).await.map_err(|error| Error::from_store::<S>(&error))?;
-        for (_, reply) in &found.items {
-            if let Some(item) = image(reply)?
-                && let Some(key) = page.add(&table.key_schema, item)?
+        if found.items.is_empty() && session.database.has_bug(InjectedBug::QueryEndsAtEmptyRange) {
+            break;
+        }
+        for (sort, reply) in found.items {
+            address.set_sort(sort).map_err(|_| invalid_sort_key())?;
+            if let Some(item) = page.decode(store, &address, &reply)?
+                && let Some(key) = page.add(&table.key_schema, &item)
             {
                 return Ok(Some(key));
             }
@@ -126,6 +132,10 @@ async fn fill<S: Store>(
         spare_items = (2 * spare_items + 1).min(RANGE_ITEMS_MAX.into());
     }
     Ok(None)
+}
+
+fn invalid_sort_key() -> Error {
+    Error::new(ErrorKind::InternalServerError, "failed to decode a stored sort key")
 }
 
 /// A place in the order of stored sort keys.
@@ -223,8 +233,7 @@ impl KeyRange {
         let schema = &table.key_schema;
         let mut key = Item::from([(schema.partition.name.clone(), self.partition_value)]);
         if let Some(attribute) = &schema.sort {
-            let invalid = || Error::new(ErrorKind::InternalServerError, "failed to decode a stored sort key");
-            key.insert(attribute.name.clone(), attribute.decode(sort).ok_or_else(invalid)?);
+            key.insert(attribute.name.clone(), attribute.decode(sort).ok_or_else(invalid_sort_key)?);
         }
         Ok(key)
     }

@@ -13,7 +13,7 @@ use quorate_protocol::types::Address;
 use serde::Deserialize;
 
 use super::TableWalk;
-use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, image, invalid_start_key};
+use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, invalid_start_key};
 use crate::capacity::ReturnConsumedCapacity;
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
@@ -105,10 +105,10 @@ async fn fill<S: Store>(
     let deadline = store.instant().after(PAGE_TIME);
     let mut last_item_key = None;
     while let Some(batch) = walk.next_batch().await? {
-        for (_, reply) in &batch {
-            let Some(item) = image(reply)? else { continue };
+        for (address, reply) in &batch {
+            let Some(item) = page.decode(store, address, reply)? else { continue };
             last_item_key = Some(schema.key_of(&item));
-            if let Some(key) = page.add(schema, item)? {
+            if let Some(key) = page.add(schema, &item) {
                 return Ok(Some(key));
             }
         }

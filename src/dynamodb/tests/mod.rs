@@ -5,6 +5,7 @@
 
 mod catalog;
 mod items;
+mod queries;
 mod store;
 mod tables;
 mod write_path;

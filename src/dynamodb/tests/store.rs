@@ -72,6 +72,8 @@ type Hook = Box<dyn FnMut(&StoreRequest) -> Option<Fault> + Send>;
 
 pub(crate) struct State {
     pub(crate) items: BTreeMap<Address, Siblings>,
+    /// Whether the owners seem to disagree: ranges leave every item to a get, and listings show all as deleted.
+    pub(crate) are_owners_divided: bool,
     pub(super) now: Duration,
     pub(super) hook: Hook,
     pub(super) requests: Vec<StoreRequest>,
@@ -91,8 +93,17 @@ impl State {
 
     /// Stores a value without a request, and thus without taking any time.
     pub(crate) fn put(&mut self, address: Address, value: impl Into<Bytes>) {
+        self.change(address, Change::put(value));
+    }
+
+    /// Stores a tombstone like [`Self::put`].
+    pub(crate) fn delete(&mut self, address: Address) {
+        self.change(address, Change::Delete);
+    }
+
+    fn change(&mut self, address: Address, change: Change) {
         let write_id = WriteId::of_caller(u64::try_from(self.random_id() >> 64).unwrap(), Hlc::at(self.wall_time()));
-        let request = UpdateRequest::new(address, write_id, Condition::None, Change::put(value));
+        let request = UpdateRequest::new(address, write_id, Condition::None, change);
         assert!(matches!(self.write(&request, Attempt::First), Ok(UpdateReply::Decided(_))));
     }
 
@@ -131,7 +142,9 @@ impl State {
             }
             reply.last_sort_key = sort.clone();
             let item = read(item);
-            if let Some(version) = item.versions.first() {
+            if self.are_owners_divided {
+                reply.items.push((sort, None));
+            } else if let Some(version) = item.versions.first() {
                 bytes += version.value.len();
                 reply.items.push((sort, Some(item)));
             }
@@ -145,7 +158,12 @@ impl State {
         let scanned = self.items.iter().filter(|(address, _)| is_listed(address)).map(|(address, item)| {
             let key = ItemKey::new(address, KeyHash::of(address, ORDER.hash_seed)).as_bytes().clone();
             let bytes = read(item).versions.first().map(|version| u32::try_from(version.value.len()).unwrap());
-            ScannedItem { key, hash: None, bytes: bytes.unwrap_or(0), live: bytes.is_some() }
+            ScannedItem {
+                key,
+                hash: None,
+                bytes: bytes.unwrap_or(0),
+                live: bytes.is_some() && !self.are_owners_divided,
+            }
         });
         let mut items: Vec<_> = scanned.filter(|item| index_order(&item.key) > index_order(&request.after)).collect();
         items.sort_by(|a, b| a.key.cmp(&b.key));
@@ -172,6 +190,7 @@ impl Shared {
     pub(super) fn new() -> Arc<Self> {
         let state = State {
             items: BTreeMap::new(),
+            are_owners_divided: false,
             now: Duration::ZERO,
             hook: Box::new(|_| None),
             requests: Vec::new(),
