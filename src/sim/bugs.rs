@@ -7,6 +7,7 @@
 
 use core::fmt;
 
+use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
@@ -20,6 +21,8 @@ pub enum SimBug {
     Purge(PurgeBug),
     /// A bug in the join of two copies of an item.
     Duplicate(DuplicateBug),
+    /// A bug in the DynamoDB API.
+    DynamoDb(DynamoDbBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).
     IgnoreWalCorruption,
@@ -179,7 +182,8 @@ impl SimBug {
         let purge_bugs = [PurgeBug::AdmitStaleDisk, PurgeBug::SkipAdmission, PurgeBug::IgnoreDisturbances];
         let duplicate_bugs = [DuplicateBug::MatchReceiptByBytes, DuplicateBug::KeepNewerDuplicates];
         let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(duplicate_bugs.map(Self::Duplicate));
-        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(in_protocol)
+        let in_dynamodb = DynamoDbBug::ALL.iter().copied().map(Self::DynamoDb);
+        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(in_protocol).chain(in_dynamodb)
     }
 
     /// Returns the bug to inject into the shards, if this is a shard bug.
@@ -199,6 +203,7 @@ impl fmt::Display for SimBug {
             Self::Shard(bug) => write!(f, "{bug:?}"),
             Self::Purge(bug) => write!(f, "{bug:?}"),
             Self::Duplicate(bug) => write!(f, "{bug:?}"),
+            Self::DynamoDb(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),
         }
     }

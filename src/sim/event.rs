@@ -46,6 +46,8 @@ pub(crate) enum SimEvent {
     SessionStep { session: usize },
     /// A client of the linearizable table sends its next request.
     RegisterStep { client: usize },
+    /// The clients and the front ends of the DynamoDB API continue.
+    DynamoDbStep,
     /// A client's request arrives.
     Request { node: u16, operation: u64, attempt: u32, bytes: Bytes },
     /// A response arrives at a client.
@@ -109,6 +111,7 @@ impl SimEvent {
             Self::Response { operation, bytes, .. } => (11, *operation, 0, bytes),
             Self::Timeout { operation, attempt } => (12, *operation, u64::from(*attempt), &[]),
             Self::RegisterStep { client } => (22, *client as u64, 0, &[]),
+            Self::DynamoDbStep => (26, 0, 0, &[]),
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),

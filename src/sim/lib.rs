@@ -89,7 +89,8 @@ pub use checkers::violation::{Checker, Violation};
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
-pub use report::{RunReport, SimStats};
+pub use report::{DynamoDbStats, RunReport, SimStats};
+pub use workload::dynamodb::options::DynamoDbOptions;
 pub use workload::http::{HttpOptions, IdStyle};
 pub use workload::models::options::{Model, ModelOptions};
 pub use workload::registers::options::RegisterOptions;

@@ -28,7 +28,10 @@ const ISOLATION_NS_MAX: u64 = 300 * MS;
 /// Returns whether the checkers of a run can tell a correct outcome of these faults from a wrong one.
 fn is_suitable(options: &SimOptions) -> bool {
     let load = &options.load;
-    let has_only_registers = load.operations == 0 && load.object_clients == 0 && load.models.models.is_empty();
+    let has_only_registers = load.operations == 0
+        && load.object_clients == 0
+        && load.models.models.is_empty()
+        && load.dynamodb.duration_ms == 0;
     let has_clones = options.nemesis.kinds.contains(&Fault::CloneNode);
     has_only_registers && options.n >= 3 && !options.has_rebalancing() && !options.has_upgrade() && !has_clones
 }

@@ -15,6 +15,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
+use crate::workload::dynamodb::{self, options::DynamoDbOptions};
 use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
@@ -35,6 +36,8 @@ pub struct Overrides {
     pub registers: bool,
     /// Whether the run has clients of the data models.
     pub models: bool,
+    /// Whether all clients use the DynamoDB API.
+    pub dynamodb: bool,
     /// Whether the run has HTTP clients, and faults that delay or strand their attempts.
     pub retries: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
@@ -164,6 +167,8 @@ pub struct LoadOptions {
     pub registers: RegisterOptions,
     /// The clients of records, sets, rows, updates and locks.
     pub models: ModelOptions,
+    /// The clients of the DynamoDB API.
+    pub dynamodb: DynamoDbOptions,
 }
 
 /// The latency and fault rates of the simulated network. Probabilities are in parts per million.
@@ -530,6 +535,7 @@ impl SimOptions {
             registers::options::adjust_options(&mut options, overrides);
         }
         models::options::adjust_options(&mut options, overrides);
+        dynamodb::options::adjust_options(&mut options, overrides);
         crate::lost_votes::adjust_options(&mut options, overrides);
         if overrides.no_faults {
             options.disable_faults();
@@ -718,6 +724,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         http: None,
         registers: RegisterOptions::default(),
         models: ModelOptions::default(),
+        dynamodb: DynamoDbOptions::default(),
     }
 }
 

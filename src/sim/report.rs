@@ -57,6 +57,8 @@ pub struct SimStats {
     pub model_histories: u64,
     /// The number of those histories that end early, because the run exceeded the fault tolerance.
     pub model_histories_cut_short: u64,
+    /// The requests to the DynamoDB API that were checked.
+    pub dynamodb: DynamoDbStats,
     /// The number of results that a checker accepted only because of a documented limit, for each of [`Excuse::ALL`].
     pub excuses: [u64; Excuse::ALL.len()],
     /// The number of writes of items by HTTP clients that were acknowledged on a retry.
@@ -129,6 +131,34 @@ pub struct SimStats {
     pub concurrent_overwrites_max: u64,
 }
 
+/// The counters of the DynamoDB workload.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DynamoDbStats {
+    /// The number of writes that were acknowledged.
+    pub writes: u64,
+    /// The number of writes that were refused, including those whose condition failed.
+    pub refused_writes: u64,
+    /// The number of writes whose client never learned the outcome.
+    pub unknown_writes: u64,
+    /// The number of times that a whole table was read with `Query` or `Scan`.
+    pub listings: u64,
+    /// The number of times that a table was created or deleted.
+    pub table_changes: u64,
+    /// The number of items that were purged from deleted tables.
+    pub purged_items: u64,
+}
+
+impl DynamoDbStats {
+    pub(crate) const fn add(&mut self, run: &Self) {
+        self.writes += run.writes;
+        self.refused_writes += run.refused_writes;
+        self.unknown_writes += run.unknown_writes;
+        self.listings += run.listings;
+        self.table_changes += run.table_changes;
+        self.purged_items += run.purged_items;
+    }
+}
+
 impl SimStats {
     pub(crate) fn record_maximums(&mut self, counters: &quorate_shard::Counters) {
         self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(counters.concurrent_overwrites);
@@ -163,6 +193,7 @@ impl SimStats {
         self.model_histories += run.model_histories;
         self.model_histories_cut_short += run.model_histories_cut_short;
         self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
+        self.dynamodb.add(&run.dynamodb);
         self.http_retries += run.http_retries;
         self.model_client_crashes += run.model_client_crashes;
         self.patches += run.patches;
@@ -231,6 +262,7 @@ impl RunReport {
             faults,
             registers,
             models,
+            dynamodb,
             retries,
             no_excuses,
             bug,
@@ -245,6 +277,7 @@ impl RunReport {
         let flags = [
             (registers, " --registers"),
             (models, " --models"),
+            (dynamodb, " --dynamodb"),
             (retries, " --retries"),
             (no_excuses, " --no-excuses"),
             (control, " --control"),

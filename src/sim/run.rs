@@ -19,6 +19,7 @@ use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::options::SimOptions;
 use crate::report::SimStats;
+use crate::workload::dynamodb::DynamoDbWorkload;
 use crate::workload::item_store::ItemResponse;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
 use crate::workload::liveness::{self, LivenessProbes};
@@ -50,6 +51,7 @@ pub(crate) struct Simulation {
     object_workload: ObjectWorkload,
     register_workload: RegisterWorkload,
     model_workload: ModelWorkload,
+    dynamodb_workload: DynamoDbWorkload,
     probes: LivenessProbes,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
@@ -66,6 +68,7 @@ impl Simulation {
             object_workload: ObjectWorkload::new(options.seed),
             register_workload: RegisterWorkload::new(&options),
             model_workload: ModelWorkload::new(options.seed),
+            dynamodb_workload: DynamoDbWorkload::new(options.seed),
             probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
@@ -86,6 +89,7 @@ impl Simulation {
         }
         self.register_workload.start(&mut self.sim);
         self.model_workload.start(&mut self.sim);
+        self.dynamodb_workload.start(&mut self.sim);
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
@@ -96,6 +100,7 @@ impl Simulation {
         if self.sim.violation.is_none() {
             self.register_workload.check_histories(&mut self.sim);
             self.model_workload.check_histories(&mut self.sim);
+            self.dynamodb_workload.check_histories(&mut self.sim);
         }
         self.sim.stats.black_box_runs = u64::from(black_box::is_within_tolerance(&self.sim));
         self.sim.stats.virtual_ms = self.sim.now / MS;
@@ -162,6 +167,7 @@ impl Simulation {
             SimEvent::Request { node, operation, attempt, bytes } => {
                 requests::deliver_request(sim, node, operation, attempt, &bytes);
             }
+            SimEvent::DynamoDbStep => self.dynamodb_workload.step(sim),
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
             SimEvent::Response { operation: id @ liveness::FIRST_ID.., attempt, bytes } => {
                 self.probes.handle_response(sim, id, attempt, &bytes);
@@ -214,6 +220,9 @@ impl Simulation {
                 self.sim.workload.deliver_response(session, response);
                 requests::schedule_next_step(&mut self.sim, session);
             }
+            Some((Sender::DynamoDb(request), response)) => {
+                self.dynamodb_workload.handle_response(&mut self.sim, request, response);
+            }
             None => {}
         }
     }
@@ -224,7 +233,9 @@ impl Simulation {
         if sim.phase == RunPhase::Heal {
             crate::lost_votes::accept_majority_losses(sim);
         }
-        let is_busy = self.register_workload.is_busy(sim) || self.model_workload.is_busy(sim);
+        let is_busy = self.register_workload.is_busy(sim)
+            || self.model_workload.is_busy(sim)
+            || self.dynamodb_workload.is_busy(sim);
         let after = match sim.phase {
             RunPhase::Load => {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
@@ -275,6 +286,7 @@ impl Simulation {
                 self.object_workload.start_audit(sim);
                 self.register_workload.start_audit(sim);
                 self.model_workload.start_audit(sim);
+                self.dynamodb_workload.start_audit(sim);
                 50 * MS
             }
             RunPhase::Check if is_audited(sim) && !self.object_workload.is_auditing() && !is_busy => {

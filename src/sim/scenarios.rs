@@ -3,6 +3,7 @@
 //! Most options still come from the seed. A scenario fixes only those without which the bug could stay harmless for a
 //! thousand seeds. It makes violations more frequent and does not make the checkers stricter.
 
+use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
@@ -14,7 +15,7 @@ use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, add_clients};
-use crate::workload::registers;
+use crate::workload::{dynamodb, registers};
 
 /// Adjusts the generated options so that the injected bug, if any, is likely to cause a violation.
 pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
@@ -93,6 +94,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::Shard(InjectedBug::IgnoreConfigMismatch) if overrides.registers => {
             shard_scenario(options, InjectedBug::SkipRecheck);
         }
+        SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }
@@ -100,6 +102,45 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
     if overrides.registers {
         options.remove_ordinary_clients();
         options.load.registers.duration_ms_max = 60_000;
+    }
+}
+
+/// Adjusts the simulation options so that a bug injected into the DynamoDB API is likely to be detected.
+fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
+    options.disable_faults();
+    with_faults(options, &[Fault::Partition], Durability::Os);
+    dynamodb::options::add_clients(options);
+    options.network.latency_us_min = 100;
+    options.network.latency_us_max = 1_000;
+    options.disk.sync_us_max = 300;
+    options.nemesis.duration_ms_max = 500;
+    let load = &mut options.load;
+    load.dynamodb.item_clients = 8;
+    load.dynamodb.table_clients = 0;
+    match bug {
+        DynamoDbBug::SkipLeaseWait | DynamoDbBug::KeepLease | DynamoDbBug::ReuseTableId => {
+            load.dynamodb.item_clients = 0;
+            load.dynamodb.table_clients = 4;
+        }
+        // A front end stops before it has learned the outcome of a write that is still on its way.
+        DynamoDbBug::AbsentHasNoRevision => {
+            load.registers.stalled = 300_000;
+            load.dynamodb.restarts = 80_000;
+            load.attempts_max = 1;
+            options.nemesis.kinds.clear();
+        }
+        // Owners that have missed a delete leave its item to a get.
+        DynamoDbBug::QueryEndsAtEmptyRange => {
+            load.attempts_max = 4;
+            options.nemesis.kinds.push(Fault::Crash);
+            options.nemesis.interval_ms = 500;
+        }
+        DynamoDbBug::EvaluateAfterUnknownOutcome
+        | DynamoDbBug::ReportUnknownAsUnavailable
+        | DynamoDbBug::WriteWithoutRevision => {
+            load.response_loss = 20_000;
+            load.attempts_max = 1;
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 //! | `convergence` | Checks that replicas become identical and traffic stops after all faults are healed |
 //! | `deletes` | Checks of I8 (deletes are permanent) and I13 (pruning needs proof) |
 //! | `disk_state` | Checks that read disks directly |
+//! | `dynamodb` | Checks of the requests and responses of the DynamoDB API |
 //! | `models` | Checks of the calls on records, sets, rows, updates and locks |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `violation` | The description of a failed check |
@@ -19,6 +20,7 @@ pub(crate) mod black_box;
 pub(crate) mod convergence;
 pub(crate) mod deletes;
 pub(crate) mod disk_state;
+pub(crate) mod dynamodb;
 pub(crate) mod excuses;
 pub(crate) mod history;
 pub(crate) mod models;

@@ -80,6 +80,10 @@ pub enum Checker {
     Liveness,
     /// Checker 22: an object is linearizable, however often its requests are retried.
     Objects,
+    /// Checker 23: a DynamoDB item is linearizable in all operations, and a failed write does what its error says.
+    DynamoDbItems,
+    /// Checker 24: a DynamoDB table shows no item of a deleted table, and loses none of its own.
+    DynamoDbTables,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -130,6 +134,8 @@ impl Checker {
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",
             Self::Objects => "an object is linearizable, however often its requests are retried",
+            Self::DynamoDbItems => "a DynamoDB item is linearizable, and a failed write does what its error says",
+            Self::DynamoDbTables => "a DynamoDB table shows no item of a deleted table, and loses none of its own",
         }
     }
 }

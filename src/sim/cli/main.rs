@@ -79,6 +79,9 @@ struct SimArgs {
     /// Add clients of records, sets, rows, updates and locks [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
     models: bool,
+    /// Make all clients use the DynamoDB API [default: in some seeds].
+    #[arg(long, conflicts_with_all = ["detector", "registers", "models", "retries"])]
+    dynamodb: bool,
     /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
     retries: bool,
@@ -123,6 +126,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         faults,
         registers,
         models,
+        dynamodb,
         retries,
         no_excuses,
         bug,
@@ -130,8 +134,20 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         trace,
         ..
     } = *args;
-    let overrides =
-        Overrides { nodes, operations, no_faults, faults, registers, models, retries, no_excuses, bug, control, trace };
+    let overrides = Overrides {
+        nodes,
+        operations,
+        no_faults,
+        faults,
+        registers,
+        models,
+        dynamodb,
+        retries,
+        no_excuses,
+        bug,
+        control,
+        trace,
+    };
     if let Some(seed) = args.seed {
         return run_one(seed, &overrides);
     }

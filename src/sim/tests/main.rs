@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 use std::{fs, thread};
 
+use quorate_dynamodb::InjectedBug as DynamoDbBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
@@ -95,7 +96,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
 const FRESH_SEED_COUNT: u64 = 1_000;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0x3d40_74bd_cb02_375c;
+const OPTIONS_HASH: u64 = 0x276b_5b41_86d5_a46d;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -162,10 +163,10 @@ fn fresh_seeds_find_no_violation() {
     assert_all_pass("fresh", first..first + FRESH_SEED_COUNT);
 }
 
-/// Returns a hash of the sources of the protocol, shard, model and simulator crates.
+/// Returns a hash of the sources of the protocol, shard, model, DynamoDB and simulator crates.
 fn source_hash() -> u64 {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut pending = Vec::from(["protocol", "shard", "model", "sim"].map(|name| root.join(name)));
+    let mut pending = Vec::from(["protocol", "shard", "model", "dynamodb", "sim"].map(|name| root.join(name)));
     let mut files = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() {
@@ -315,6 +316,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("successful reads", count(&|report| report.stats.gets > 50));
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
+    reached("clients of the DynamoDB API", count(&|report| report.stats.dynamodb.writes > 0));
     reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
     reached("retries over HTTP", count(&|report| report.stats.http_retries > 5));
     reached("scans", count(&|report| report.stats.scans > 5));
@@ -417,6 +419,22 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
     assert!(stats.patches > 100 && stats.model_client_crashes > 10, "{stats:?}");
     assert!(stats.model_histories_cut_short * 4 < stats.model_histories, "{stats:?}");
     assert!(stats.excuses.iter().sum::<u64>() * 10 < stats.model_histories, "{stats:?}");
+}
+
+#[test]
+fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
+    let overrides = Overrides { dynamodb: true, ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        if report.options.seed < 3 {
+            assert_eq!(run(report.options.seed, &overrides).hash, report.hash, "the run is not deterministic");
+        }
+        stats.add(&report.stats);
+    }
+    let stats = stats.dynamodb;
+    assert!(stats.writes > 1_000 && stats.refused_writes > 100 && stats.unknown_writes > 20, "{stats:?}");
+    assert!(stats.listings > 100 && stats.table_changes > 20 && stats.purged_items > 20, "{stats:?}");
 }
 
 #[test]
@@ -615,6 +633,14 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::ForgetPurgedRevision), &[Checker::Consensus, Checker::Linearizability], 0, 60),
     (SimBug::Shard(InjectedBug::ReadWithoutProposer), &[Checker::Linearizability], 13, 200),
     (SimBug::Shard(InjectedBug::ReadIgnoresFirstPromise), &[Checker::Linearizability], 33, 300),
+    (SimBug::DynamoDb(DynamoDbBug::SkipLeaseWait), &[Checker::DynamoDbTables], 2, 60),
+    (SimBug::DynamoDb(DynamoDbBug::KeepLease), &[Checker::DynamoDbTables], 2, 60),
+    (SimBug::DynamoDb(DynamoDbBug::ReuseTableId), &[Checker::DynamoDbTables], 0, 60),
+    (SimBug::DynamoDb(DynamoDbBug::EvaluateAfterUnknownOutcome), &[Checker::DynamoDbItems], 0, 60),
+    (SimBug::DynamoDb(DynamoDbBug::ReportUnknownAsUnavailable), &[Checker::DynamoDbItems], 2, 60),
+    (SimBug::DynamoDb(DynamoDbBug::WriteWithoutRevision), &[Checker::DynamoDbItems], 0, 60),
+    (SimBug::DynamoDb(DynamoDbBug::AbsentHasNoRevision), &[Checker::DynamoDbItems], 2, 200),
+    (SimBug::DynamoDb(DynamoDbBug::QueryEndsAtEmptyRange), &[Checker::DynamoDbItems], 0, 200),
 ];
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.

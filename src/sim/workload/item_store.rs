@@ -6,21 +6,23 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Poll, Waker};
+use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_model::item_store::{Attempt, ItemStore, TimedItemStore};
+use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::records::RecordError;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::row::CellError;
 use quorate_protocol::purge::PurgeEpoch;
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
     CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply,
-    UpdateReply, UpdateRequest,
+    ScanRequest, UpdateReply, UpdateRequest,
 };
 
 use super::objects::ObjectFindings;
@@ -67,7 +69,42 @@ pub(super) enum ItemRequest {
     Get(GetRequest),
     Put(PutRequest, Attempt),
     Range(RangeRequest),
+    Scan(ScanRequest),
     Update(UpdateRequest, Attempt),
+}
+
+impl ItemRequest {
+    /// Converts a request that is for a linearizable table.
+    pub(super) fn into_linearizable(self) -> RegisterRequest {
+        match self {
+            Self::Get(get) => RegisterRequest::Get(get.address),
+            Self::Range(range) => RegisterRequest::Range(range),
+            Self::Scan(scan) => RegisterRequest::Scan(scan),
+            Self::Update(update, attempt) => RegisterRequest::Update(update, attempt),
+            Self::Put(put, _) => unreachable!("a linearizable item is written with updates: {put:?}"),
+        }
+    }
+}
+
+/// A waker that records whether any task of a process was woken.
+pub(super) struct WakeFlag(AtomicBool);
+
+impl WakeFlag {
+    /// Creates a flag that is set.
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self(AtomicBool::new(true)))
+    }
+
+    /// Clears the flag, and returns whether it was set.
+    pub(super) fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
+impl Wake for WakeFlag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 /// The simulated cluster's response to a request from a task or a register client.
@@ -109,6 +146,8 @@ pub(super) struct StoreState {
     wall_time: WallTime,
     rng: SimRng,
     replicas: u8,
+    /// The order of listings, if the store's tasks list tables.
+    pub(super) scan_order: Option<ScanOrder>,
     /// The background tasks that have not been polled yet.
     pub(super) spawned: Vec<BoxFuture<'static, ()>>,
     /// The write ID that the application supplied, and may therefore have sent before.
@@ -131,11 +170,7 @@ pub(crate) struct StoreRequest {
 impl StoreRequest {
     /// Passes the response to the task.
     pub(super) fn complete(self, response: ItemResponse) {
-        let mut state = self.store.state();
-        state.responses.insert(self.id, response);
-        if let Some(waker) = state.wakers.remove(&self.id) {
-            waker.wake();
-        }
+        self.store.complete(self.id, response);
     }
 }
 
@@ -151,6 +186,7 @@ impl SimItemStore {
             wall_time: WallTime::default(),
             rng: SimRng::new(seed, "names"),
             replicas,
+            scan_order: None,
             spawned: Vec::new(),
             supplied_id: None,
             call_epoch: None,
@@ -161,6 +197,15 @@ impl SimItemStore {
 
     pub(super) fn state(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes the response to the task that has sent the request `id`.
+    pub(super) fn complete(&self, id: u64, response: ItemResponse) {
+        let mut state = self.state();
+        state.responses.insert(id, response);
+        if let Some(waker) = state.wakers.remove(&id) {
+            waker.wake();
+        }
     }
 
     /// Sets both clocks, and wakes the tasks whose sleep has ended.
@@ -184,6 +229,7 @@ impl SimItemStore {
             ItemRequest::Get(get) => (get.consistency.strictness, Attempt::First),
             ItemRequest::Put(put, attempt) => (put.consistency.strictness, *attempt),
             ItemRequest::Range(range) => (range.consistency.strictness, Attempt::First),
+            ItemRequest::Scan(_) => (Strictness::Strict, Attempt::First),
             ItemRequest::Update(_, attempt) => (Strictness::Strict, *attempt),
         };
         let call_epoch = self.state().call_epoch;
@@ -191,7 +237,7 @@ impl SimItemStore {
             Some(StoreRequest { store: self.clone(), id, strictness, attempt, call_epoch });
         let mut send = |request| attempts::send_for_session(sim, session_idx, request);
         let op_kind = match request {
-            ItemRequest::Update(update, attempt) => return send(RegisterRequest::Update(update, attempt)),
+            ItemRequest::Update(..) | ItemRequest::Scan(_) => return send(request.into_linearizable()),
             ItemRequest::Get(get) if get.address.table().is_linearizable() => {
                 return send(RegisterRequest::Get(get.address));
             }
@@ -319,6 +365,19 @@ impl TimedItemStore for SimItemStore {
 
     fn is_unavailable(error: &RequestFailed) -> bool {
         error.0.is_retryable()
+    }
+}
+
+impl ScanStore for SimItemStore {
+    fn scan_order(&self) -> Result<ScanOrder, RequestFailed> {
+        self.state().scan_order.ok_or(RequestFailed(FailureCode::Uninitialized))
+    }
+
+    async fn scan(&self, request: ScanRequest) -> Result<ScanReply, RequestFailed> {
+        match self.request(ItemRequest::Scan(request)).await {
+            ItemResponse::Scan(page) => Ok(page),
+            other => Err(other.into_error()),
+        }
     }
 }
 

@@ -14,9 +14,7 @@ pub(crate) mod options;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +30,7 @@ use self::calls::Application;
 use self::gateway::{Gateway, HttpRequest, HttpSender};
 use self::options::Model;
 use super::http::HttpClient;
-use super::item_store::{ItemRequest, RequestFailed, SimItemStore};
+use super::item_store::{ItemRequest, RequestFailed, SimItemStore, WakeFlag};
 use super::registers::attempts::random_member;
 use super::requests;
 use super::sessions::SessionKind;
@@ -72,23 +70,14 @@ struct Client {
     failures: u32,
 }
 
-/// A waker that records whether any task of a client was woken.
-struct WakeFlag(AtomicBool);
-
-impl Wake for WakeFlag {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 impl Client {
     /// Polls all tasks in a fixed order until none can continue. Returns the result of the call if it has ended.
     fn poll(&mut self) -> Option<Result<(), RequestFailed>> {
-        let is_woken = Arc::new(WakeFlag(AtomicBool::new(true)));
+        let is_woken = WakeFlag::new();
         let waker = Waker::from(is_woken.clone());
         let mut context = Context::from_waker(&waker);
         let mut result = None;
-        while is_woken.0.swap(false, Ordering::Relaxed) || !self.store.state().spawned.is_empty() {
+        while is_woken.take() || !self.store.state().spawned.is_empty() {
             self.tasks.append(&mut self.store.state().spawned);
             self.tasks.retain_mut(|task| task.poll_unpin(&mut context).is_pending());
             if let Some(Poll::Ready(ended)) = self.call.as_mut().map(|call| call.poll_unpin(&mut context)) {

@@ -44,6 +44,8 @@ pub(crate) enum Sender {
     Client(usize),
     /// The session of a `SimItemStore`.
     Session(usize),
+    /// A front end of the DynamoDB API, with the number of the request.
+    DynamoDb(u64),
 }
 
 #[derive(Debug)]
@@ -76,7 +78,7 @@ pub(crate) fn send_for_session(sim: &mut SimCluster, session_idx: usize, request
 }
 
 /// Sends the first attempt of a request to `node`.
-pub(super) fn send(sim: &mut SimCluster, sender: Sender, request: RegisterRequest, node: u16) {
+pub(crate) fn send(sim: &mut SimCluster, sender: Sender, request: RegisterRequest, node: u16) {
     if let RegisterRequest::Get(address) | RegisterRequest::Update(UpdateRequest { address, .. }, _) = &request {
         sim.oracle.register_index(address, &sim.nodes[0].view.layout);
     }
