@@ -72,6 +72,8 @@ fn stored_entry_keeps_its_format() {
         // The capacity, the time of the last switch to on-demand, the maximums, the warm throughput and the class.
         b"\x01\x05\x06\x01\xd0\x0f\x00\x01\x09\x0a\x0b\x01\x01",
         b"\x01\x01\x01k\x01v",
+        // The origin of the restore.
+        b"\x01\x03b/t",
         b"\x01",
         &[0xbb; 16],
     ];
@@ -85,6 +87,7 @@ fn stored_entry_keeps_its_format() {
         serde_json::to_value(&table).unwrap(),
         json!({
             "name": "things", "id": ([0xaa; 16]), "version": 7, "status": "Restoring", "created_at": 1_000,
+            "restored_from": "b/t",
             "key_schema": {"partition": {"name": "pk", "kind": "B"}, "sort": {"name": "sk", "kind": "N"}},
             "settings": {
                 "provisioned": [5, 6], "on_demand_since": 2_000, "on_demand_max": [null, 9], "warm": [10, 11],
@@ -283,7 +286,7 @@ fn restored_table_serves_requests_only_when_finished() {
     cluster.call("CreateTable", request).unwrap();
     let saved = cluster.definition("saved");
     let store = &cluster.nodes[2].store;
-    let begin = |table| cluster.run(begin_restore(store, &saved, &name(table)));
+    let begin = |table| cluster.run(begin_restore(store, &saved, &name(table), "origin"));
     assert_eq!(begin("saved").unwrap_err().kind, ErrorKind::ResourceInUse);
 
     let deleted = begin("things").unwrap();
