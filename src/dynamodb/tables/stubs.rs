@@ -124,7 +124,7 @@ impl Request for UpdateTimeToLive {
         violations.finish()?;
         session.read_table(&self.table_name).await?;
         Err(if enabled {
-            Error::not_supported("TimeToLive")
+            Error::not_supported("An enabled TimeToLiveSpecification")
         } else {
             Error::validation("TimeToLive is already disabled")
         })
