@@ -107,7 +107,9 @@ fn validate(
     action: impl FnOnce(Option<Update>) -> Action,
 ) -> Result<Arc<ItemWrite>, Error> {
     let options = returned.parse()?;
-    let expressions = parameters.parse()?;
+    // AWS adds this prefix for writes, but not for reads.
+    let expressions =
+        parameters.parse().map_err(|error| Error::validation(format!("1 validation error detected: {error}")))?;
     let action = action(expressions.update);
     if !matches!(action, Action::Update { .. }) && !matches!(options.values, ReturnValues::None | ReturnValues::AllOld)
     {
