@@ -4,16 +4,18 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::http::item_path;
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 /// Size of the disk. A new RocksDB database uses about 30 MiB.
 const DISK_MIB: usize = 224;
@@ -89,6 +91,7 @@ fn cluster_on(disks: &[&SmallDisk]) -> TestCluster {
         let config = config.replace("write_buffers = \"64 MiB\"", "write_buffers = \"16 MiB\"");
         fs::write(cluster.path(&format!("{name}.toml")), config).expect("write the configuration");
     }
+    cluster.enable_dynamodb();
     (0..NAMES.len()).for_each(|node| cluster.start_node(node));
     cluster.create().expect_code(0);
     cluster.wait_all_ready();
@@ -211,12 +214,8 @@ fn full_cluster_stores_as_much_again_after_each_table_drop() {
     cluster.assert_running(&[0, 1, 2]);
 }
 
-#[test]
-fn objects_can_be_deleted_when_every_disk_is_full() {
-    let Some(disk) = SmallDisk::mount() else { return };
-    let mut cluster = cluster_on(&[&disk; 3]);
-    let name = format!("photos/{}", "n".repeat(1_024));
-    cluster.quorate().args(["object", "put", &name]).stdin(&value(0)).run().expect_code(0);
+/// Restarts all nodes with a reserve that exceeds their disks, and waits until they reject values.
+fn raise_reserves(cluster: &mut TestCluster) {
     for (node, name) in NAMES.iter().enumerate() {
         cluster.nodes[node].kill();
         let path = cluster.path(&format!("{name}.toml"));
@@ -232,6 +231,15 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
             if response.status == 507 { Ok(()) } else { Err(response.to_string()) }
         });
     }
+}
+
+#[test]
+fn objects_can_be_deleted_when_every_disk_is_full() {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let mut cluster = cluster_on(&[&disk; 3]);
+    let name = format!("photos/{}", "n".repeat(1_024));
+    cluster.quorate().args(["object", "put", &name]).stdin(&value(0)).run().expect_code(0);
+    raise_reserves(&mut cluster);
     let rejected = cluster.http(0).put(&item_path("t", "k"), None, b"v");
     let rejected = rejected.expect_error(
         507,
@@ -241,6 +249,36 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
     assert_eq!(rejected.json()["error"]["retryable"], true);
     cluster.quorate().args(["object", "rm", &name]).run().expect_code(0);
     cluster.quorate().args(["object", "rm", &name]).run().expect_code(4);
+}
+
+#[test]
+fn dynamodb_table_is_deleted_and_purged_when_every_disk_is_full() {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let mut cluster = cluster_on(&[&disk; 3]);
+    let client = cluster.dynamodb_clients("app", "admin dynamodb:*").remove(0);
+    client.create_table("things");
+    let put = |id: u32| {
+        let item = json!({"id": {"S": id.to_string()}, "value": {"S": "v".repeat(300_000)}});
+        client.call("PutItem", json!({"TableName": "things", "Item": item}))
+    };
+    (0..10).for_each(|id| drop(put(id).expect("put an item")));
+    let live_bytes = |cluster: &TestCluster| [0, 1, 2].map(|node| cluster.status(node)["node"]["live_bytes"].as_u64());
+    let wait_for_bytes = |cluster: &TestCluster, range: Range<u64>| {
+        wait_for_slowly(&format!("each node stores {range:?} bytes"), || {
+            let bytes = live_bytes(cluster);
+            if bytes.iter().all(|it| it.is_some_and(|it| range.contains(&it))) {
+                Ok(())
+            } else {
+                Err(format!("{bytes:?}"))
+            }
+        });
+    };
+    wait_for_bytes(&cluster, 3_000_000..u64::MAX);
+    raise_reserves(&mut cluster);
+    wait_for_bytes(&cluster, 3_000_000..u64::MAX);
+    assert_eq!(put(10).unwrap_err().status, 507);
+    client.call("DeleteTable", json!({"TableName": "things"})).expect("delete the table");
+    wait_for_bytes(&cluster, 0..100_000);
 }
 
 #[test]

@@ -36,19 +36,11 @@ enum KeyRole {
     Range,
 }
 
-/// A [`KeyType`], in the order in which AWS's errors list them.
-#[derive(Debug, Clone, Copy, Deserialize)]
-enum AttributeType {
-    B,
-    N,
-    S,
-}
-
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 struct AttributeDefinition {
     attribute_name: String,
-    attribute_type: AttributeType,
+    attribute_type: KeyType,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -119,23 +111,17 @@ fn key_schema(keys: &[KeySchemaElement], attributes: &[AttributeDefinition]) -> 
         return invalid("Some index key attribute have no definition");
     }
     let define = |key: &KeySchemaElement| {
-        let name = key.attribute_name.clone();
-        let kind = match attributes.iter().find(|it| it.attribute_name == name).map(|it| it.attribute_type) {
-            Some(AttributeType::B) => KeyType::B,
-            Some(AttributeType::N) => KeyType::N,
-            Some(AttributeType::S) => KeyType::S,
-            None => {
-                let used: Vec<_> = keys.iter().map(|it| it.attribute_name.as_str()).collect();
-                let defined: Vec<_> = attributes.iter().map(|it| it.attribute_name.as_str()).collect();
-                return Err(Error::invalid_parameter(format!(
-                    "Some index key attributes are not defined in AttributeDefinitions. Keys: [{}], \
-                     AttributeDefinitions: [{}]",
-                    used.join(", "),
-                    defined.join(", ")
-                )));
-            }
-        };
-        Ok(KeyAttribute { name, kind })
+        let found = attributes.iter().find(|it| it.attribute_name == key.attribute_name);
+        found.map(|it| KeyAttribute { name: it.attribute_name.clone(), kind: it.attribute_type }).ok_or_else(|| {
+            let used: Vec<_> = keys.iter().map(|it| it.attribute_name.as_str()).collect();
+            let defined: Vec<_> = attributes.iter().map(|it| it.attribute_name.as_str()).collect();
+            Error::invalid_parameter(format!(
+                "Some index key attributes are not defined in AttributeDefinitions. Keys: [{}], \
+                 AttributeDefinitions: [{}]",
+                used.join(", "),
+                defined.join(", ")
+            ))
+        })
     };
     let Some(partition) = keys.first().filter(|key| key.key_type == KeyRole::Hash) else {
         return invalid("The first KeySchemaElement is not a HASH key type");

@@ -27,6 +27,8 @@ mod tags;
 #[cfg(test)]
 pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_address};
 pub use definition::{TableDefinition, TableId, TableStatus};
+#[cfg(test)]
+pub(crate) use lease::CACHE_MAX;
 pub(crate) use lease::{Lease, LeaseCache};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;

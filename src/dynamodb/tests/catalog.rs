@@ -68,7 +68,7 @@ fn stored_entry_keeps_its_format() {
         &[0xaa; 16],
         // The version, the status and the time of creation.
         b"\x07\x01\xe8\x07",
-        b"\x02pk\x02\x01\x02sk\x01",
+        b"\x02pk\x00\x01\x02sk\x01",
         // The capacity, the time of the last switch to on-demand, the maximums, the warm throughput and the class.
         b"\x01\x05\x06\x01\xd0\x0f\x00\x01\x09\x0a\x0b\x01\x01",
         b"\x01\x01\x01k\x01v",
