@@ -4,19 +4,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::json;
 
 use crate::access::ONE_NODE;
 use crate::access_web::{access, add_token, http_client, s3_client, start_cluster, start_cluster_with, tls_address};
 use crate::dev_command::DevProcess;
 use crate::support::cluster::{ClusterOptions, TOKEN, TestCluster};
 use crate::support::command::{shell, shell_with_timeout};
+use crate::support::dynamodb::DynamoDbClient;
 use crate::support::http::{HttpClient, HttpResponse, item_path};
 use crate::support::process::{PROGRAM, Signal};
 use crate::wait_for;
 
 const HOSTILE: &str = "\"><img src=//example.org/x onerror=alert(1)></pre>\u{202e}\u{1b}[2J";
 /// The name and the path of each page that needs a principal, and a part of what [`fill`] makes it show.
-const DATA_PAGES: [(&str, &str, &str); 11] = [
+const DATA_PAGES: [(&str, &str, &str); 14] = [
     ("tables", "/console/tables", ">carts<"),
     ("keys", "/console/table?table=carts", ">alice<"),
     ("siblings", "/console/item?table=carts&key=alice", "2 siblings"),
@@ -27,6 +29,9 @@ const DATA_PAGES: [(&str, &str, &str); 11] = [
     ("hostile", "/console/item?table=default&key=hostile", "onerror"),
     ("buckets", "/console/buckets", ">photos<"),
     ("bucket", "/console/bucket?bucket=photos&prefix=pets/", ">cat.jpg<"),
+    ("dynamodb", "/console/dynamodb", ">orders<"),
+    ("dynamodb-table", "/console/dynamodb-table?table=orders", "total: 12.5"),
+    ("dynamodb-item", "/console/dynamodb-item?table=orders&key=ann", ">12.5<"),
     ("grants", "/console/grants", "table:*"),
 ];
 
@@ -46,6 +51,12 @@ fn fill(cluster: &TestCluster) {
     ] {
         cluster.quorate().args(line.split(' ')).run().expect_code(0);
     }
+    access(cluster, "grant app admin dynamodb:*");
+    let dynamodb = DynamoDbClient::new(cluster.dynamodb_address(0), &access(cluster, "key add app --json").json());
+    wait_for("n1 knows the key", || dynamodb.call("DescribeLimits", json!({})).map_err(|error| error.message));
+    dynamodb.create_table("orders");
+    let item = json!({"id": {"S": "ann"}, "total": {"N": "12.5"}, "x": {"S": HOSTILE.to_owned() + &"w".repeat(900)}});
+    dynamodb.call("PutItem", json!({"TableName": "orders", "Item": item})).expect("put the item");
 }
 
 fn page(http: &HttpClient, path: &str) -> String {
@@ -132,6 +143,42 @@ fn paged_lists_show_each_of_the_longest_keys_once() {
 }
 
 #[test]
+fn dynamodb_items_with_the_longest_hostile_keys_are_paged_and_opened() {
+    let (cluster, clients) = TestCluster::start_with_dynamodb(ONE_NODE);
+    let http = cluster.http(0);
+    let call = |operation, request| clients[0].call(operation, request).expect(operation);
+    call(
+        "CreateTable",
+        json!({
+            "TableName": "long",
+            "KeySchema": [{"AttributeName": HOSTILE, "KeyType": "HASH"}, {"AttributeName": "sort", "KeyType": "RANGE"}],
+            "AttributeDefinitions": [{"AttributeName": HOSTILE, "AttributeType": "S"}, {"AttributeName": "sort", "AttributeType": "B"}],
+            "BillingMode": "PAY_PER_REQUEST",
+        }),
+    );
+    for n in 0..30 {
+        let key = format!("{:<<2048}", format!("entry{n}"));
+        let item = json!({HOSTILE: {"S": key}, "sort": {"B": "+/+/".repeat(341)}, "</pre>": {"S": "<".repeat(20_000)}});
+        call("PutItem", json!({"TableName": "long", "Item": item}));
+    }
+    let follow = |html: &String, link: &str| Some(page(&http, &between(html, link, "\"")?));
+    let first = page(&http, "/console/dynamodb-table?table=long");
+    let pages: Vec<_> =
+        std::iter::successors(Some(first), |html| follow(html, "rel=\"next\" href=\"")).take(9).collect();
+    assert!(pages.len() == 2 && pages.concat().matches(">entry").count() == 30);
+    let link = between(&pages[0], "href=\"/console/dynamodb-item", "\"").unwrap();
+    let item = page(&http, &format!("/console/dynamodb-item{link}"));
+    assert!(item.contains("text, truncated"), "{item}");
+    for html in [&pages[0], &item, &page(&http, "/console/dynamodb")] {
+        assert!(html.contains("&#60;/pre&#62;\\u{202e}\\x1b[2J"), "{html}");
+        assert!(!html.contains("<img src=//") && !html.contains(['\u{202e}', '\u{1b}']), "{html}");
+    }
+    assert!(page(&http, "/console/dynamodb-item?table=long&key=k&sort=AA%3D%3D").contains("has no item"));
+    http.get("/console/dynamodb-item?table=long&key=k&sort=%25").expect(400);
+    http.get("/console/dynamodb-table?table=absent").expect(404);
+}
+
+#[test]
 fn cookie_does_not_open_the_data_api() {
     let cluster = TestCluster::start(ONE_NODE);
     let http = cluster.http(0).with_token(None);
@@ -167,9 +214,13 @@ fn cookie_does_not_open_the_data_api() {
 
 #[test]
 fn pages_show_only_what_the_principal_may_read() {
-    let cluster = start_cluster();
+    let mut cluster = start_cluster();
+    cluster.nodes[0].kill();
+    cluster.enable_dynamodb();
+    cluster.start_node(0);
+    cluster.wait_all_ready();
     fill(&cluster);
-    access(&cluster, "grant reader read table:other bucket:other");
+    access(&cluster, "grant reader read table:other bucket:other dynamodb:other");
     let (anonymous, reader) = (cluster.http(0).with_token(None), http_client(&cluster, "reader"));
     for (_, path, needle) in DATA_PAGES {
         wait_for_text(&cluster.http(0), path, &[needle]);
@@ -205,6 +256,7 @@ fn restarted_node_shows_no_grants_before_it_has_tried_to_synchronize() {
 #[test]
 fn pages_render_without_a_quorum() {
     let mut cluster = TestCluster::prepare(ClusterOptions::SMALL);
+    cluster.enable_dynamodb();
     (0..3).for_each(|node| cluster.start_node(node));
     let http = cluster.http(0);
     wait_for_text(&http, "/console", &["<code>quorate cluster create"]);
@@ -260,6 +312,7 @@ fn charts_count_each_client_request_once_and_name_missing_nodes() {
 #[test]
 fn no_request_leaves_the_origin() {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 4, ..ClusterOptions::SMALL });
+    cluster.enable_dynamodb();
     (0..4).for_each(|node| cluster.start_node(node));
     cluster.create_with_nodes(3, &[]).expect_code(0);
     cluster.wait_ready(&[0, 1, 2]);

@@ -31,7 +31,7 @@ use crate::error::ApiError;
 use crate::{MemberQuery, path};
 
 /// The bytes shown of all siblings together. Escaping can multiply them by five.
-const PREVIEW_BYTES: usize = 16 * 1024;
+pub(super) const PREVIEW_BYTES: usize = 16 * 1024;
 /// Maximum number of versions listed for each distinct copy.
 const COPY_VERSIONS_MAX: usize = 8;
 

@@ -9,7 +9,7 @@
 //! | `snapshot` | The cached reports of all members |
 //! | `cluster`, `ring`, `node` | The pages that are as open as `/v1/cluster/status` |
 //! | `activity`, `chart`, `capacity` | The request charts and the disk usage on those pages |
-//! | `tables`, `item`, `buckets`, `policy`, `quotas` | The pages that need a principal |
+//! | `tables`, `item`, `buckets`, `dynamodb`, `policy`, `quotas` | The pages that need a principal |
 //! | `page` | The elements of a page |
 //! | `query`, `text` | Links and their parameters, and the display of untrusted bytes |
 
@@ -18,6 +18,7 @@ mod buckets;
 mod capacity;
 mod chart;
 mod cluster;
+mod dynamodb;
 mod item;
 mod node;
 mod page;
@@ -65,11 +66,12 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of rows per page of a listing. With the longest keys, their links take 300 KiB.
 const PAGE_ROWS: u16 = 50;
 
-/// The sessions and the cache of one listener.
+/// The sessions and the caches of one listener.
 #[derive(Debug, Default)]
 pub(crate) struct ConsoleState {
     sessions: session::Sessions,
     snapshot: snapshot::SnapshotCache,
+    dynamodb: dynamodb::ConsoleDatabase,
 }
 
 /// Returns whether `path` belongs to the console.
@@ -147,6 +149,9 @@ async fn dispatch(
         "item" => item::page(&request(&["table", "key", "sort", "after"])?).await,
         "buckets" => buckets::list(&request(&["skip"])?).await,
         "bucket" => buckets::objects(&request(&["bucket", "prefix", "after"])?).await,
+        "dynamodb" => dynamodb::list(&request(&["after"])?).await,
+        "dynamodb-table" => dynamodb::table(&request(&["table", "after"])?).await,
+        "dynamodb-item" => dynamodb::item(&request(&["table", "key", "sort"])?).await,
         "grants" => policy::grants(&request(&["skip"])?),
         "quotas" => quotas::list(&request(&["skip"])?),
         "audit" => policy::audit(&request(&["after"])?).await,

@@ -60,11 +60,12 @@ impl Page {
         self
     }
 
-    fn navigation(&self) -> [(&'static str, &'static str, &'static str); 6] {
+    fn navigation(&self) -> [(&'static str, &'static str, &'static str); 7] {
         [
             ("Cluster", ""),
             ("Tables", "/tables"),
             ("Buckets", "/buckets"),
+            ("DynamoDB", "/dynamodb"),
             ("Grants", "/grants"),
             ("Quotas", "/quotas"),
             ("Audit", "/audit"),
@@ -110,6 +111,8 @@ pub(super) enum Element {
     NextPage(Link),
     /// The form that opens an item, with its initial table.
     Lookup(String),
+    /// The form that opens an item of a DynamoDB table, with the parameter and the label of each key attribute.
+    KeyLookup(String, Vec<(&'static str, String)>),
     /// The login form, with the path to open afterward.
     Login(String),
 }
