@@ -25,6 +25,8 @@ use crate::value::{Item, Number, Value};
 
 /// Maximum number of operands on the right of `IN`, as at AWS.
 const IN_OPERANDS_MAX: usize = 100;
+/// Maximum total size of the `:value`s that a filter searches or compares in one page, whatever the items contain.
+const PAGE_CONSTANT_BYTES_MAX: usize = 32 << 20;
 /// The types that have an order.
 pub(super) const ORDERED_TYPES: &[&str] = &["S", "N", "B"];
 const ALL_TYPES: [&str; 10] = ["B", "NULL", "SS", "BOOL", "L", "BS", "N", "NS", "S", "M"];
@@ -86,6 +88,17 @@ impl Condition {
         self.predicate.holds(item)
     }
 
+    /// Returns the number of items, at least 1, on which one page may evaluate this filter.
+    ///
+    /// The work of most filters is bounded by the size of the page. But `contains(:large, a)` reads all of `:large` for
+    /// each item, however small that is.
+    #[must_use]
+    pub fn items_per_page_max(&self) -> usize {
+        let mut bytes = 0;
+        self.predicate.add_constant_bytes(&mut bytes);
+        PAGE_CONSTANT_BYTES_MAX.checked_div(bytes).unwrap_or(usize::MAX).max(1)
+    }
+
     /// Refuses the filter of a query if it names a key attribute.
     pub fn check_query_filter(&self, schema: &KeySchema) -> Result<(), Error> {
         match self.predicate.key_attribute(schema) {
@@ -120,6 +133,23 @@ impl Predicate {
             Self::HasType(operands) => test(operands, has_type),
             Self::BeginsWith(operands) => test(operands, begins_with),
             Self::Contains(operands) => test(operands, contains),
+        }
+    }
+
+    /// Adds the size of each first operand that is a `:value`. Other operators read no more than the item has.
+    fn add_constant_bytes(&self, bytes: &mut usize) {
+        let (first, uses) = match self {
+            Self::And(terms) | Self::Or(terms) => return terms.iter().for_each(|term| term.add_constant_bytes(bytes)),
+            Self::Not(term) => return term.add_constant_bytes(bytes),
+            Self::Compare(_, pair) | Self::BeginsWith(pair) | Self::Contains(pair) => (&pair[0], 1),
+            Self::Between(operands) => (&operands[0], 2),
+            Self::In(subject, candidates) => (&**subject, candidates.len()),
+            Self::Exists(_) | Self::NotExists(_) | Self::HasType(_) => return,
+        };
+        if let Operand::Value(value) = first
+            && *bytes < PAGE_CONSTANT_BYTES_MAX
+        {
+            *bytes += uses * value.size();
         }
     }
 
@@ -410,11 +440,7 @@ fn check_distinct(parser: &mut Parser<'_>, operator: &str, first: &Operand, othe
     if let Operand::Path(path) = first
         && others.iter().any(|other| other.is_same(first))
     {
-        let reason = format!(
-            "The first operand must be distinct from the remaining operands for this operator or function; operator: \
-             {operator}, first operand: {path}"
-        );
-        parser.reject(Check::Operand, reason);
+        parser.reject_repeated_operand(operator, path);
     }
 }
 

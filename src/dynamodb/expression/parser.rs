@@ -149,6 +149,14 @@ impl<'a> Parser<'a> {
         self.reject(Check::Operand, reason);
     }
 
+    pub(super) fn reject_repeated_operand(&mut self, operator: &str, path: &Path) {
+        let reason = format!(
+            "The first operand must be distinct from the remaining operands for this operator or function; operator: \
+             {operator}, first operand: {path}"
+        );
+        self.reject(Check::Operand, reason);
+    }
+
     pub(super) fn reject_operand_count(&mut self, function: &str, count: usize) {
         let reason = format!(
             "Incorrect number of operands for operator or function; operator or function: {function}, number of \

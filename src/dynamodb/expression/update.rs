@@ -21,7 +21,7 @@ use crate::value::{DEPTH_MAX, ITEM_BYTES_MAX, Item, Value, item_size};
 
 const CLAUSES: [&str; 4] = ["SET", "REMOVE", "ADD", "DELETE"];
 
-/// The actions of an `UpdateItem` request.
+/// The actions of an `UpdateItem` request. The default has none.
 #[derive(Debug, Default)]
 pub struct Update {
     actions: Vec<(Path, Action)>,
@@ -356,6 +356,9 @@ fn parse_operand(parser: &mut Parser<'_>) -> Parsed<Operand> {
 
 fn function(parser: &mut Parser<'_>, name: &str, operands: Vec<Operand>) -> Operand {
     match (name, <[Operand; 2]>::try_from(operands)) {
+        ("if_not_exists", Ok([Operand::Path(path), Operand::Path(default)])) if path == default => {
+            parser.reject_repeated_operand(name, &path);
+        }
         ("if_not_exists", Ok([Operand::Path(path), default])) => return Operand::IfNotExists(path, Box::new(default)),
         ("if_not_exists", Ok(_)) => parser.reject_non_path(name),
         ("list_append", Ok(pair)) => {

@@ -83,11 +83,12 @@ impl PageBuilder {
         check_select(&parameters)?;
         let expressions = parameters.expressions.parse()?;
         let items = (parameters.select != Some(Select::Count)).then(Vec::new);
+        let limit = parameters.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
         Ok(Self {
             page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
             bytes: 0,
             definition_version: 0,
-            limit: parameters.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX),
+            limit: limit.min(expressions.condition.as_ref().map_or(usize::MAX, Condition::items_per_page_max)),
             index_name: parameters.index_name,
             consistent_read: parameters.consistent_read,
             return_consumed_capacity: parameters.return_consumed_capacity,

@@ -417,3 +417,17 @@ fn page_fails_if_its_table_is_deleted_while_it_is_read() {
     let (page, ()) = things.cluster.run(futures_util::future::join(scan, delete));
     assert_eq!(page.unwrap_err().kind, ErrorKind::ResourceNotFound);
 }
+
+#[test]
+fn filter_that_searches_a_large_value_shortens_the_page() {
+    let things = Things::numbered(40);
+    let large = json!({":v": {"S": "a".repeat(1 << 20)}});
+    for operation in ["Query", "Scan"] {
+        for (filter, scanned) in [("contains(x, :v)", 40), ("contains(:v, x)", 32), ("NOT :v IN (x, y) OR x = y", 16)] {
+            let request = json!({"FilterExpression": filter, "ExpressionAttributeValues": large});
+            let page = things.call(operation, &request).unwrap();
+            assert_eq!(page["ScannedCount"], scanned, "{operation} {filter}");
+            assert_eq!(page.get("LastEvaluatedKey").is_some(), scanned < 40, "{operation} {filter}");
+        }
+    }
+}

@@ -106,6 +106,7 @@ fn invalid_conditions_get_the_errors_of_aws() {
         ("a BETWEEN :1 AND :a", "requires same data type for lower and upper bounds"),
         ("a BETWEEN :2 AND :1", "bound operand: AttributeValue: {N:2}, upper bound operand: AttributeValue: {N:1}"),
         ("contains(m.a, #m.a)", "must be distinct from the remaining operands"),
+        ("a BETWEEN b AND a", "operator: BETWEEN, first operand: [a]"),
         ("a = a", "operator: =, first operand: [a]"),
         ("a = :x", "value used in expression is not defined; attribute value: :x"),
     ] {

@@ -80,6 +80,7 @@ fn invalid_updates_get_the_errors_of_aws() {
         ("SET a = list_append(a, :1)", "operator or function: list_append, operand type: N"),
         ("SET a = list_append(a)", "list_append, number of operands: 1"),
         ("SET a = if_not_exists(:1, a)", "requires a document path; operator or function: if_not_exists"),
+        ("SET a = if_not_exists(m, #m)", "operator: if_not_exists, first operand: [m]"),
         ("SET a = LIST_APPEND(a, b)", "Invalid function name; function: LIST_APPEND"),
         ("SET a = size(b)", "not allowed in an update expression; function: size"),
         ("ADD a :list", "operator: ADD, operand type: LIST"),
