@@ -23,6 +23,11 @@ pub(crate) trait Request: DeserializeOwned + Send {
     /// The level that the caller needs on each of [`Self::tables`].
     const LEVEL: AccessLevel;
 
+    /// Decodes the body of a request.
+    fn decode(body: &[u8]) -> Result<Self, Error> {
+        decode_request(body)
+    }
+
     /// Returns every table that the request names. All are authorized before it runs.
     fn tables(&self) -> impl Iterator<Item = &TableName>;
 
@@ -75,7 +80,7 @@ macro_rules! operations {
             #[inline]
             pub fn check_decoding(self, body: &[u8]) -> Result<(), Error> {
                 match self {
-                    $(Self::$name => decode_request::<$module::$name>(body).map(drop),)*
+                    $(Self::$name => <$module::$name as Request>::decode(body).map(drop),)*
                     _ => Err(Error::not_supported(self.name())),
                 }
             }
@@ -174,7 +179,7 @@ impl<S: Store> Session<'_, S> {
     }
 
     async fn run<R: Request>(&self, body: &[u8]) -> Result<Vec<u8>, Error> {
-        let request: R = decode_request(body)?;
+        let request = R::decode(body)?;
         for table in request.tables() {
             self.database.check_arn(table)?;
             self.caller.authorize(table, R::LEVEL)?;

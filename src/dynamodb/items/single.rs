@@ -41,6 +41,10 @@ macro_rules! write_request {
 
             const LEVEL: AccessLevel = AccessLevel::Write;
 
+            fn decode(body: &[u8]) -> Result<Self, Error> {
+                crate::value::decode_write_request(body)
+            }
+
             fn tables(&self) -> impl Iterator<Item = &TableName> {
                 std::iter::once(&self.table_name)
             }

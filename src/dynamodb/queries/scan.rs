@@ -156,10 +156,9 @@ impl Segment {
         Err(Error::validation(match (index.map(i64::unsigned_abs), total.map(i64::unsigned_abs)) {
             (None, None) => return Ok(Self { index: 0, total: 1 }),
             (Some(index), Some(total)) if index < total => return Ok(Self { index, total }),
-            (Some(index), Some(total)) => format!(
-                "The Segment parameter is zero-based and must be less than parameter TotalSegments: Segment: {index} \
-                 is not less than TotalSegments: {total}"
-            ),
+            (Some(_), Some(_)) => {
+                "The Segment parameter is zero-based and must be less than parameter TotalSegments".into()
+            }
             (Some(_), None) => format!("The TotalSegments {required} Segment parameter is present"),
             (None, Some(_)) => format!("The Segment {required} parameter TotalSegments is present"),
         }))

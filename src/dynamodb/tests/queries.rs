@@ -245,7 +245,7 @@ fn invalid_requests_get_the_errors_of_aws() {
         ("Query", json!({"FilterExpression": "attribute_exists(s)"}), "non-primary key attributes"),
         ("Scan", json!({"Segment": 0}), "The TotalSegments parameter is required"),
         ("Scan", json!({"TotalSegments": 1}), "The Segment parameter is required"),
-        ("Scan", json!({"Segment": 5, "TotalSegments": 5}), "Segment: 5 is not less than TotalSegments: 5"),
+        ("Scan", json!({"Segment": 5, "TotalSegments": 5}), "must be less than parameter TotalSegments"),
         ("Scan", json!({"Segment": -1, "TotalSegments": 5}), "greater than or equal to 0"),
         ("Scan", json!({"Segment": 0, "TotalSegments": 1_000_001}), "less than or equal to 1000000"),
         (

@@ -17,6 +17,7 @@ use bytes::Bytes;
 pub use json::{ItemParameter, UniqueMap};
 pub use number::Number;
 pub use request::decode_request;
+pub(crate) use request::decode_write_request;
 
 /// Maximum size of an item in bytes, by AWS's formula.
 pub const ITEM_BYTES_MAX: usize = 400 * 1024;

@@ -34,11 +34,25 @@ const MAP_MEMORY_BYTES: usize = 16 * ENTRY_MEMORY_BYTES;
 /// Invalid JSON and a value of the wrong JSON type are a `SerializationException`. A parameter that is unknown,
 /// missing, repeated or refused by its type's `Deserialize` is a `ValidationException`.
 pub fn decode_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    decode(body).map_err(Error::from)
+}
+
+/// Decodes the body of a write to one item, for which AWS words the errors about invalid values differently.
+pub(crate) fn decode_write_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    decode(body).map_err(|error| match &*error.cause {
+        Cause::Invalid(message) if message.starts_with("One or more parameter values were invalid") => {
+            Error::validation(format!("1 validation error detected: {message}"))
+        }
+        _ => error.into(),
+    })
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
     let mut parser = Parser::new(body)?;
     let request = T::deserialize(&mut parser)?;
     match parser.peek() {
         None => Ok(request),
-        Some(_) => Err(parser.syntax_error("the end of the body").into()),
+        Some(_) => Err(parser.syntax_error("the end of the body")),
     }
 }
 
