@@ -65,6 +65,8 @@ pub(crate) struct BatchWriteResponse {
     consumed_capacity: Vec<ConsumedCapacity>,
 }
 
+type WritesByTable = BTreeMap<TableName, Vec<Arc<ItemWrite>>>;
+
 /// A write that has passed all checks.
 struct Element<'a> {
     name: &'a TableName,
@@ -86,7 +88,7 @@ impl WriteRequest {
 
 impl BatchWriteItem {
     /// Makes the checks that need no table, and returns the writes of each table.
-    fn validate(self) -> Result<(BTreeMap<TableName, Vec<Arc<ItemWrite>>>, ReturnOptions), Error> {
+    fn validate(self) -> Result<(WritesByTable, ReturnOptions), Error> {
         let tables = self.request_items.0;
         if tables.is_empty() {
             return Err(Error::validation("The requestItems parameter is required for BatchWriteItem"));

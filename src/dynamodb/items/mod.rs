@@ -18,7 +18,6 @@ mod write;
 
 pub(crate) use batch::BatchWriteItem;
 use bytes::Bytes;
-use quorate_model::item_store::ItemStore;
 use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem};
 pub(crate) use single::{DeleteItem, PutItem, UpdateItem};
@@ -27,18 +26,19 @@ use crate::envelope::Envelope;
 use crate::tables::TableDefinition;
 use crate::{Error, ErrorKind, Session, Store};
 
-/// Decodes the envelope at `address`. A failure is reported to the node's operator as well as to the caller.
-pub(crate) fn decode_envelope(store: &impl ItemStore, address: &Address, bytes: &Bytes) -> Result<Envelope, Error> {
+/// Decodes the envelope at `address`. The error names the item's key, which the caller of a scan cannot know.
+pub(crate) fn decode_envelope(table: &TableDefinition, address: &Address, bytes: &Bytes) -> Result<Envelope, Error> {
     Envelope::decode(bytes).map_err(|error| {
-        store.report_undecodable(address, &error);
-        let remedy = "to remove the item, send DeleteItem without a condition and without ReturnValues";
+        let key = table.key_schema.decode(address).and_then(|key| serde_json::to_string(&key).ok());
+        let key = key.unwrap_or_else(|| format!("that is stored as {}", address.key().escape_ascii()));
+        let remedy = format!("to remove it, send an unconditional DeleteItem to {} with the key {key}", table.name);
         Error::new(error.kind, format!("{error}; {remedy}"))
     })
 }
 
 /// Fails if a batch names an item twice.
 fn require_distinct<'a>(addresses: impl Iterator<Item = &'a Address>) -> Result<(), Error> {
-    let mut addresses = Vec::from_iter(addresses);
+    let mut addresses: Vec<_> = addresses.collect();
     addresses.sort_unstable();
     match addresses.is_sorted_by(|a, b| a < b) {
         true => Ok(()),

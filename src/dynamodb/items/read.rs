@@ -97,7 +97,7 @@ impl<S: Store> Session<'_, S> {
 
     /// Returns the item that was read at `address` under `lease`.
     async fn image_of(&self, lease: &Lease, address: &Address, stored: Snapshot) -> Result<Option<Item>, Error> {
-        let envelope = stored.value.map(|bytes| decode_envelope(&self.store, address, &bytes)).transpose()?;
+        let envelope = stored.value.map(|bytes| decode_envelope(&lease.definition, address, &bytes)).transpose()?;
         let version = envelope.as_ref().map_or(0, |envelope| envelope.definition_version);
         // After a slow read, an item may be absent only because its table was deleted and purged.
         if version > lease.definition.version || envelope.is_none() && lease.has_ended(self.store.instant()) {

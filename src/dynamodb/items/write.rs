@@ -35,7 +35,8 @@ pub(super) fn deadlines(now: Instant) -> UpdateDeadlines {
 struct QueuedWrite {
     /// The request owns the write. If its client disconnects, the memory is freed together with its charge.
     write: Weak<ItemWrite>,
-    /// The version of the definition that the request has.
+    table: Arc<TableDefinition>,
+    /// The latest version of the definition that the request has seen.
     definition_version: u64,
     /// The highest version in an envelope for which the request need not read the catalog.
     checked_version: u64,
@@ -57,7 +58,7 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite {
 
     fn load(
         &mut self,
-        store: &S,
+        _: &S,
         address: &Address,
         stored: Snapshot,
     ) -> impl Future<Output = Result<ItemDraft, S::Error>> + Send {
@@ -66,7 +67,7 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite {
             Some(InjectedBug::AbsentHasNoRevision) if stored.value.is_none() => Condition::Absent,
             _ => Condition::Revision(stored.revision),
         };
-        ready(Ok(ItemDraft::new(condition, stored.value.map(|bytes| decode_envelope(store, address, &bytes)))))
+        ready(Ok(ItemDraft::new(condition, stored.value.map(|bytes| decode_envelope(&self.table, address, &bytes)))))
     }
 
     fn apply(&mut self, _: &S, draft: &mut ItemDraft) -> Evaluation {
@@ -87,7 +88,7 @@ impl<S: Store> Session<'_, S> {
     /// answered, and so counts as the earlier of the two. An error would be wrong, because a read may have seen it.
     pub(super) async fn write_item(
         &self,
-        table: &TableDefinition,
+        table: &Arc<TableDefinition>,
         address: &Address,
         write: &Arc<ItemWrite>,
         mut deadlines: UpdateDeadlines,
@@ -103,7 +104,14 @@ impl<S: Store> Session<'_, S> {
         // The queue ends this loop at the deadline.
         loop {
             let quota = self.caller.storage_quota(&table.name).map(|quota| ItemQuota::new(quota, address));
-            let queued = QueuedWrite { write: Arc::downgrade(write), definition_version, checked_version, quota, bug };
+            let queued = QueuedWrite {
+                write: Arc::downgrade(write),
+                table: table.clone(),
+                definition_version,
+                checked_version,
+                quota,
+                bug,
+            };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {
                 Ok(Evaluation::Done(result)) => return result,
                 Ok(Evaluation::NewerDefinition(version)) => {

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use quorate_model::item_store::ItemStore;
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
@@ -119,12 +118,12 @@ impl PageBuilder {
     /// Decodes the item that was read at `address`, if it exists.
     pub(super) fn decode(
         &mut self,
-        store: &impl ItemStore,
+        table: &TableDefinition,
         address: &Address,
         reply: &GetReply,
     ) -> Result<Option<Item>, Error> {
         let Some(version) = reply.versions.first() else { return Ok(None) };
-        let envelope = decode_envelope(store, address, &version.value)?;
+        let envelope = decode_envelope(table, address, &version.value)?;
         self.definition_version = self.definition_version.max(envelope.definition_version);
         Ok(envelope.image)
     }

@@ -17,7 +17,6 @@ use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_s
 use crate::capacity::ReturnConsumedCapacity;
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
-use crate::key::KeySchema;
 use crate::operations::Request;
 use crate::tables::{TableDefinition, TableName};
 use crate::value::{Item, UniqueMap, Value};
@@ -90,7 +89,7 @@ impl Request for Scan {
             segment.check_start(hash)?;
             walk = walk.after(&address, hash);
         }
-        let last_key = fill(store, &table.key_schema, walk, &mut page).await?;
+        let last_key = fill(store, &table, walk, &mut page).await?;
         page.finish(session, &self.table_name, &table, last_key).await
     }
 }
@@ -98,15 +97,16 @@ impl Request for Scan {
 /// Adds the items of `walk` to `page`. Returns the `LastEvaluatedKey`.
 async fn fill<S: Store>(
     store: &S,
-    schema: &KeySchema,
+    table: &TableDefinition,
     mut walk: TableWalk<S>,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
+    let schema = &table.key_schema;
     let deadline = store.instant().after(PAGE_TIME);
     let mut last_item_key = None;
     while let Some(batch) = walk.next_batch().await? {
         for (address, reply) in &batch {
-            let Some(item) = page.decode(store, address, reply)? else { continue };
+            let Some(item) = page.decode(table, address, reply)? else { continue };
             last_item_key = Some(schema.key_of(&item));
             if let Some(key) = page.add(schema, &item) {
                 return Ok(Some(key));

@@ -1,5 +1,7 @@
 //! The parameters, results and errors of the operations on items.
 
+use std::fmt::Display;
+
 use serde_json::{Value as Json, json};
 
 use super::{ACCOUNT, LATENCY, REGION, TestCluster};
@@ -11,8 +13,8 @@ pub(super) fn cluster() -> TestCluster {
     cluster
 }
 
-pub(super) fn key(name: impl ToString) -> Json {
-    json!({"pk": {"S": name.to_string()}})
+pub(super) fn key(name: impl Display) -> Json {
+    json!({"pk": {"S": format!("{name}")}})
 }
 
 /// Returns `object` with the members of `more`.
@@ -22,8 +24,8 @@ pub(super) fn with(mut object: Json, more: &Json) -> Json {
 }
 
 /// Returns an item that takes `bytes` bytes by AWS's formula.
-pub(super) fn sized_item(name: impl ToString, bytes: usize) -> Json {
-    let name = name.to_string();
+pub(super) fn sized_item(name: impl Display, bytes: usize) -> Json {
+    let name = format!("{name}");
     with(key(&name), &json!({"pad": {"S": "x".repeat(bytes - "pkpad".len() - name.len())}}))
 }
 
@@ -31,7 +33,7 @@ pub(super) fn put_request(item: &Json) -> Json {
     json!({"TableName": "things", "Item": item})
 }
 
-pub(super) fn key_request(name: impl ToString) -> Json {
+pub(super) fn key_request(name: impl Display) -> Json {
     json!({"TableName": "things", "Key": key(name)})
 }
 
@@ -41,7 +43,7 @@ pub(super) fn batch_of_puts(count: usize) -> Json {
 }
 
 /// Returns the item with this key, or null.
-pub(super) fn get(cluster: &TestCluster, name: impl ToString) -> Json {
+pub(super) fn get(cluster: &TestCluster, name: impl Display) -> Json {
     cluster.call("GetItem", key_request(name)).unwrap()["Item"].take()
 }
 
@@ -203,7 +205,7 @@ fn batch_get_stops_at_16_mib_and_returns_the_rest_as_a_request() {
     let started = cluster.elapsed();
     let first = cluster.call("BatchGetItem", json!({"RequestItems": request_items(&keys)})).unwrap();
     assert_eq!(first, json!({"Responses": {"things": keys[..40]}, "UnprocessedKeys": request_items(&keys[40..])}));
-    let round_trips = (cluster.elapsed() - started).as_micros() / (2 * LATENCY).as_micros();
+    let round_trips = cluster.elapsed().saturating_sub(started).as_micros() / (2 * LATENCY).as_micros();
     assert!((3..=4).contains(&round_trips), "16 keys are read at a time, but there were {round_trips} round trips");
     let second = cluster.call("BatchGetItem", json!({"RequestItems": first["UnprocessedKeys"]})).unwrap();
     assert_eq!(second, json!({"Responses": {"things": keys[40..42]}, "UnprocessedKeys": {}}));

@@ -39,6 +39,14 @@ fn address(cluster: &TestCluster) -> Address {
     table.key_schema.encode_key(&key).unwrap().address(table.storage())
 }
 
+fn cluster_with(bug: Option<InjectedBug>) -> TestCluster {
+    let cluster = cluster();
+    if let Some(bug) = bug {
+        cluster.nodes[0].database.inject_bug(bug);
+    }
+    cluster
+}
+
 /// Returns a cluster whose first node has a lease, so that requests reach the queue in the order in which they start.
 fn warm_cluster() -> TestCluster {
     let cluster = cluster();
@@ -72,8 +80,7 @@ fn run_together<const N: usize>(cluster: &TestCluster, requests: [(&str, Json); 
 #[test]
 fn sixteen_writers_on_three_nodes_each_get_a_sum_of_their_own() {
     for (bug, is_correct) in [(None, true), (Some(InjectedBug::WriteWithoutRevision), false)] {
-        let cluster = cluster();
-        bug.into_iter().for_each(|bug| cluster.nodes[0].database.inject_bug(bug));
+        let cluster = cluster_with(bug);
         let writer = async |index: usize| {
             let mut sums = Vec::new();
             for _ in 0..20 {
@@ -84,7 +91,7 @@ fn sixteen_writers_on_three_nodes_each_get_a_sum_of_their_own() {
         };
         let mut sums = cluster.run(join_all((0..16).map(writer))).concat();
         sums.sort_unstable();
-        assert_eq!(sums == Vec::from_iter(1..=320), is_correct);
+        assert_eq!(sums.into_iter().eq(1..=320), is_correct);
     }
 }
 
@@ -121,8 +128,7 @@ fn unknown_outcome_is_resolved_and_the_update_counts_once() {
         (Fault::Fail(FailureCode::QuorumNotMet), None, 1),
         (Fault::LoseReply, Some(InjectedBug::EvaluateAfterUnknownOutcome), 2),
     ] {
-        let cluster = cluster();
-        bug.into_iter().for_each(|bug| cluster.nodes[0].database.inject_bug(bug));
+        let cluster = cluster_with(bug);
         on_write(&cluster, move |number, _| match number {
             0 => Some(fault),
             1 if bug.is_none() => Some(Fault::LoseReply),
@@ -140,7 +146,7 @@ fn outcome_that_stays_unknown_is_a_500_at_the_deadline() {
     leave_unknown(&cluster, Fault::LoseReply);
     let started = cluster.elapsed();
     assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::InternalServerError));
-    assert!((10 * SECOND..=10 * SECOND + 2 * LATENCY).contains(&(cluster.elapsed() - started)));
+    assert!((10 * SECOND..=10 * SECOND + 2 * LATENCY).contains(&cluster.elapsed().saturating_sub(started)));
     assert_eq!(counter(&get(&cluster, "a")), 1);
 
     cluster.nodes[0].database.inject_bug(InjectedBug::ReportUnknownAsUnavailable);
@@ -151,8 +157,7 @@ fn outcome_that_stays_unknown_is_a_500_at_the_deadline() {
 #[test]
 fn delayed_write_does_not_take_effect_after_a_create_and_a_delete() {
     for bug in [None, Some(InjectedBug::AbsentHasNoRevision)] {
-        let cluster = cluster();
-        bug.into_iter().for_each(|bug| cluster.nodes[0].database.inject_bug(bug));
+        let cluster = cluster_with(bug);
         leave_unknown(&cluster, Fault::ApplyLate(20 * SECOND));
         assert_eq!(failure(cluster.call("UpdateItem", increment())), Some(ErrorKind::InternalServerError));
         cluster.set_hook(|_| None);
@@ -258,13 +263,15 @@ fn undecodable_item_is_a_500_until_a_plain_delete_removes_it() {
     for (operation, request) in [
         ("GetItem", key_request("a")),
         ("BatchGetItem", json!({"RequestItems": {"things": {"Keys": [key("a")]}}})),
+        ("Scan", json!({"TableName": "things"})),
         ("PutItem", put_request(&key("a"))),
         ("UpdateItem", increment()),
         ("DeleteItem", with(key_request("a"), &json!({"ReturnValues": "ALL_OLD"}))),
         ("DeleteItem", with(key_request("a"), &json!({"ConditionExpression": "attribute_not_exists(n)"}))),
     ] {
         let error = cluster.call(operation, request).unwrap_err();
-        assert!(error.kind == ErrorKind::InternalServerError && error.message.contains("DeleteItem"), "{error:?}");
+        assert_eq!(error.kind, ErrorKind::InternalServerError);
+        assert!(error.message.ends_with(&format!("DeleteItem to things with the key {}", key("a"))), "{error}");
     }
     cluster.call("DeleteItem", key_request("a")).unwrap();
     assert_eq!(get(&cluster, "a"), Json::Null);

@@ -35,6 +35,29 @@ fn item_written_through_one_node_is_read_through_another() {
     assert!(cluster.http(2).metric("quorate_dynamodb_requests_total{operation=\"GetItem\",outcome=\"ok\"}") > 1.0);
 }
 
+#[test]
+fn sixteen_writers_of_one_counter_through_three_nodes_see_no_error() {
+    let (_cluster, clients) = TestCluster::start_with_dynamodb(ClusterOptions::SMALL);
+    clients[0].create_table("things");
+    let request = json!({
+        "TableName": "things",
+        "Key": { "id": { "S": "counter" } },
+        "UpdateExpression": "ADD n :one",
+        "ExpressionAttributeValues": { ":one": { "N": "1" } },
+        "ReturnValues": "UPDATED_NEW",
+    });
+    let increment = |client: &DynamoDbClient| -> u32 {
+        client.call("UpdateItem", request.clone()).unwrap()["Attributes"]["n"]["N"].as_str().unwrap().parse().unwrap()
+    };
+    let mut sums: Vec<_> = std::thread::scope(|scope| {
+        let clients = clients.iter().cycle().take(16);
+        let writers: Vec<_> = clients.map(|client| scope.spawn(move || [client; 25].map(increment))).collect();
+        writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
+    });
+    sums.sort_unstable();
+    assert_eq!(sums, (1..=400).collect::<Vec<_>>());
+}
+
 /// The client does not retry, so the nodes must.
 #[test]
 fn one_killed_node_causes_no_error_and_two_cause_a_503() {
