@@ -11,9 +11,9 @@ use serde::Deserialize;
 use super::condition::{Comparator, ORDERED_TYPES, Operand, Predicate};
 use super::path::Path;
 use super::update::{self, Action};
-use super::{Condition, Expressions, KeyCondition, NAME_BYTES_MAX, OPERATORS_MAX, Parameters, Projection, Update};
+use super::{Condition, Expressions, KeyCondition, OPERATORS_MAX, Parameters, Projection, Update};
 use crate::Error;
-use crate::value::{UniqueMap, Value};
+use crate::value::{NAME_BYTES_MAX, UniqueMap, Value};
 
 /// Maximum number of attributes in `AttributesToGet` or `AttributeUpdates`, and of values in all conditions of one
 /// parameter. AWS documents no limit; this is twice as many as fit into an expression.

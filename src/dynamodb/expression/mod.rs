@@ -32,8 +32,6 @@ use crate::value::{UniqueMap, Value};
 
 /// Maximum number of operators and functions in an expression, as at AWS.
 const OPERATORS_MAX: usize = 300;
-/// Maximum length in bytes of an attribute name, as at AWS.
-const NAME_BYTES_MAX: usize = 65_535;
 
 /// The parameter `ExpressionAttributeNames`.
 pub type Names = UniqueMap<String, String>;

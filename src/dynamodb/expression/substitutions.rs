@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::lexer::is_word_char;
-use super::{NAME_BYTES_MAX, Names, Values};
+use super::{Names, Values};
 use crate::Error;
-use crate::value::{UniqueMap, Value};
+use crate::value::{NAME_BYTES_MAX, UniqueMap, Value};
 
 /// Maximum length in bytes of a placeholder, with its `#` or `:`, as at AWS.
 const PLACEHOLDER_BYTES_MAX: usize = 255;

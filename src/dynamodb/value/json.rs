@@ -17,14 +17,12 @@ use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Unexpected, Visitor
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{CONTAINER_BYTES, DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, Number, Value};
+use super::{CONTAINER_BYTES, DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, NAME_BYTES_MAX, Number, Value};
 use crate::Error;
 use crate::error::excerpt;
 
 /// Maximum size of a value that is not part of an item. It is AWS's limit for all substitutions of a request.
 const OPERAND_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum length of the name of an attribute or of an entry in a map.
-const NAME_BYTES_MAX: usize = 65_535;
 /// Maximum number of elements that the error for a set with duplicates lists.
 const LISTED_ELEMENTS_MAX: usize = 32;
 

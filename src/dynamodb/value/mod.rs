@@ -23,6 +23,8 @@ pub(crate) use request::decode_write_request;
 pub const ITEM_BYTES_MAX: usize = 400 * 1024;
 /// Maximum number of levels of a value or a document path.
 pub const DEPTH_MAX: usize = 32;
+/// Maximum length in bytes of the name of an attribute or of an entry in a map. A name is never empty.
+pub(crate) const NAME_BYTES_MAX: usize = 65_535;
 
 /// The size of an empty list or map.
 const CONTAINER_BYTES: usize = 3;

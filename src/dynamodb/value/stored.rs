@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, Number, Value};
+use super::{DEPTH_MAX, ELEMENT_BYTES, ITEM_BYTES_MAX, Item, NAME_BYTES_MAX, Number, Value};
 
 const TYPE_BITS: u32 = 4;
 
@@ -154,7 +154,7 @@ impl<'a> Reader<'a> {
         let mut previous = None;
         for _ in 0..count {
             let name = self.length().and_then(|length| self.text(length))?;
-            if previous.replace(name) >= Some(name) {
+            if !(1..=NAME_BYTES_MAX).contains(&name.len()) || previous.replace(name) >= Some(name) {
                 return None;
             }
             self.charge(name.len())?;

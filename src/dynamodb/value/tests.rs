@@ -207,6 +207,7 @@ fn hostile_envelopes_are_refused() {
         ("huge count", value(b"\xf6\xff\xff\xff\xff\xff\xff\xff\x7f")),
         ("empty set", value(b"\x08")),
         ("repeated element", value(b"\x28\x01a\x01a")),
+        ("empty name", value(b"\x17\x00\x00")),
         ("unordered map", value(b"\x27\x01b\x00\x01a\x00")),
         ("39 digits", value(&[&b"\x03\x03\x82"[..], &[11; 20], b"\x00"].concat())),
         ("too deep", nested(DEPTH_MAX + 1)),
