@@ -1,6 +1,7 @@
 //! Grants, quotas and the audit log of the DynamoDB API, and the native routes to its internal tables.
 
 use bytes::Bytes;
+use quorate_client::wall_clock_now;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::types::{Address, Consistency, DYNAMODB_CATALOG_TABLE, DYNAMODB_TOTAL_TABLE, WriteId};
@@ -171,7 +172,8 @@ fn stored_items(cluster: &TestCluster) -> Vec<(Address, Frame)> {
 }
 
 fn update(address: &Address, change: Change) -> Frame {
-    frame(Kind::Update, 1, UpdateRequest::new(address.clone(), WriteId::new(1), Condition::None, change).to_body())
+    let write_id = WriteId::generate(wall_clock_now(), 1);
+    frame(Kind::Update, 1, UpdateRequest::new(address.clone(), write_id, Condition::None, change).to_body())
 }
 
 #[test]
@@ -313,7 +315,7 @@ fn storage_quota_refuses_only_growth_and_follows_the_name() {
         client.call("UpdateItem", request)
     };
     // The update is a small request that makes a large item.
-    for error in [put(client, "Orders", "3", BYTES), update("SET twin = #t")].map(Result::unwrap_err) {
+    for error in [put(client, "Orders", "3", BYTES), update("SET second_text = #t")].map(Result::unwrap_err) {
         assert!(
             error.name == "ValidationException" && error.message.contains("quota set dynamodb:Orders"),
             "{error:?}"
