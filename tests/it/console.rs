@@ -152,7 +152,10 @@ fn dynamodb_items_with_the_longest_hostile_keys_are_paged_and_opened() {
         json!({
             "TableName": "long",
             "KeySchema": [{"AttributeName": HOSTILE, "KeyType": "HASH"}, {"AttributeName": "sort", "KeyType": "RANGE"}],
-            "AttributeDefinitions": [{"AttributeName": HOSTILE, "AttributeType": "S"}, {"AttributeName": "sort", "AttributeType": "B"}],
+            "AttributeDefinitions": [
+                {"AttributeName": HOSTILE, "AttributeType": "S"},
+                {"AttributeName": "sort", "AttributeType": "B"},
+            ],
             "BillingMode": "PAY_PER_REQUEST",
         }),
     );

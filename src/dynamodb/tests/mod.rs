@@ -170,5 +170,10 @@ pub(crate) fn create_table_request(name: &str, partition: (&str, &str), sort: Op
         .zip(["HASH", "RANGE"])
         .map(|((name, _), role)| json!({"AttributeName": name, "KeyType": role}))
         .collect();
-    json!({"TableName": name, "AttributeDefinitions": attributes, "KeySchema": schema, "BillingMode": "PAY_PER_REQUEST"})
+    json!({
+        "TableName": name,
+        "AttributeDefinitions": attributes,
+        "KeySchema": schema,
+        "BillingMode": "PAY_PER_REQUEST",
+    })
 }
