@@ -235,7 +235,11 @@ fn invalid_requests_get_the_errors_of_aws() {
     ];
     let above = |value: Json, start: Json| {
         let values = json!({":p": {"S": "a"}, ":v": value});
-        json!({"KeyConditionExpression": "p = :p AND s > :v", "ExpressionAttributeValues": values, "ExclusiveStartKey": start})
+        json!({
+            "KeyConditionExpression": "p = :p AND s > :v",
+            "ExpressionAttributeValues": values,
+            "ExclusiveStartKey": start,
+        })
     };
     let one = [
         ("Query", json!({"KeyConditionExpression": null}), "Either the KeyConditions or KeyConditionExpression"),
