@@ -209,7 +209,7 @@ impl<'de> Parser<'de> {
         // Most strings have no escapes, so they end at the next quote.
         if let Some((text, rest)) = self.rest[1..].split_once('"')
             // Unlike `any`, this is vectorized.
-            && !text.bytes().fold(false, |found, byte| found | (byte == b'\\') | (byte < b' '))
+            && text.bytes().fold(0, |found, byte| found | u8::from(byte == b'\\' || byte < b' ')) == 0
         {
             self.rest = rest;
             return Ok(Cow::Borrowed(text));
