@@ -2,19 +2,27 @@
 //!
 //! A request is charged for its decoded form before it is decoded, for each item that it reads, and for its response
 //! until that is sent. The first two are estimates, because the allocator keeps no account per request.
+//!
+//! The fair share of a principal has two exceptions. Each principal can always use [`RESERVED_BYTES`], even while
+//! another has overdrawn the budget. And one request at a time may read beyond its share, because requests that keep
+//! their charges while they wait for more would block each other, or a large one itself.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use quorate_dynamodb::Error;
 use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAccounting};
 use quorate_protocol::wire::{Failure, GetReply};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::refusal;
 
 /// The memory budget of all authenticated requests, in bytes. One principal can run a few of the largest batches.
 pub(crate) const BUDGET_BYTES: usize = 256 << 20;
-/// The largest estimate for one request. It admits 16 MiB of numbers, but not of nested maps, which take a gigabyte.
+/// The memory that a principal can use whatever the others do. It fits a write of the largest item, or a page.
+const RESERVED_BYTES: usize = 8 << 20;
+/// The largest estimate for one request. Without a limit, 16 MiB of nested maps would take a gigabyte.
 const REQUEST_BYTES_MAX: usize = 256 << 20;
 /// The number of forms in which data is in memory at once: as JSON, decoded, and as it is stored.
 const COPIES: usize = 3;
@@ -24,13 +32,50 @@ const ELEMENT_BYTES: usize = 96;
 /// one node of a `BTreeMap`.
 const NESTING_BYTES: usize = 320;
 
+/// The memory of all authenticated requests. Clones share their state.
+#[derive(Debug, Clone)]
+pub(crate) struct RequestBudget {
+    shares: HttpMemoryBudget,
+    /// The permit of the one request whose reads may exceed the share of its principal.
+    overdraft: Arc<Semaphore>,
+}
+
+impl RequestBudget {
+    /// Creates a budget of `bytes` that counts refusals in `rejected`.
+    pub(crate) fn new(bytes: usize, rejected: Arc<AtomicU64>) -> Self {
+        Self { shares: HttpMemoryBudget::new(bytes, rejected), overdraft: Arc::new(Semaphore::new(1)) }
+    }
+
+    /// Returns the bytes that all requests are charged.
+    pub(crate) fn used(&self) -> usize {
+        self.shares.used()
+    }
+
+    /// Charges `client` if it stays within [`RESERVED_BYTES`], or has not used up its share.
+    fn charge(&self, client: &ClientIdentity, bytes: usize) -> Result<MemoryCharge, Failure> {
+        let limit = self.used() + RESERVED_BYTES.saturating_sub(bytes);
+        self.shares.try_charge_within(client, bytes, limit).map_or_else(|| self.shares.charge(client, bytes), Ok)
+    }
+
+    fn charge_without_limit(&self, client: &ClientIdentity, bytes: usize) -> MemoryCharge {
+        self.shares.try_charge_within(client, bytes, usize::MAX).expect("a charge without a limit succeeds")
+    }
+}
+
+/// The holdings of a request that has not ended.
+#[derive(Debug)]
+struct Holdings {
+    charge: MemoryCharge,
+    overdraft: Option<OwnedSemaphorePermit>,
+}
+
 /// The charges of one request.
 ///
 /// The task that serves an item's queue can keep the store of a request that has ended. Its reads are then not charged.
 #[derive(Debug)]
 pub(crate) struct RequestMemory {
-    budget: HttpMemoryBudget,
-    charge: Mutex<Option<MemoryCharge>>,
+    budget: RequestBudget,
+    holdings: Mutex<Option<Holdings>>,
 }
 
 /// The guard that releases the charges of a request when the request ends, even if the client has disconnected.
@@ -40,7 +85,7 @@ pub(crate) struct RequestMemoryGuard(Arc<RequestMemory>);
 impl RequestMemory {
     /// Charges `client` for decoding and running the request with this body.
     pub(crate) fn reserve(
-        budget: &HttpMemoryBudget,
+        budget: &RequestBudget,
         client: &ClientIdentity,
         body: &[u8],
     ) -> Result<RequestMemoryGuard, Error> {
@@ -54,21 +99,36 @@ impl RequestMemory {
             )));
         }
         let charge = budget.charge(client, bytes).map_err(refusal)?;
-        Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), charge: Mutex::new(Some(charge)) })))
+        let holdings = Mutex::new(Some(Holdings { charge, overdraft: None }));
+        Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), holdings })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<MemoryCharge>> {
-        self.charge.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<Holdings>> {
+        self.holdings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn charge_read(&self, client: &ClientIdentity, bytes: usize) -> Result<(), Failure> {
+        let mut holdings = self.lock();
+        let Some(Holdings { charge, overdraft }) = holdings.as_mut() else { return Ok(()) };
+        if overdraft.is_none() {
+            let failure = match self.budget.charge(client, bytes) {
+                Ok(added) => {
+                    charge.merge(added);
+                    return Ok(());
+                }
+                Err(failure) => failure,
+            };
+            *overdraft = Some(self.budget.overdraft.clone().try_acquire_owned().map_err(|_| failure)?);
+        }
+        charge.merge(self.budget.charge_without_limit(client, bytes));
+        Ok(())
     }
 }
 
 impl StoreAccounting for RequestMemory {
     fn charge_reply(&self, client: &ClientIdentity, reply: &GetReply) -> Result<(), Failure> {
         let bytes: usize = reply.versions.iter().map(|version| version.value.len()).sum();
-        if let Some(charge) = self.lock().as_mut().filter(|_| bytes > 0) {
-            charge.merge(self.budget.charge(client, COPIES * bytes)?);
-        }
-        Ok(())
+        if bytes == 0 { Ok(()) } else { self.charge_read(client, COPIES * bytes) }
     }
 }
 
@@ -82,9 +142,8 @@ impl RequestMemoryGuard {
     /// because a write that was applied must not be answered with `ThrottlingException`.
     pub(crate) fn into_response(self, client: &ClientIdentity, response: Vec<u8>) -> Bytes {
         let bytes = response.capacity();
-        let held = self.0.lock().take().filter(|charge| charge.bytes() >= bytes);
-        let charge = held.or_else(|| self.0.budget.try_charge_within(client, bytes, usize::MAX));
-        let mut charge = charge.expect("a charge without a limit succeeds");
+        let held = self.0.lock().take().map(|held| held.charge).filter(|charge| charge.bytes() >= bytes);
+        let mut charge = held.unwrap_or_else(|| self.0.budget.charge_without_limit(client, bytes));
         charge.shrink(bytes);
         charge.attach(response.into())
     }
@@ -137,13 +196,40 @@ mod tests {
     }
 
     #[test]
+    fn one_request_at_a_time_reads_beyond_its_share() {
+        let budget = RequestBudget::new(RESERVED_BYTES, Arc::default());
+        let client = ClientIdentity::UnixUser(1);
+        let [first, second] = [(); 2].map(|()| RequestMemory::reserve(&budget, &client, b"{}").unwrap());
+        second.0.charge_read(&client, 2 * RESERVED_BYTES).unwrap();
+        for _ in 0..2 {
+            first.0.charge_read(&client, RESERVED_BYTES).unwrap();
+            second.0.charge_read(&client, 1).unwrap_err();
+        }
+        drop(first);
+        second.0.charge_read(&client, 1).unwrap();
+        drop(second);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn principal_keeps_its_reserve_while_another_has_overdrawn_the_budget() {
+        let budget = RequestBudget::new(BUDGET_BYTES, Arc::default());
+        let [greedy, modest] = [1, 2].map(ClientIdentity::UnixUser);
+        let _unread_responses = budget.charge_without_limit(&greedy, 2 * BUDGET_BYTES);
+        budget.charge(&greedy, 1).unwrap_err();
+        let _first = budget.charge(&modest, RESERVED_BYTES / 2).unwrap();
+        budget.charge(&modest, RESERVED_BYTES / 4).unwrap();
+        budget.charge(&modest, RESERVED_BYTES / 2 + 1).unwrap_err();
+    }
+
+    #[test]
     fn response_is_charged_beyond_the_quota_until_it_is_dropped() {
-        let budget = HttpMemoryBudget::new(100, Arc::default());
+        let budget = RequestBudget::new(100, Arc::default());
         let client = ClientIdentity::UnixUser(1);
         let guard = RequestMemory::reserve(&budget, &client, b"{}").unwrap();
         let kept_by_a_queue = guard.accounting();
-        let response = guard.into_response(&client, vec![0; 1_000]);
-        assert_eq!(budget.used(), 1_000);
+        let response = guard.into_response(&client, vec![0; RESERVED_BYTES]);
+        assert_eq!(budget.used(), RESERVED_BYTES);
         let error = RequestMemory::reserve(&budget, &client, b"{}").unwrap_err();
         assert_eq!(error.kind, quorate_dynamodb::ErrorKind::Throttling);
         drop(response);

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_config::server::DynamoDbConfig;
 use quorate_dynamodb::Database;
-use quorate_frontend::{Backend, HttpMemoryBudget, RetryPolicy, ShardClient};
+use quorate_frontend::{Backend, RetryPolicy, ShardClient};
 use quorate_protocol::types::TableOwner;
 
-use crate::memory::BUDGET_BYTES;
+use crate::memory::{BUDGET_BYTES, RequestBudget};
 use crate::stats::DynamoDbStats;
 
 /// The state that a node's DynamoDB requests and its background task share.
@@ -17,7 +17,7 @@ pub struct DynamoDbShared {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) shards: Arc<ShardClient>,
     pub(crate) database: Arc<Database>,
-    pub(crate) memory: HttpMemoryBudget,
+    pub(crate) memory: RequestBudget,
     pub(crate) purged_items: Arc<AtomicU64>,
     stats: Mutex<DynamoDbStats>,
 }
@@ -30,7 +30,7 @@ impl DynamoDbShared {
         Arc::new(Self {
             shards: ShardClient::new(backend.clone(), RetryPolicy::UnlessOverloaded, TableOwner::DynamoDb),
             database: Database::new(region, account),
-            memory: HttpMemoryBudget::new(BUDGET_BYTES, backend.counters().rejected().clone()),
+            memory: RequestBudget::new(BUDGET_BYTES, backend.counters().rejected().clone()),
             backend,
             purged_items: Arc::default(),
             stats: Mutex::default(),
