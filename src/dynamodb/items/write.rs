@@ -10,13 +10,16 @@ use std::future::ready;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_model::registers::{QueuedUpdate, Snapshot, UpdateDeadlines, WriteError, run_queued};
 use quorate_protocol::register::Condition;
 use quorate_protocol::types::{Address, Instant};
 
 use super::decode_envelope;
 use super::draft::{ItemDraft, ItemQuota, ItemWrite, Written};
+use crate::envelope::Envelope;
 use crate::tables::TableDefinition;
+use crate::value::Item;
 use crate::{Error, ErrorKind, InjectedBug, Session, Store};
 
 /// The time limit of a request. The store of a [`Session`] enforces it too.
@@ -46,8 +49,37 @@ struct QueuedWrite {
     bug: Option<InjectedBug>,
 }
 
+/// The result of a write whose batch has not committed yet.
+///
+/// The item to return is kept in its stored form. Decoded, it can take a hundred times the memory that was charged.
+struct PendingResult {
+    result: Result<Written, Error>,
+    returned: Option<Bytes>,
+}
+
+impl PendingResult {
+    fn new(mut result: Result<Written, Error>) -> Self {
+        let returned = returned_item(&mut result).take().map(|item| Envelope::encode_parts(0, Some(&item)));
+        Self { result, returned }
+    }
+
+    fn into_result(mut self) -> Result<Written, Error> {
+        if let Some(bytes) = self.returned {
+            *returned_item(&mut self.result) = Envelope::decode(&bytes)?.image;
+        }
+        self.result
+    }
+}
+
+const fn returned_item(result: &mut Result<Written, Error>) -> &mut Option<Item> {
+    match result {
+        Ok(written) => &mut written.attributes,
+        Err(error) => &mut error.item,
+    }
+}
+
 enum Evaluation {
-    Done(Result<Written, Error>),
+    Done(PendingResult),
     /// The write was not applied, because the item was changed under this newer version of the definition.
     NewerDefinition(u64),
 }
@@ -74,10 +106,10 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite {
         if draft.definition_version() > self.checked_version {
             return Evaluation::NewerDefinition(draft.definition_version());
         }
-        Evaluation::Done(match self.write.upgrade() {
+        Evaluation::Done(PendingResult::new(match self.write.upgrade() {
             Some(write) => draft.apply(&write, self.definition_version, self.quota.as_ref()),
             None => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
-        })
+        }))
     }
 }
 
@@ -113,7 +145,7 @@ impl<S: Store> Session<'_, S> {
                 bug,
             };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {
-                Ok(Evaluation::Done(result)) => return result,
+                Ok(Evaluation::Done(pending)) => return pending.into_result(),
                 Ok(Evaluation::NewerDefinition(version)) => {
                     definition_version = Box::pin(self.current_version(table, version)).await?;
                     // A version that the catalog has never had must not make the item unwritable.
@@ -125,6 +157,24 @@ impl<S: Store> Session<'_, S> {
                 }
                 Err(error) => return Err(Error::from_write::<S>(&error)),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::capacity::Capacity;
+    use crate::value::Value;
+
+    #[test]
+    fn pending_result_holds_no_decoded_item() {
+        let item = Some(Item::from([("a".to_owned(), Value::List(vec![Value::Null]))]));
+        let failed = Error { item: item.clone(), ..Error::new(ErrorKind::ConditionalCheckFailed, "failed") };
+        for result in [Ok(Written { attributes: item.clone(), capacity: Capacity::default() }), Err(failed)] {
+            let mut pending = PendingResult::new(result);
+            assert_eq!(*returned_item(&mut pending.result), None);
+            assert_eq!(*returned_item(&mut pending.into_result()), item);
         }
     }
 }
