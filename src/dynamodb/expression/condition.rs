@@ -25,8 +25,8 @@ use crate::value::{Item, Number, Value};
 
 /// Maximum number of operands on the right of `IN`, as at AWS.
 const IN_OPERANDS_MAX: usize = 100;
-/// Maximum total size of the `:value`s that a filter searches or compares in one page, whatever the items contain.
-const PAGE_CONSTANT_BYTES_MAX: usize = 32 << 20;
+/// The [work](Condition::work) at which a page ends. A condition that needs more for an empty item is refused.
+pub(crate) const WORK_BYTES_MAX: usize = 32 << 20;
 /// The types that have an order.
 pub(super) const ORDERED_TYPES: &[&str] = &["S", "N", "B"];
 const ALL_TYPES: [&str; 10] = ["B", "NULL", "SS", "BOOL", "L", "BS", "N", "NS", "S", "M"];
@@ -39,6 +39,16 @@ pub struct Condition {
     predicate: Predicate,
     /// The name of the parameter in the error of [`Self::check_query_filter`].
     filter_name: &'static str,
+    cost: Cost,
+}
+
+/// The work of one evaluation, apart from that of operators that stop at the end of their shorter operand.
+#[derive(Debug, Default)]
+struct Cost {
+    /// The size of the `:value`s that are searched or compared, whatever the item contains.
+    constant_bytes: usize,
+    /// The number of functions that may read the whole item.
+    passes: usize,
 }
 
 /// A node of the syntax tree that is true or false.
@@ -78,8 +88,14 @@ pub(super) enum Operand {
 }
 
 impl Condition {
-    pub(super) fn new(predicate: Predicate, filter_name: &'static str) -> Self {
-        Self { predicate, filter_name }
+    pub(super) fn new(predicate: Predicate, filter_name: &'static str) -> Result<Self, Error> {
+        let mut cost = Cost::default();
+        predicate.add_cost(&mut cost);
+        if cost.constant_bytes > WORK_BYTES_MAX {
+            let limit = WORK_BYTES_MAX >> 20;
+            return Err(Error::not_supported(&format!("A condition that searches more than {limit} MB of values")));
+        }
+        Ok(Self { predicate, filter_name, cost })
     }
 
     /// Returns whether the condition holds. An absent item is an empty one.
@@ -88,15 +104,13 @@ impl Condition {
         self.predicate.holds(item)
     }
 
-    /// Returns the number of items, at least 1, on which one page may evaluate this filter.
+    /// Returns the bytes that the condition may search for an item of this size.
     ///
-    /// The work of most filters is bounded by the size of the page. But `contains(:large, a)` reads all of `:large` for
-    /// each item, however small that is.
+    /// That can be far more than the item has. `contains(:large, a)` reads all of `:large`, however small the item is,
+    /// and a condition can repeat `contains(a, :v)` 150 times.
     #[must_use]
-    pub fn items_per_page_max(&self) -> usize {
-        let mut bytes = 0;
-        self.predicate.add_constant_bytes(&mut bytes);
-        PAGE_CONSTANT_BYTES_MAX.checked_div(bytes).unwrap_or(usize::MAX).max(1)
+    pub const fn work(&self, item_bytes: usize) -> usize {
+        self.cost.constant_bytes + self.cost.passes * item_bytes
     }
 
     /// Refuses the filter of a query if it names a key attribute.
@@ -136,20 +150,24 @@ impl Predicate {
         }
     }
 
-    /// Adds the size of each first operand that is a `:value`. Other operators read no more than the item has.
-    fn add_constant_bytes(&self, bytes: &mut usize) {
-        let (first, uses) = match self {
-            Self::And(terms) | Self::Or(terms) => return terms.iter().for_each(|term| term.add_constant_bytes(bytes)),
-            Self::Not(term) => return term.add_constant_bytes(bytes),
-            Self::Compare(_, pair) | Self::BeginsWith(pair) | Self::Contains(pair) => (&pair[0], 1),
-            Self::Between(operands) => (&operands[0], 2),
-            Self::In(subject, candidates) => (&**subject, candidates.len()),
-            Self::Exists(_) | Self::NotExists(_) | Self::HasType(_) => return,
+    fn add_cost(&self, cost: &mut Cost) {
+        let (first, others) = match self {
+            Self::And(terms) | Self::Or(terms) => return terms.iter().for_each(|term| term.add_cost(cost)),
+            Self::Not(term) => return term.add_cost(cost),
+            Self::Compare(_, pair) | Self::BeginsWith(pair) | Self::Contains(pair) | Self::HasType(pair) => {
+                (&pair[0], &pair[1..])
+            }
+            Self::Between(operands) => (&operands[0], &operands[1..]),
+            Self::In(subject, candidates) => (&**subject, &candidates[..]),
+            Self::Exists(_) | Self::NotExists(_) => return,
         };
-        if let Operand::Value(value) = first
-            && *bytes < PAGE_CONSTANT_BYTES_MAX
-        {
-            *bytes += uses * value.size();
+        cost.passes += others.iter().chain([first]).filter(|operand| matches!(operand, Operand::Size(_))).count();
+        match first {
+            // Measuring a value takes time too.
+            Operand::Value(value) if cost.constant_bytes <= WORK_BYTES_MAX => {
+                cost.constant_bytes += others.len() * value.size();
+            }
+            _ => cost.passes += usize::from(matches!(self, Self::Contains(_))),
         }
     }
 

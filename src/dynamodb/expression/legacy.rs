@@ -92,7 +92,7 @@ pub(super) fn convert(parameters: &mut Parameters) -> Result<Expressions, Error>
         (Some(ConditionalOperator::Or), _) => Some(Predicate::Or(predicates)),
         (Some(ConditionalOperator::And) | None, _) => Some(Predicate::And(predicates)),
     };
-    let condition = predicate.map(|predicate| Condition::new(predicate, name));
+    let condition = predicate.map(|predicate| Condition::new(predicate, name)).transpose()?;
     let key_condition = parameters.key_conditions.take().map(convert_key_conditions).transpose()?;
     Ok(Expressions { condition, key_condition, projection, update })
 }

@@ -21,6 +21,7 @@ mod tests;
 mod update;
 
 pub use self::condition::Condition;
+pub(crate) use self::condition::WORK_BYTES_MAX;
 pub use self::key_condition::{Comparison, KeyCondition, SortCondition};
 pub use self::legacy::{AttributeUpdate, ConditionalOperator, Expected, LegacyCondition};
 use self::parser::{Parsed, Parser};
@@ -97,7 +98,8 @@ impl Parameters {
         let filter = parse("FilterExpression", self.filter_expression, shared, condition::parse)?;
         let projection = parse("ProjectionExpression", self.projection_expression, shared, projection::parse)?;
         substitutions.check_all_used()?;
-        let condition = condition.or(filter).map(|predicate| Condition::new(predicate, "Filter Expression"));
+        let condition =
+            condition.or(filter).map(|predicate| Condition::new(predicate, "Filter Expression")).transpose()?;
         Ok(Expressions {
             condition: condition.or(legacy.condition),
             key_condition: keys.as_ref().map(KeyCondition::new).transpose()?.or(legacy.key_condition),

@@ -133,7 +133,7 @@ pub(super) struct ItemDraft {
     /// Whether any write has changed the item, even if another has changed it back. The revision must then rise, or an
     /// earlier write with an unknown outcome could still take effect.
     is_changed: bool,
-    /// The sum of the item's sizes in all writes so far.
+    /// The sum of the item's sizes in all writes so far, and of the work of their conditions.
     batch_bytes: usize,
 }
 
@@ -161,7 +161,7 @@ impl ItemDraft {
         definition_version: u64,
         quota: Option<&ItemQuota>,
     ) -> Result<Written, Error> {
-        self.batch_bytes += self.bytes;
+        self.batch_bytes += self.bytes + write.condition.as_ref().map_or(0, |condition| condition.work(self.bytes));
         let old = match &self.image {
             Ok(image) => image.as_deref(),
             Err(_) if write.is_blind_delete() => None,

@@ -12,7 +12,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::error::Violations;
-use crate::expression::{Condition, KeyCondition, Parameters, Projection};
+use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BYTES_MAX};
 use crate::items::decode_envelope;
 use crate::key::{EncodedKey, KeySchema};
 use crate::tables::{TableDefinition, TableName};
@@ -64,6 +64,8 @@ pub(super) struct PageBuilder {
     page: Page,
     /// The size of the items that were evaluated.
     bytes: usize,
+    /// The [work](Condition::work) of the filter on those items.
+    work: usize,
     /// The highest version of the table's definition that an envelope has named.
     definition_version: u64,
     limit: usize,
@@ -86,8 +88,9 @@ impl PageBuilder {
         Ok(Self {
             page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
             bytes: 0,
+            work: 0,
             definition_version: 0,
-            limit: limit.min(expressions.condition.as_ref().map_or(usize::MAX, Condition::items_per_page_max)),
+            limit,
             index_name: parameters.index_name,
             consistent_read: parameters.consistent_read,
             return_consumed_capacity: parameters.return_consumed_capacity,
@@ -131,7 +134,9 @@ impl PageBuilder {
     /// Evaluates the next item. Returns its key if the page is then full.
     pub(super) fn add(&mut self, schema: &KeySchema, item: &Item) -> Option<Item> {
         self.page.scanned_count += 1;
-        self.bytes += item_size(item);
+        let bytes = item_size(item);
+        self.bytes += bytes;
+        self.work += self.filter.as_ref().map_or(0, |filter| filter.work(bytes));
         if self.filter.as_ref().is_none_or(|filter| filter.holds(item)) {
             self.page.count += 1;
             if let Some(items) = &mut self.page.items {
@@ -139,7 +144,7 @@ impl PageBuilder {
                 items.push(to_raw_value(projected.as_ref().unwrap_or(item)).expect("an item has strings as keys"));
             }
         }
-        (self.items_left() == 0 || self.bytes_left() == 0).then(|| schema.key_of(item))
+        (self.items_left() == 0 || self.bytes_left() == 0 || self.work >= WORK_BYTES_MAX).then(|| schema.key_of(item))
     }
 
     /// Completes the page, which is the last one if it has no `last_evaluated_key`.

@@ -435,3 +435,17 @@ fn filter_that_searches_a_large_value_shortens_the_page() {
         }
     }
 }
+
+#[test]
+fn filter_that_searches_each_item_many_times_shortens_the_page() {
+    let things = Things::new(Some("N"));
+    for number in 0..4 {
+        let mut image = key("a", number);
+        image["x"] = json!({"S": "a".repeat(200_000)});
+        things.put(&image);
+    }
+    for (term, count, scanned) in [("contains(x, y)", 10, 4), ("contains(x, y)", 100, 2), ("size(y) = z", 100, 2)] {
+        let page = things.call("Scan", &json!({"FilterExpression": vec![term; count].join(" OR ")})).unwrap();
+        assert_eq!(page["ScannedCount"], scanned, "{count} times {term}");
+    }
+}

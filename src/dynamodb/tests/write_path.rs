@@ -256,6 +256,16 @@ fn batch_on_a_large_item_takes_few_writes_at_a_time() {
 }
 
 #[test]
+fn batch_with_costly_conditions_takes_few_writes_at_a_time() {
+    let cluster = warm_cluster();
+    let mut request = increment();
+    request["ConditionExpression"] = ["NOT contains(:large, pk)"; 100].join(" OR ").into();
+    request["ExpressionAttributeValues"][":large"] = json!({"S": "x".repeat(25_000)});
+    assert_eq!(run_together(&cluster, [(); 6].map(|()| ("UpdateItem", request.clone()))), [None; 6]);
+    assert_eq!(count_writes(&cluster), 3);
+}
+
+#[test]
 fn undecodable_item_is_a_500_until_a_plain_delete_removes_it() {
     let cluster = cluster();
     let address = address(&cluster);

@@ -16,7 +16,7 @@ fn entries(count: usize, entry: &Json) -> Json {
 #[test]
 fn each_limit_is_accepted_and_one_more_is_refused() {
     type Request = fn(usize) -> Json;
-    let cases: [(usize, Request, &str); 14] = [
+    let cases: [(usize, Request, &str); 15] = [
         (4096, |n| json!({PROJECTION: "a".repeat(n)}), "size has exceeded the maximum allowed size"),
         (300, |n| json!({UPDATE: format!("SET {}", repeat("a%=b+c", ",", n))}), "too many operators"),
         (300, |n| json!({CONDITION: "NOT ".repeat(n - 1) + "a = b"}), "too many operators; operator count: 301"),
@@ -28,6 +28,14 @@ fn each_limit_is_accepted_and_one_more_is_refused() {
             2 << 20,
             |n| json!({CONDITION: "a = :v", "ExpressionAttributeValues": {":v": "a".repeat(n - 2)}}),
             "exceeds max size",
+        ),
+        (
+            32,
+            |n| {
+                let values = json!({":v": "a".repeat(1 << 20)});
+                json!({CONDITION: repeat("contains(:v, a%)", " OR ", n), "ExpressionAttributeValues": values})
+            },
+            "searches more than 32 MB",
         ),
         (300, |n| json!({"Expected": entries(n, &json!({"Exists": false}))}), "Expected with more than 300"),
         (300, |n| json!({"ScanFilter": entries(n, &json!({"ComparisonOperator": "NULL"}))}), "more than 300"),
