@@ -181,8 +181,9 @@ impl<S: Store> Session<'_, S> {
     async fn run<R: Request>(&self, body: &[u8]) -> Result<Vec<u8>, Error> {
         let request = R::decode(body)?;
         for table in request.tables() {
-            self.database.check_arn(table)?;
+            // This comes first, because it also starts the audit entry.
             self.caller.authorize(table, R::LEVEL)?;
+            self.database.check_arn(table)?;
         }
         let response = request.run(self).await?;
         Ok(serde_json::to_vec(&response).expect("a response has only strings as keys"))

@@ -171,11 +171,8 @@ pub(super) async fn alter_table<S: Store>(
 }
 
 /// Adds a table to the catalog if its name is free, and returns its definition.
-///
-/// `counting_store` lists the catalog to check [`NAMES_MAX`].
 pub(super) async fn create<S: Store>(
     store: &S,
-    counting_store: &S,
     mut table: TableDefinition,
     has_bug: &(dyn Fn(InjectedBug) -> bool + Sync),
 ) -> Result<TableDefinition, Error> {
@@ -191,7 +188,7 @@ pub(super) async fn create<S: Store>(
             return Err(Error::new(ErrorKind::LimitExceeded, message));
         }
         if entry.dropped.is_empty() {
-            if list_names(counting_store).await?.len() >= NAMES_MAX {
+            if list_names(store).await?.len() >= NAMES_MAX {
                 let message = format!("The cluster has {NAMES_MAX} tables, counting those that are still being purged");
                 return Err(Error::new(ErrorKind::LimitExceeded, message));
             }

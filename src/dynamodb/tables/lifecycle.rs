@@ -260,9 +260,9 @@ impl Request for CreateTable {
     }
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
-        let Session { database, store, node_store, .. } = session;
+        let Session { database, store, .. } = session;
         let table = self.into_definition(TableId::new(store.random_id()), store.now())?;
-        let table = catalog::create(store, *node_store, table, &|bug| database.has_bug(bug)).await?;
+        let table = catalog::create(store, table, &|bug| database.has_bug(bug)).await?;
         Ok(json!({"TableDescription": describe(database, &table, "CREATING")}))
     }
 }

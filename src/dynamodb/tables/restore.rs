@@ -38,7 +38,7 @@ pub async fn begin_restore<S: Store>(
         restored_from: Some(origin.to_owned()),
         ..saved.clone()
     };
-    catalog::create(store, store, table, &|_| false).await
+    catalog::create(store, table, &|_| false).await
 }
 
 /// Makes the table that [`begin_restore`] returned active. It may be repeated.

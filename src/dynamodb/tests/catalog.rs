@@ -262,6 +262,13 @@ fn table_that_is_created_again_has_none_of_the_old_items() {
 }
 
 #[test]
+fn creation_does_not_use_the_quota_that_refreshes_need() {
+    let cluster = TestCluster::new();
+    cluster.call("CreateTable", create_request()).unwrap();
+    assert!(cluster.take_requests().iter().all(|request| request.is_for_caller));
+}
+
+#[test]
 fn limits_refuse_a_creation_but_never_a_deletion() {
     let cluster = cluster_with_table();
     let dropped = |count| vec![TableId::from([1; 16]); count];

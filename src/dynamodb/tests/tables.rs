@@ -84,6 +84,8 @@ fn request_without_the_grant_or_with_a_foreign_arn_does_no_work() {
         assert_eq!(call("other", AccessLevel::Admin, own.clone()), Some(ErrorKind::AccessDenied), "{operation}");
         assert_eq!(call("", level, own.replace(ACCOUNT, "210987654321")), Some(ErrorKind::AccessDenied), "{operation}");
         assert_eq!(call("", level, own.replace(REGION, "eu-west-1")), Some(ErrorKind::Validation), "{operation}");
+        let foreign = own.replace(REGION, "eu-west-1");
+        assert_eq!(call("other", level, foreign), Some(ErrorKind::AccessDenied), "{operation}");
         assert_eq!(call("", level, own.clone() + "/index/i"), Some(ErrorKind::Validation), "{operation}");
         if level == AccessLevel::Admin {
             assert_eq!(call("", AccessLevel::Write, own.clone()), Some(ErrorKind::AccessDenied), "{operation}");
