@@ -12,7 +12,7 @@ use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::{Address, backoff};
 use serde::{Deserialize, Serialize};
 
-use super::draft::{Action, ItemWrite};
+use super::draft::{Action, ItemWrite, Written};
 use super::options::{ReturnOptions, ReturnParameters};
 use super::require_distinct;
 use super::write::deadlines;
@@ -149,11 +149,11 @@ async fn write_with_retries<S: Store>(
     session: &Session<'_, S>,
     element: &Element<'_>,
     deadlines: UpdateDeadlines,
-) -> Result<Capacity, Error> {
+) -> Result<Written, Error> {
     let mut retries = 0;
     loop {
         let error = match session.write_item(&element.table, &element.address, &element.write, deadlines).await {
-            Ok(written) => return Ok(written.capacity),
+            Ok(written) => return Ok(written),
             Err(error) => error,
         };
         let retry_at = session.store.instant().after(backoff(RETRY_DELAY_MIN, retries, RETRY_DELAY_MAX));
@@ -168,22 +168,23 @@ async fn write_with_retries<S: Store>(
 
 fn respond(
     elements: &[Element<'_>],
-    results: &[Result<Capacity, Error>],
+    results: &[Result<Written, Error>],
     options: ReturnOptions,
 ) -> Result<BatchWriteResponse, Error> {
     let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
     if let Some(&error) = errors.iter().find(|error| error.kind == ErrorKind::InternalServerError).or(errors.first()) {
-        // Every kind but `InternalServerError` promises that the request had no effect.
-        let applied = results.len() - errors.len();
-        if applied == 0 {
+        // Every kind but `InternalServerError` promises that the request had no effect. The repeat of a batch that
+        // was applied in part has none, and must report the cause, or its client would repeat it for ever.
+        if !results.iter().flatten().any(|written| written.is_change) {
             return Err(error.clone());
         }
+        let applied = results.len() - errors.len();
         let message = format!("only {applied} of {} writes are known to have been applied: {error}", results.len());
         return Err(Error::new(ErrorKind::InternalServerError, message));
     }
     let mut capacities = BTreeMap::<_, Capacity>::new();
-    for (element, capacity) in elements.iter().zip(results.iter().flatten()) {
-        *capacities.entry(element.name).or_default() += *capacity;
+    for (element, written) in elements.iter().zip(results.iter().flatten()) {
+        *capacities.entry(element.name).or_default() += written.capacity;
     }
     let reports = capacities.into_iter().filter_map(|(name, capacity)| capacity.report(name, options.capacity));
     Ok(BatchWriteResponse { unprocessed_items: serde_json::Map::new(), consumed_capacity: reports.collect() })

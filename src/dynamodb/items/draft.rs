@@ -41,6 +41,8 @@ pub(super) struct Written {
     /// The attributes that `ReturnValues` asks for, unless there are none.
     pub(super) attributes: Option<Item>,
     pub(super) capacity: Capacity,
+    /// Whether the write changed the item. One that did not counts as applied and as not applied alike.
+    pub(super) is_change: bool,
 }
 
 impl Action {
@@ -171,7 +173,8 @@ impl ItemDraft {
         let new = write.action.apply(old)?;
         let new_bytes = new.as_deref().map_or(0, item_size);
         quota.map_or(Ok(()), |quota| quota.admit(self.bytes, new_bytes))?;
-        if self.image.is_err() || new.as_deref() != old {
+        let is_change = self.image.is_err() || new.as_deref() != old;
+        if is_change {
             self.is_changed = true;
             self.definition_version = definition_version;
         }
@@ -179,7 +182,7 @@ impl ItemDraft {
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);
         let old = std::mem::replace(&mut self.image, Ok(new.clone())).unwrap_or_default();
         let attributes = write.returned_attributes(old, new.as_deref());
-        Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)) })
+        Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)), is_change })
     }
 }
 

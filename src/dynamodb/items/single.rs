@@ -131,6 +131,6 @@ async fn run<S: Store>(
     let deadlines = deadlines(session.store.instant());
     let table = session.table(&name).await?;
     let address = write.action.address(&table)?;
-    let Written { attributes, capacity } = session.write_item(&table, &address, &write, deadlines).await?;
+    let Written { attributes, capacity, .. } = session.write_item(&table, &address, &write, deadlines).await?;
     Ok(WriteResponse { attributes, consumed_capacity: capacity.report(&name, write.options.capacity) })
 }

@@ -171,7 +171,9 @@ mod tests {
     fn pending_result_holds_no_decoded_item() {
         let item = Some(Item::from([("a".to_owned(), Value::List(vec![Value::Null]))]));
         let failed = Error { item: item.clone(), ..Error::new(ErrorKind::ConditionalCheckFailed, "failed") };
-        for result in [Ok(Written { attributes: item.clone(), capacity: Capacity::default() }), Err(failed)] {
+        for result in
+            [Ok(Written { attributes: item.clone(), capacity: Capacity::default(), is_change: true }), Err(failed)]
+        {
             let mut pending = PendingResult::new(result);
             assert_eq!(*returned_item(&mut pending.result), None);
             assert_eq!(*returned_item(&mut pending.into_result()), item);

@@ -341,3 +341,12 @@ fn batch_write_retries_and_never_claims_that_nothing_happened() {
         assert_eq!((0..3).filter(|name| !get(&cluster, name).is_null()).count(), applied, "{code:?}");
     }
 }
+
+#[test]
+fn repeat_of_a_batch_that_fits_only_in_part_reports_the_cause() {
+    let cluster = cluster();
+    on_write(&cluster, |number, _| (number > 0).then_some(Fault::Fail(FailureCode::DiskFull)));
+    for expected in [ErrorKind::InternalServerError, ErrorKind::InsufficientStorage] {
+        assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), Some(expected));
+    }
+}
