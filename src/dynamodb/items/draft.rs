@@ -101,25 +101,31 @@ impl ItemWrite {
     }
 }
 
-/// The storage quota of a table, as it applies to one item.
+/// The storage quota of a table, as it applies to one write.
 pub(super) struct ItemQuota {
     table: Arc<dyn StorageQuota>,
     /// The bytes that the item takes in addition to its attributes.
     overhead: usize,
+    /// The growth that was admitted so far. A write is evaluated again after each conflict, but counts only once.
+    admitted: usize,
 }
 
 impl ItemQuota {
     pub(super) fn new(table: Arc<dyn StorageQuota>, address: &Address) -> Self {
-        Self { table, overhead: RECORD_BYTES + address.key().len() + address.sort().len() }
+        Self { table, overhead: RECORD_BYTES + address.key().len() + address.sort().len(), admitted: 0 }
     }
 
     /// Admits a change of the item's size. Only growth counts, so that a full table can still shrink and renew locks.
-    fn admit(&self, old_bytes: usize, new_bytes: usize) -> Result<(), Error> {
-        match (old_bytes, new_bytes.saturating_sub(old_bytes)) {
-            (_, 0) => Ok(()),
-            (0, growth) => self.table.admit((growth + self.overhead) as u64),
-            (_, growth) => self.table.admit(growth as u64),
+    fn admit(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), Error> {
+        let growth = match (old_bytes, new_bytes.saturating_sub(old_bytes)) {
+            (0, growth @ 1..) => growth + self.overhead,
+            (_, growth) => growth,
+        };
+        if growth > self.admitted {
+            self.table.admit((growth - self.admitted) as u64)?;
+            self.admitted = growth;
         }
+        Ok(())
     }
 }
 
@@ -161,7 +167,7 @@ impl ItemDraft {
         &mut self,
         write: &ItemWrite,
         definition_version: u64,
-        quota: Option<&ItemQuota>,
+        quota: Option<&mut ItemQuota>,
     ) -> Result<Written, Error> {
         self.batch_bytes += self.bytes + write.condition.as_ref().map_or(0, |condition| condition.work(self.bytes));
         let old = match &self.image {

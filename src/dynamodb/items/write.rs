@@ -107,7 +107,7 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite {
             return Evaluation::NewerDefinition(draft.definition_version());
         }
         Evaluation::Done(PendingResult::new(match self.write.upgrade() {
-            Some(write) => draft.apply(&write, self.definition_version, self.quota.as_ref()),
+            Some(write) => draft.apply(&write, self.definition_version, self.quota.as_mut()),
             None => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
         }))
     }

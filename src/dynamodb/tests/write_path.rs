@@ -1,9 +1,12 @@
 //! The write path under concurrency and faults.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
+use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
@@ -11,8 +14,9 @@ use serde_json::{Value as Json, json};
 use super::items::{batch_of_puts, cluster, get, key, key_request, put_request, sized_item, with};
 use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster};
 use crate::envelope::Envelope;
+use crate::tables::TableName;
 use crate::value::{Item, Value};
-use crate::{Error, ErrorKind, InjectedBug, Operation, Session};
+use crate::{Caller, Error, ErrorKind, InjectedBug, Operation, Session, StorageQuota};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -349,4 +353,44 @@ fn repeat_of_a_batch_that_fits_only_in_part_reports_the_cause() {
     for expected in [ErrorKind::InternalServerError, ErrorKind::InsufficientStorage] {
         assert_eq!(failure(cluster.call("BatchWriteItem", batch_of_puts(3))), Some(expected));
     }
+}
+
+/// A caller that may do everything, and whose quota counts the bytes that it admits.
+#[derive(Clone, Default)]
+struct MeteredCaller(Arc<AtomicU64>);
+
+impl StorageQuota for MeteredCaller {
+    fn admit(&self, bytes: u64) -> Result<(), Error> {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Caller for MeteredCaller {
+    fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn may_read(&self, _: &TableName) -> bool {
+        true
+    }
+
+    fn endpoint(&self) -> &str {
+        ADMIN.endpoint()
+    }
+
+    fn storage_quota(&self, _: &TableName) -> Option<Arc<dyn StorageQuota>> {
+        Some(Arc::new(self.clone()))
+    }
+}
+
+#[test]
+fn write_that_is_repeated_after_a_conflict_counts_once_toward_the_quota() {
+    let cluster = warm_cluster();
+    cluster.fail_next(RequestKind::Write, Fault::DelayRequest(SECOND));
+    let caller = MeteredCaller::default();
+    let put = cluster.nodes[0].call_as(&caller, "PutItem", put_request(&sized_item("a", 10_000)));
+    let (put, other) = cluster.run(join(put, cluster.nodes[1].call("UpdateItem", increment())));
+    assert_eq!((failure(put), failure(other), count_writes(&cluster)), (None, None, 3));
+    assert!((10_000..11_000).contains(&caller.0.load(Ordering::Relaxed)));
 }
