@@ -131,8 +131,9 @@ impl Request for BatchWriteItem {
         let (tables, options) = self.validate()?;
         let deadlines = deadlines(session.store.instant());
         let mut elements = Vec::new();
-        for (name, writes) in &tables {
-            let table = session.table(name).await?;
+        let leases = session.leases(tables.keys().collect()).await?;
+        for ((name, writes), lease) in tables.iter().zip(leases) {
+            let table = lease.definition;
             for write in writes {
                 let address = write.action.address(&table)?;
                 elements.push(Element { name, table: table.clone(), address, write: write.clone() });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::Snapshot;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::Address;
@@ -62,7 +62,9 @@ impl Request for GetItem {
         let lease = session.lease(&self.table_name).await?;
         let address = address_of(&lease, &self.key.0)?;
         let stored = session.read_stored(&address).await?;
-        let item = session.image_of(&lease, &address, stored).await?;
+        let mut read = LeasedReads::new(lease);
+        let item = read.decode(&address, stored)?;
+        read.confirm(session).await?;
         let capacity = Capacity::read(item.as_ref().map_or(0, item_size), self.consistent_read.into());
         Ok(GetResponse {
             item: item.map(|item| project(projection.as_ref(), item)),
@@ -94,16 +96,40 @@ impl<S: Store> Session<'_, S> {
     async fn read_stored(&self, address: &Address) -> Result<Snapshot, Error> {
         Snapshot::read(&self.store, address).await.map_err(|error| Error::from_store::<S>(&error))
     }
+}
 
-    /// Returns the item that was read at `address` under `lease`.
-    async fn image_of(&self, lease: &Lease, address: &Address, stored: Snapshot) -> Result<Option<Item>, Error> {
-        let envelope = stored.value.map(|bytes| decode_envelope(&lease.definition, address, &bytes)).transpose()?;
-        let version = envelope.as_ref().map_or(0, |envelope| envelope.definition_version);
+/// The reads of one request under the lease of one table.
+struct LeasedReads {
+    lease: Lease,
+    /// The highest version of the table's definition that an envelope has named.
+    version: u64,
+    has_absent_item: bool,
+}
+
+impl LeasedReads {
+    const fn new(lease: Lease) -> Self {
+        Self { lease, version: 0, has_absent_item: false }
+    }
+
+    /// Returns the item that was read at `address`. It counts only after [`Self::confirm`].
+    fn decode(&mut self, address: &Address, stored: Snapshot) -> Result<Option<Item>, Error> {
+        let Some(bytes) = stored.value else {
+            self.has_absent_item = true;
+            return Ok(None);
+        };
+        let envelope = decode_envelope(&self.lease.definition, address, &bytes)?;
+        self.version = self.version.max(envelope.definition_version);
+        Ok(envelope.image)
+    }
+
+    /// Checks the definition again if the items may not belong to it.
+    async fn confirm<S: Store>(&self, session: &Session<'_, S>) -> Result<(), Error> {
+        let Self { lease, version, has_absent_item } = self;
         // After a slow read, an item may be absent only because its table was deleted and purged.
-        if version > lease.definition.version || envelope.is_none() && lease.has_ended(self.store.instant()) {
-            Box::pin(self.current_version(&lease.definition, version)).await?;
+        if *version > lease.definition.version || *has_absent_item && lease.has_ended(session.store.instant()) {
+            Box::pin(session.current_version(&lease.definition, *version)).await?;
         }
-        Ok(envelope.and_then(|envelope| envelope.image))
+        Ok(())
     }
 }
 
@@ -233,15 +259,14 @@ impl Request for BatchGetItem {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<BatchGetResponse, Error> {
         let mut tables = validate(self.request_items.0)?;
-        let mut leases = Vec::new();
+        let held = session.leases(tables.iter().map(|table| &table.name).collect()).await?;
+        let mut leased: Vec<_> = held.into_iter().map(LeasedReads::new).collect();
         // The position of each key's table, and the key's address.
         let mut keys = Vec::new();
         for (position, table) in tables.iter().enumerate() {
-            let lease = session.lease(&table.name).await?;
             for key in &table.request.keys {
-                keys.push((position, address_of(&lease, &key.0)?));
+                keys.push((position, address_of(&leased[position].lease, &key.0)?));
             }
-            leases.push(lease);
         }
         require_distinct(keys.iter().map(|(_, address)| address))?;
 
@@ -250,11 +275,13 @@ impl Request for BatchGetItem {
             stream::iter(0..keys.len()).map(|index| session.read_stored(&keys[index].1)).buffered(READS_MAX);
         for (position, address) in &keys {
             let stored = reads.next().await.expect("each key has a read")?;
-            let item = session.image_of(&leases[*position], address, stored).await?;
+            let item = leased[*position].decode(address, stored)?;
             if tables[*position].add(item, &mut budget).is_none() {
                 break;
             }
         }
+        let checks: Vec<_> = leased.iter().map(|table| table.confirm(session)).collect();
+        stream::iter(checks).buffered(READS_MAX).try_collect::<()>().await?;
         Ok(respond(tables, self.return_consumed_capacity))
     }
 }

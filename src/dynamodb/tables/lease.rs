@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::types::Instant;
 
 use super::{TableDefinition, TableName, TableStatus, catalog};
@@ -118,6 +119,12 @@ impl<S: Store> Session<'_, S> {
     /// A writer whose lease [has ended](Lease::has_ended) calls this again. The table may then have another ID.
     pub(crate) async fn lease(&self, name: &TableName) -> Result<Lease, Error> {
         self.lease_of_version(name, 0).await
+    }
+
+    /// Returns a [lease](Self::lease) on each table of a batch, in order. The reads of the catalog overlap.
+    pub(crate) async fn leases(&self, names: Vec<&TableName>) -> Result<Vec<Lease>, Error> {
+        let leases: Vec<_> = names.into_iter().map(|name| self.lease(name)).collect();
+        stream::iter(leases).buffered(catalog::READS_MAX).try_collect().await
     }
 
     /// Like [`Self::lease`], but reads the catalog if the cached definition is older than `version`, which an envelope

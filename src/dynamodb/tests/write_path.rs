@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use quorate_protocol::access::AccessLevel;
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
@@ -393,4 +393,25 @@ fn write_that_is_repeated_after_a_conflict_counts_once_toward_the_quota() {
     let (put, other) = cluster.run(join(put, cluster.nodes[1].call("UpdateItem", increment())));
     assert_eq!((failure(put), failure(other), count_writes(&cluster)), (None, None, 3));
     assert!((10_000..11_000).contains(&caller.0.load(Ordering::Relaxed)));
+}
+
+#[test]
+fn batch_waits_for_a_slow_catalog_only_a_few_times() {
+    let cluster = cluster();
+    let names: Vec<_> = (0..25).map(|number| format!("table{number}")).collect();
+    for name in &names {
+        cluster.create_table(name, ("pk", "S"), None);
+    }
+    cluster.set_hook(|request| (request.table == DYNAMODB_CATALOG_TABLE).then_some(Fault::DelayReply(SECOND)));
+    let in_each_table = |request: Json| names.iter().map(|name| (name, request.clone())).collect::<Json>();
+    let absent: Vec<_> = (0..100).map(|number| key(number.to_string())).collect();
+    for (operation, tables, catalog_reads) in [
+        ("BatchGetItem", json!({"things": {"Keys": absent}}), 2),
+        ("BatchGetItem", in_each_table(json!({"Keys": [key("a")]})), 4),
+        ("BatchWriteItem", in_each_table(json!([{"PutRequest": {"Item": key("a")}}])), 2),
+    ] {
+        let started = cluster.elapsed();
+        cluster.call(operation, json!({"RequestItems": tables})).unwrap();
+        assert_eq!(cluster.elapsed().saturating_sub(started).as_secs(), catalog_reads, "{operation}");
+    }
 }
