@@ -180,7 +180,8 @@ struct TableReads {
 fn validate(tables: BTreeMap<TableName, KeysAndAttributes>) -> Result<Vec<TableReads>, Error> {
     let invalid_length = |path: &str, rule: &str| {
         Err(Error::validation(format!(
-            "1 validation error detected: Value at '{path}' failed to satisfy constraint: Member must have length {rule}"
+            "1 validation error detected: Value at '{path}' failed to satisfy constraint: Member must have \
+             length {rule}"
         )))
     };
     if tables.is_empty() {
