@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Caller, Error, ErrorKind, Operation, StorageQuota};
+use quorate_dynamodb::{Caller, Error, ErrorKind, Operation, ResponseQuota, StorageQuota};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter};
 use quorate_pki::Role;
@@ -20,6 +20,7 @@ pub(crate) struct SignedCaller<'a> {
     operation: Operation,
     /// The `Host` of the request.
     endpoint: &'a str,
+    response_quota: Arc<dyn ResponseQuota>,
     /// The audit entry. It starts with the authorization, which is the first step that knows the table.
     action: OnceLock<PendingActions>,
     /// Whether the authorization failed. The error may not say so: a node without a majority asks for a retry instead.
@@ -33,6 +34,7 @@ impl<'a> SignedCaller<'a> {
         source: &'a ClientIdentity,
         operation: Operation,
         endpoint: &'a str,
+        response_quota: Arc<dyn ResponseQuota>,
     ) -> Self {
         Self {
             backend,
@@ -40,6 +42,7 @@ impl<'a> SignedCaller<'a> {
             source,
             operation,
             endpoint,
+            response_quota,
             action: OnceLock::new(),
             is_denied: AtomicBool::new(false),
         }
@@ -83,6 +86,10 @@ impl Caller for SignedCaller<'_> {
 
     fn endpoint(&self) -> &str {
         self.endpoint
+    }
+
+    fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
+        Some(self.response_quota.clone())
     }
 
     fn storage_quota(&self, table: &TableName) -> Option<Arc<dyn StorageQuota>> {

@@ -1,17 +1,19 @@
 //! The memory of authenticated requests, which counts toward the quota of their principal.
 //!
 //! A request is charged for its decoded form before it is decoded, for each item that it reads, and for its response
-//! until that is sent. The first two are estimates, because the allocator keeps no account per request.
+//! from before that is encoded until it is sent. These are estimates, because the allocator keeps
+//! no account per request.
 //!
 //! The fair share of a principal has two exceptions. Each principal can always use [`RESERVED_BYTES`], even while
 //! another has overdrawn the budget. And one request at a time may read beyond its share, because requests that keep
-//! their charges while they wait for more would block each other, or a large one itself.
+//! their charges while they wait for more would block each other, or a large one itself. That does not
+//! extend to its response, which outlasts the request.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_dynamodb::Error;
+use quorate_dynamodb::{Error, ResponseQuota};
 use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAccounting};
 use quorate_protocol::wire::{Failure, GetReply};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -22,6 +24,9 @@ use crate::error::refusal;
 pub(crate) const BUDGET_BYTES: usize = 256 << 20;
 /// The memory that a principal can use whatever the others do. It fits a write of the largest item, or a page.
 const RESERVED_BYTES: usize = 8 << 20;
+/// The bytes by which a response may exceed its reservation, so that small ones need none. The connection limit bounds
+/// their total.
+const RESPONSE_SLACK_BYTES: usize = 32 << 10;
 /// The largest estimate for one request. Without a limit, 16 MiB of nested maps would take a gigabyte.
 const REQUEST_BYTES_MAX: usize = 256 << 20;
 /// The number of forms in which data is in memory at once: as JSON, decoded, and as it is stored.
@@ -66,6 +71,8 @@ impl RequestBudget {
 #[derive(Debug)]
 struct Holdings {
     charge: MemoryCharge,
+    /// The part of `charge` that is reserved for the response.
+    response_bytes: usize,
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
@@ -75,6 +82,7 @@ struct Holdings {
 #[derive(Debug)]
 pub(crate) struct RequestMemory {
     budget: RequestBudget,
+    client: ClientIdentity,
     holdings: Mutex<Option<Holdings>>,
 }
 
@@ -99,8 +107,8 @@ impl RequestMemory {
             )));
         }
         let charge = budget.charge(client, bytes).map_err(refusal)?;
-        let holdings = Mutex::new(Some(Holdings { charge, overdraft: None }));
-        Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), holdings })))
+        let holdings = Mutex::new(Some(Holdings { charge, response_bytes: 0, overdraft: None }));
+        Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), client: client.clone(), holdings })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Holdings>> {
@@ -109,7 +117,7 @@ impl RequestMemory {
 
     fn charge_read(&self, client: &ClientIdentity, bytes: usize) -> Result<(), Failure> {
         let mut holdings = self.lock();
-        let Some(Holdings { charge, overdraft }) = holdings.as_mut() else { return Ok(()) };
+        let Some(Holdings { charge, overdraft, .. }) = holdings.as_mut() else { return Ok(()) };
         if overdraft.is_none() {
             let failure = match self.budget.charge(client, bytes) {
                 Ok(added) => {
@@ -132,18 +140,39 @@ impl StoreAccounting for RequestMemory {
     }
 }
 
+impl ResponseQuota for RequestMemory {
+    fn reserve(&self, bytes: usize) -> Result<(), Error> {
+        if bytes > RESPONSE_SLACK_BYTES
+            && let Some(held) = self.lock().as_mut()
+            && bytes > held.response_bytes + RESPONSE_SLACK_BYTES
+        {
+            held.charge.merge(self.budget.charge(&self.client, bytes - held.response_bytes).map_err(refusal)?);
+            held.response_bytes = bytes;
+        }
+        Ok(())
+    }
+}
+
 impl RequestMemoryGuard {
+    /// Returns the quota for the request's response.
+    pub(crate) fn response_quota(&self) -> Arc<dyn ResponseQuota> {
+        self.0.clone()
+    }
+
     /// Returns the accounting for the request's store.
     pub(crate) fn accounting(&self) -> Arc<dyn StoreAccounting> {
         self.0.clone()
     }
 
-    /// Replaces the charges with one for `response`, which lasts until it is sent. That charge may exceed the quota,
+    /// Replaces the charges with one for `response`, which lasts until it is sent. That charge is never refused,
     /// because a write that was applied must not be answered with `ThrottlingException`.
-    pub(crate) fn into_response(self, client: &ClientIdentity, response: Vec<u8>) -> Bytes {
+    pub(crate) fn into_response(self, mut response: Vec<u8>) -> Bytes {
+        if response.capacity() > RESPONSE_SLACK_BYTES {
+            response.shrink_to_fit();
+        }
         let bytes = response.capacity();
         let held = self.0.lock().take().map(|held| held.charge).filter(|charge| charge.bytes() >= bytes);
-        let mut charge = held.unwrap_or_else(|| self.0.budget.charge_without_limit(client, bytes));
+        let mut charge = held.unwrap_or_else(|| self.0.budget.charge_without_limit(&self.0.client, bytes));
         charge.shrink(bytes);
         charge.attach(response.into())
     }
@@ -223,12 +252,27 @@ mod tests {
     }
 
     #[test]
+    fn unread_responses_of_concurrent_requests_stay_within_the_share() {
+        let budget = RequestBudget::new(2 * RESERVED_BYTES, Arc::default());
+        let client = ClientIdentity::UnixUser(1);
+        let [first, second] = [(); 2].map(|()| RequestMemory::reserve(&budget, &client, b"{}").unwrap());
+        for _ in 0..2 {
+            first.response_quota().reserve(RESERVED_BYTES).unwrap();
+        }
+        let unread = first.into_response(vec![0; RESERVED_BYTES]);
+        second.response_quota().reserve(RESPONSE_SLACK_BYTES).unwrap();
+        second.response_quota().reserve(RESERVED_BYTES).unwrap_err();
+        drop(unread);
+        second.response_quota().reserve(RESERVED_BYTES).unwrap();
+    }
+
+    #[test]
     fn response_is_charged_beyond_the_quota_until_it_is_dropped() {
         let budget = RequestBudget::new(100, Arc::default());
         let client = ClientIdentity::UnixUser(1);
         let guard = RequestMemory::reserve(&budget, &client, b"{}").unwrap();
         let kept_by_a_queue = guard.accounting();
-        let response = guard.into_response(&client, vec![0; RESERVED_BYTES]);
+        let response = guard.into_response(vec![0; RESERVED_BYTES]);
         assert_eq!(budget.used(), RESERVED_BYTES);
         let error = RequestMemory::reserve(&budget, &client, b"{}").unwrap_err();
         assert_eq!(error.kind, quorate_dynamodb::ErrorKind::Throttling);

@@ -211,18 +211,19 @@ impl DynamoDbService {
         let body = buffered.value.clone();
         drop(buffered);
 
-        let store = NodeItemStore::new(self.shared.shards.clone(), client.clone(), TIMEOUT);
+        let store = NodeItemStore::new(self.shared.shards.clone(), client, TIMEOUT);
         let store = store.with_shared_timeout().with_accounting(memory.accounting());
         let endpoint = single_header(&request.headers, "host")?.unwrap_or_default();
-        let caller = SignedCaller::new(backend, &principal, peer.identity(), operation, endpoint);
+        let caller =
+            SignedCaller::new(backend, &principal, peer.identity(), operation, endpoint, memory.response_quota());
         let session = Session { database: &self.shared.database, store, node_store: &self.node_store, caller: &caller };
         let result = tokio::time::timeout(TIMEOUT + TIMEOUT_SLACK, session.call(operation, &body)).await;
         let result = result.unwrap_or_else(|_| Err(abandoned(operation)));
         caller.finish(result.as_ref().err());
         Ok(match result {
-            Ok(json) => Reply { error: None, body: memory.into_response(&client, json) },
+            Ok(json) => Reply { error: None, body: memory.into_response(json) },
             // The error of a failed condition can hold a whole item.
-            Err(error) => Reply { body: memory.into_response(&client, error.to_json()), error: Some(error.into()) },
+            Err(error) => Reply { body: memory.into_response(error.to_json()), error: Some(error.into()) },
         })
     }
 

@@ -38,4 +38,4 @@ pub mod value;
 pub use error::{Error, ErrorKind};
 pub use injected_bug::InjectedBug;
 pub use operations::Operation;
-pub use session::{Caller, Database, Session, StorageQuota, Store};
+pub use session::{Caller, Database, ResponseQuota, Session, StorageQuota, Store};

@@ -29,6 +29,19 @@ pub trait Caller: Send + Sync {
     fn storage_quota(&self, _table: &TableName) -> Option<Arc<dyn StorageQuota>> {
         None
     }
+
+    /// Returns the limit on the memory of the response, if there is one. By default, there is none.
+    fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
+        None
+    }
+}
+
+/// A limit on the memory of one response. The JSON of an item can take forty times its size.
+pub trait ResponseQuota: Send + Sync {
+    /// Reserves memory for a response of `bytes` in total, or fails with `Throttling`. Earlier reservations count.
+    ///
+    /// It is called before items are encoded, and before a write that returns one is applied.
+    fn reserve(&self, bytes: usize) -> Result<(), Error>;
 }
 
 /// A limit on the bytes in one table.

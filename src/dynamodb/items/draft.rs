@@ -13,8 +13,8 @@ use crate::capacity::Capacity;
 use crate::envelope::Envelope;
 use crate::expression::{Condition, Update};
 use crate::tables::TableDefinition;
-use crate::value::{Item, item_size};
-use crate::{Error, ErrorKind, StorageQuota};
+use crate::value::{Item, item_size, json_size};
+use crate::{Error, ErrorKind, ResponseQuota, StorageQuota};
 
 /// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
 /// so this bounds both the time for which a batch occupies its thread and the memory of its return values.
@@ -80,25 +80,32 @@ impl ItemWrite {
             && self.options.values == ReturnValues::None
     }
 
-    fn check_condition(&self, old: Option<&Item>) -> Result<(), Error> {
+    fn check_condition(&self, old: Option<&Item>, response: Option<&dyn ResponseQuota>) -> Result<(), Error> {
         let Some(condition) = &self.condition else { return Ok(()) };
         if condition.holds(old.unwrap_or(&Item::new())) {
             return Ok(());
         }
-        let item = old.filter(|_| self.options.values_on_failure == ReturnValues::AllOld).cloned();
+        let item = old.filter(|_| self.options.values_on_failure == ReturnValues::AllOld);
+        reserve_response(response, item)?;
+        let item = item.cloned();
         Err(Error { item, ..Error::new(ErrorKind::ConditionalCheckFailed, "The conditional request failed") })
     }
 
-    fn returned_attributes(&self, old: Option<Arc<Item>>, new: Option<&Item>) -> Option<Item> {
+    fn returned_attributes(&self, old: Option<&Item>, new: Option<&Item>) -> Option<Item> {
         let attributes = match (self.options.values, &self.action) {
-            (ReturnValues::AllOld, _) => Arc::unwrap_or_clone(old?),
+            (ReturnValues::AllOld, _) => old?.clone(),
             (ReturnValues::AllNew, _) => new?.clone(),
-            (ReturnValues::UpdatedOld, Action::Update { update, .. }) => update.updated(&*old?),
+            (ReturnValues::UpdatedOld, Action::Update { update, .. }) => update.updated(old?),
             (ReturnValues::UpdatedNew, Action::Update { update, .. }) => update.updated(new?),
             _ => return None,
         };
         (!attributes.is_empty()).then_some(attributes)
     }
+}
+
+/// Reserves the memory for a response that returns `item`.
+pub(super) fn reserve_response(quota: Option<&dyn ResponseQuota>, item: Option<&Item>) -> Result<(), Error> {
+    quota.zip(item).map_or(Ok(()), |(quota, item)| quota.reserve(json_size(item)))
 }
 
 /// The storage quota of a table, as it applies to one write.
@@ -168,6 +175,7 @@ impl ItemDraft {
         write: &ItemWrite,
         definition_version: u64,
         quota: Option<&mut ItemQuota>,
+        response: Option<&dyn ResponseQuota>,
     ) -> Result<Written, Error> {
         self.batch_bytes += self.bytes + write.condition.as_ref().map_or(0, |condition| condition.work(self.bytes));
         let old = match &self.image {
@@ -175,8 +183,11 @@ impl ItemDraft {
             Err(_) if write.is_blind_delete() => None,
             Err(error) => return Err(error.clone()),
         };
-        write.check_condition(old)?;
+        write.check_condition(old, response)?;
         let new = write.action.apply(old)?;
+        let attributes = write.returned_attributes(old, new.as_deref());
+        // Once the write is applied, it is too late to refuse it.
+        reserve_response(response, attributes.as_ref())?;
         let new_bytes = new.as_deref().map_or(0, item_size);
         quota.map_or(Ok(()), |quota| quota.admit(self.bytes, new_bytes))?;
         let is_change = self.image.is_err() || new.as_deref() != old;
@@ -186,8 +197,7 @@ impl ItemDraft {
         }
         let old_bytes = std::mem::replace(&mut self.bytes, new_bytes);
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);
-        let old = std::mem::replace(&mut self.image, Ok(new.clone())).unwrap_or_default();
-        let attributes = write.returned_attributes(old, new.as_deref());
+        self.image = Ok(new);
         Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)), is_change })
     }
 }

@@ -1,6 +1,7 @@
 //! `GetItem` and `BatchGetItem`. Each read is linearizable, so `ConsistentRead` changes only the reported capacity.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::Snapshot;
@@ -9,13 +10,14 @@ use quorate_protocol::types::Address;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
+use super::draft::reserve_response;
 use super::{decode_envelope, require_distinct};
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::expression::{Names, Parameters, Projection};
 use crate::operations::Request;
 use crate::tables::{Lease, TableName};
-use crate::value::{Item, UniqueMap, Value, item_size};
-use crate::{Error, Session, Store};
+use crate::value::{Item, UniqueMap, Value, item_size, json_size};
+use crate::{Error, ResponseQuota, Session, Store};
 
 /// Maximum number of keys in a batch, as at AWS.
 const KEYS_MAX: usize = 100;
@@ -66,10 +68,9 @@ impl Request for GetItem {
         let item = read.decode(&address, stored)?;
         read.confirm(session).await?;
         let capacity = Capacity::read(item.as_ref().map_or(0, item_size), self.consistent_read.into());
-        Ok(GetResponse {
-            item: item.map(|item| project(projection.as_ref(), item)),
-            consumed_capacity: capacity.report(&self.table_name, self.return_consumed_capacity),
-        })
+        let item = item.map(|item| project(projection.as_ref(), item));
+        reserve_response(session.caller.response_quota().as_deref(), item.as_ref())?;
+        Ok(GetResponse { item, consumed_capacity: capacity.report(&self.table_name, self.return_consumed_capacity) })
     }
 }
 
@@ -218,21 +219,36 @@ fn validate(tables: BTreeMap<TableName, KeysAndAttributes>) -> Result<Vec<TableR
 struct ResponseBudget {
     items: usize,
     json: usize,
+    quota: Option<Arc<dyn ResponseQuota>>,
+}
+
+impl ResponseBudget {
+    /// Encodes `item` if it fits. Fails only if there is no memory for the first item, so that every response advances.
+    fn encode(&mut self, item: &Item) -> Result<Option<Box<RawValue>>, Error> {
+        let used = BATCH_JSON_BYTES_MAX - self.json;
+        if let Some(Err(error)) = self.quota.as_ref().map(|quota| quota.reserve(used + json_size(item))) {
+            return if used == 0 { Err(error) } else { Ok(None) };
+        }
+        let json = to_raw_value(item).expect("an item has strings as keys");
+        let Some(left) = self.json.checked_sub(json.get().len()) else { return Ok(None) };
+        self.json = left;
+        Ok(Some(json))
+    }
 }
 
 impl TableReads {
-    /// Adds the result of the next key. Returns `None` instead if it exceeds the budget.
-    fn add(&mut self, item: Option<Item>, budget: &mut ResponseBudget) -> Option<()> {
+    /// Adds the result of the next key. Returns `false` instead if it exceeds the budget.
+    fn add(&mut self, item: Option<Item>, budget: &mut ResponseBudget) -> Result<bool, Error> {
         let bytes = item.as_ref().map_or(0, item_size);
-        budget.items = budget.items.checked_sub(bytes)?;
+        let Some(left) = budget.items.checked_sub(bytes) else { return Ok(false) };
+        budget.items = left;
         if let Some(item) = item {
-            let json = to_raw_value(&project(self.projection.as_ref(), item)).expect("an item has strings as keys");
-            budget.json = budget.json.checked_sub(json.get().len())?;
+            let Some(json) = budget.encode(&project(self.projection.as_ref(), item))? else { return Ok(false) };
             self.items.push(json);
         }
         self.capacity += Capacity::read(bytes, self.request.consistent_read.into());
         self.processed += 1;
-        Some(())
+        Ok(true)
     }
 }
 
@@ -271,13 +287,17 @@ impl Request for BatchGetItem {
         }
         require_distinct(keys.iter().map(|(_, address)| address))?;
 
-        let mut budget = ResponseBudget { items: BATCH_BYTES_MAX, json: BATCH_JSON_BYTES_MAX };
+        let mut budget = ResponseBudget {
+            items: BATCH_BYTES_MAX,
+            json: BATCH_JSON_BYTES_MAX,
+            quota: session.caller.response_quota(),
+        };
         let mut reads =
             stream::iter(0..keys.len()).map(|index| session.read_stored(&keys[index].1)).buffered(READS_MAX);
         for (position, address) in &keys {
             let stored = reads.next().await.expect("each key has a read")?;
             let item = leased[*position].decode(address, stored)?;
-            if tables[*position].add(item, &mut budget).is_none() {
+            if !tables[*position].add(item, &mut budget)? {
                 break;
             }
         }

@@ -20,7 +20,7 @@ use super::draft::{ItemDraft, ItemQuota, ItemWrite, Written};
 use crate::envelope::Envelope;
 use crate::tables::TableDefinition;
 use crate::value::Item;
-use crate::{Error, ErrorKind, InjectedBug, Session, Store};
+use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
 /// The time limit of a request. The store of a [`Session`] enforces it too.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +45,7 @@ struct QueuedWrite {
     checked_version: u64,
     /// The storage quota of the table, if it has one.
     quota: Option<ItemQuota>,
+    response: Option<Arc<dyn ResponseQuota>>,
     /// The injected bug in the condition of the write, if any.
     bug: Option<InjectedBug>,
 }
@@ -107,7 +108,7 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite {
             return Evaluation::NewerDefinition(draft.definition_version());
         }
         Evaluation::Done(PendingResult::new(match self.write.upgrade() {
-            Some(write) => draft.apply(&write, self.definition_version, self.quota.as_mut()),
+            Some(write) => draft.apply(&write, self.definition_version, self.quota.as_mut(), self.response.as_deref()),
             None => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
         }))
     }
@@ -142,6 +143,7 @@ impl<S: Store> Session<'_, S> {
                 definition_version,
                 checked_version,
                 quota,
+                response: self.caller.response_quota(),
                 bug,
             };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {

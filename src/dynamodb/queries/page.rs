@@ -16,8 +16,8 @@ use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BY
 use crate::items::decode_envelope;
 use crate::key::{EncodedKey, KeySchema};
 use crate::tables::{TableDefinition, TableName};
-use crate::value::{Item, item_size};
-use crate::{Error, Session, Store};
+use crate::value::{Item, item_size, json_size};
+use crate::{Caller, Error, Session, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
@@ -66,6 +66,8 @@ pub(super) struct PageBuilder {
     bytes: usize,
     /// The [work](Condition::work) of the filter on those items.
     work: usize,
+    /// An upper bound on the JSON of the items in the page.
+    json_bytes: usize,
     /// The highest version of the table's definition that an envelope has named.
     definition_version: u64,
     limit: usize,
@@ -89,6 +91,7 @@ impl PageBuilder {
             page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
             bytes: 0,
             work: 0,
+            json_bytes: 0,
             definition_version: 0,
             limit,
             index_name: parameters.index_name,
@@ -132,7 +135,7 @@ impl PageBuilder {
     }
 
     /// Evaluates the next item. Returns its key if the page is then full.
-    pub(super) fn add(&mut self, schema: &KeySchema, item: &Item) -> Option<Item> {
+    pub(super) fn add(&mut self, schema: &KeySchema, item: &Item, caller: &dyn Caller) -> Result<Option<Item>, Error> {
         self.page.scanned_count += 1;
         let bytes = item_size(item);
         self.bytes += bytes;
@@ -141,10 +144,16 @@ impl PageBuilder {
             self.page.count += 1;
             if let Some(items) = &mut self.page.items {
                 let projected = self.projection.as_ref().map(|projection| projection.apply(item));
-                items.push(to_raw_value(projected.as_ref().unwrap_or(item)).expect("an item has strings as keys"));
+                let returned = projected.as_ref().unwrap_or(item);
+                if let Some(quota) = caller.response_quota() {
+                    self.json_bytes += json_size(returned);
+                    quota.reserve(self.json_bytes)?;
+                }
+                items.push(to_raw_value(returned).expect("an item has strings as keys"));
             }
         }
-        (self.items_left() == 0 || self.bytes_left() == 0 || self.work >= WORK_BYTES_MAX).then(|| schema.key_of(item))
+        let is_full = self.items_left() == 0 || self.bytes_left() == 0 || self.work >= WORK_BYTES_MAX;
+        Ok(is_full.then(|| schema.key_of(item)))
     }
 
     /// Completes the page, which is the last one if it has no `last_evaluated_key`.

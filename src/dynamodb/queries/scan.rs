@@ -89,18 +89,19 @@ impl Request for Scan {
             segment.check_start(hash)?;
             walk = walk.after(&address, hash);
         }
-        let last_key = fill(store, &table, walk, &mut page).await?;
+        let last_key = fill(session, &table, walk, &mut page).await?;
         page.finish(session, &self.table_name, &table, last_key).await
     }
 }
 
 /// Adds the items of `walk` to `page`. Returns the `LastEvaluatedKey`.
 async fn fill<S: Store>(
-    store: &S,
+    session: &Session<'_, S>,
     table: &TableDefinition,
     mut walk: TableWalk<S>,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
+    let store = &session.store;
     let schema = &table.key_schema;
     let deadline = store.instant().after(PAGE_TIME);
     let mut last_item_key = None;
@@ -108,7 +109,7 @@ async fn fill<S: Store>(
         for (address, reply) in &batch {
             let Some(item) = page.decode(table, address, reply)? else { continue };
             last_item_key = Some(schema.key_of(&item));
-            if let Some(key) = page.add(schema, &item) {
+            if let Some(key) = page.add(schema, &item, session.caller)? {
                 return Ok(Some(key));
             }
         }

@@ -16,7 +16,7 @@ use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster};
 use crate::envelope::Envelope;
 use crate::tables::TableName;
 use crate::value::{Item, Value};
-use crate::{Caller, Error, ErrorKind, InjectedBug, Operation, Session, StorageQuota};
+use crate::{Caller, Error, ErrorKind, InjectedBug, Operation, ResponseQuota, Session, StorageQuota};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -414,4 +414,62 @@ fn batch_waits_for_a_slow_catalog_only_a_few_times() {
         cluster.call(operation, json!({"RequestItems": tables})).unwrap();
         assert_eq!(cluster.elapsed().saturating_sub(started).as_secs(), catalog_reads, "{operation}");
     }
+}
+
+/// A caller that may do everything, and whose responses may take this many bytes.
+#[derive(Clone, Copy)]
+struct LimitedCaller(usize);
+
+impl ResponseQuota for LimitedCaller {
+    fn reserve(&self, bytes: usize) -> Result<(), Error> {
+        if bytes <= self.0 { Ok(()) } else { Err(Error::new(ErrorKind::Throttling, "no memory")) }
+    }
+}
+
+impl Caller for LimitedCaller {
+    fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn may_read(&self, _: &TableName) -> bool {
+        true
+    }
+
+    fn endpoint(&self) -> &str {
+        ADMIN.endpoint()
+    }
+
+    fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
+        Some(Arc::new(*self))
+    }
+}
+
+#[test]
+fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
+    let cluster = cluster();
+    for name in ["a", "b"] {
+        let item = with(key(name), &json!({"x": {"L": vec![json!({"N": "1e125"}); 10]}}));
+        cluster.call("PutItem", put_request(&item)).unwrap();
+    }
+    let before = cluster.call("GetItem", key_request("a")).unwrap();
+    let call = |bytes, operation, body| cluster.run(cluster.nodes[0].call_as(&LimitedCaller(bytes), operation, body));
+    let old = json!({"ReturnValues": "ALL_OLD"});
+    let table = key_request("a")["TableName"].as_str().unwrap().to_owned();
+    let batch = json!({"RequestItems": {&table: {"Keys": [key("a"), key("b")]}}});
+    let query = json!({"KeyConditionExpression": "pk = :a", "ExpressionAttributeValues": {":a": key("a")["pk"]}});
+    for (bytes, operation, request) in [
+        (1_000, "UpdateItem", with(increment(), &json!({"ReturnValues": "ALL_NEW"}))),
+        (1_000, "PutItem", with(put_request(&key("a")), &old)),
+        (1_000, "DeleteItem", with(key_request("a"), &old)),
+        (1_000, "PutItem", with(create_request(), &json!({"ReturnValuesOnConditionCheckFailure": "ALL_OLD"}))),
+        (1_000, "GetItem", key_request("a")),
+        (1_000, "BatchGetItem", batch.clone()),
+        (1_000, "Query", with(query, &json!({"TableName": table}))),
+        (2_000, "Scan", json!({"TableName": table})),
+    ] {
+        assert_eq!(failure(call(bytes, operation, request)), Some(ErrorKind::Throttling), "{operation}");
+        assert_eq!(call(2_000, "GetItem", key_request("a")).unwrap(), before, "{operation}");
+    }
+    assert_eq!(call(2_000, "BatchGetItem", batch).unwrap()["UnprocessedKeys"][&table]["Keys"], json!([key("b")]));
+    call(1_000, "UpdateItem", increment()).unwrap();
 }

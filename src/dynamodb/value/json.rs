@@ -26,6 +26,9 @@ const OPERAND_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of elements that the error for a set with duplicates lists.
 const LISTED_ELEMENTS_MAX: usize = 32;
 
+/// The size of the quotes around a JSON string, and of the comma or colon after it.
+const QUOTED_BYTES: usize = 3;
+
 const TYPE_NAMES: &[&str] = &["S", "N", "B", "BOOL", "NULL", "L", "M", "SS", "NS", "BS"];
 
 impl Serialize for Value {
@@ -46,6 +49,34 @@ impl Serialize for Value {
         }?;
         object.end()
     }
+}
+
+/// Returns an upper bound on the length of an item's JSON. It is much cheaper than encoding the item.
+pub(crate) fn json_size(item: &Item) -> usize {
+    "{},".len() + item.iter().map(|(name, value)| text_json_size(name) + value_json_size(value)).sum::<usize>()
+}
+
+fn value_json_size(value: &Value) -> usize {
+    let number = |number: &Number| QUOTED_BYTES + number.text_size();
+    let binary = |bytes: &Bytes| QUOTED_BYTES + bytes.len().div_ceil(3) * 4;
+    r#"{"SS":[]},"#.len()
+        + match value {
+            Value::String(text) => text_json_size(text),
+            Value::Number(value) => number(value),
+            Value::Binary(bytes) => binary(bytes),
+            Value::Bool(_) | Value::Null => "false".len(),
+            Value::List(list) => list.iter().map(value_json_size).sum(),
+            Value::Map(map) => json_size(map),
+            Value::StringSet(set) => set.iter().map(|text| text_json_size(text)).sum(),
+            Value::NumberSet(set) => set.iter().map(number).sum(),
+            Value::BinarySet(set) => set.iter().map(binary).sum(),
+        }
+}
+
+fn text_json_size(text: &str) -> usize {
+    // A control character can take the form `\u0000`.
+    let escapes = text.bytes().map(|byte| 5 * usize::from(byte < b' ') + usize::from(byte == b'"' || byte == b'\\'));
+    QUOTED_BYTES + text.len() + escapes.sum::<usize>()
 }
 
 impl Serialize for Number {

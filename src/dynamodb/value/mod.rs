@@ -14,6 +14,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+pub(crate) use json::json_size;
 pub use json::{ItemParameter, UniqueMap};
 pub use number::Number;
 pub use request::decode_request;

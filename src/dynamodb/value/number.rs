@@ -68,6 +68,11 @@ impl Number {
         1 + usize::from(self.is_negative) + usize::from(integer.div_ceil(2) + fraction.div_ceil(2))
     }
 
+    /// Returns an upper bound on the length of the decimal form.
+    pub(super) fn text_size(self) -> usize {
+        "-0.".len() + usize::from(self.digit_count().unsigned_abs() + self.exponent.unsigned_abs())
+    }
+
     /// Appends the encoding: the class and, unless the number is zero, its magnitude, each pair of digits plus 1, and a
     /// zero byte. In a negative number, all bytes after the class are complemented.
     pub(crate) fn encode(self, output: &mut Vec<u8>) {

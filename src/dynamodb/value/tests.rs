@@ -347,3 +347,18 @@ fn request_of_many_tiny_maps_is_refused_at_the_memory_limit() {
     let maps = r#"{"":0},"#.repeat(200_000);
     assert_fails(decode(&format!(r#""Anything": [{maps} 0]"#)), ErrorKind::Validation, "too many nested values");
 }
+
+#[test]
+fn json_size_is_a_close_upper_bound() {
+    for value in [
+        json!({"S": "\u{1}\"\\é".repeat(100)}),
+        json!({"B": "AAAA".repeat(100)}),
+        json!({"NS": ["-1e125", "-1e-130", "0", "-1.5"]}),
+        json!({"L": vec![json!({"BOOL": false}); 100]}),
+        json!({"L": vec![json!({"M": {"\u{1}": {"SS": ["", "a"]}, "b": {"BS": ["", "AA=="]}}}); 100]}),
+    ] {
+        let item = item(&json!({"a": value}));
+        let length = serde_json::to_vec(&item).unwrap().len();
+        assert!((length..length * 3 / 2).contains(&json_size(&item)), "{value}");
+    }
+}
