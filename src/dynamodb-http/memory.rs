@@ -28,7 +28,7 @@ const RESERVED_BYTES: usize = 8 << 20;
 /// their total.
 const RESPONSE_SLACK_BYTES: usize = 32 << 10;
 /// The largest estimate for one request. Without a limit, 16 MiB of nested maps would take a gigabyte.
-const REQUEST_BYTES_MAX: usize = 256 << 20;
+const REQUEST_BYTES_MAX: usize = 384 << 20;
 /// The number of forms in which data is in memory at once: as JSON, decoded, and as it is stored.
 const COPIES: usize = 3;
 /// The allowance for each JSON object or element: half of the room for a `Value` and its name in a growing collection.

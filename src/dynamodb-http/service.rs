@@ -13,7 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use futures_util::future::BoxFuture;
-use quorate_dynamodb::{Error, ErrorKind, Operation, Session};
+use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, Session};
 use quorate_frontend::body;
 use quorate_frontend::system::random;
 use quorate_frontend::{
@@ -27,7 +27,7 @@ use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutco
 
 use crate::caller::SignedCaller;
 use crate::error::{Rejection, RequestError};
-use crate::memory::RequestMemory;
+use crate::memory::{RequestMemory, RequestMemoryGuard};
 use crate::signature::{Signature, SigningKeyCache, single_header};
 use crate::state::DynamoDbShared;
 
@@ -35,7 +35,9 @@ use crate::state::DynamoDbShared;
 const BODY_BYTES_MAX: usize = 16 << 20;
 /// The size up to which a body never waits for memory. The connection limit bounds the total of such bodies.
 const SMALL_BODY_BYTES: usize = 64 << 10;
-/// The time limit of an operation, from the end of its body.
+/// The size up to which a body is decoded on the worker thread. That takes some tens of milliseconds at worst.
+const INLINE_BODY_BYTES: usize = 512 << 10;
+/// The time limit of an operation, from when its body is decoded.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The further time after which an operation is abandoned. Normally it ends by itself, and knows whether it wrote.
 const TIMEOUT_SLACK: Duration = Duration::from_secs(2);
@@ -210,6 +212,7 @@ impl DynamoDbService {
         // The principal now pays for the body, and its address does not.
         let body = buffered.value.clone();
         drop(buffered);
+        let (decoded, memory) = decode(operation, body, memory).await;
 
         let store = NodeItemStore::new(self.shared.shards.clone(), client, TIMEOUT);
         let store = store.with_shared_timeout().with_accounting(memory.accounting());
@@ -217,7 +220,8 @@ impl DynamoDbService {
         let caller =
             SignedCaller::new(backend, &principal, peer.identity(), operation, endpoint, memory.response_quota());
         let session = Session { database: &self.shared.database, store, node_store: &self.node_store, caller: &caller };
-        let result = tokio::time::timeout(TIMEOUT + TIMEOUT_SLACK, session.call(operation, &body)).await;
+        let call = decoded.map(|decoded| session.start(decoded));
+        let result = tokio::time::timeout(TIMEOUT + TIMEOUT_SLACK, async { call?.await }).await;
         let result = result.unwrap_or_else(|_| Err(abandoned(operation)));
         caller.finish(result.as_ref().err());
         Ok(match result {
@@ -235,6 +239,17 @@ impl DynamoDbService {
             _ => failure.into(),
         })
     }
+}
+
+/// Decodes a body, on another thread if it is large. That thread holds the charge, in case the client disconnects.
+async fn decode(
+    operation: Operation,
+    body: Bytes,
+    memory: RequestMemoryGuard,
+) -> (Result<DecodedRequest, Error>, RequestMemoryGuard) {
+    let is_inline = body.len() <= INLINE_BODY_BYTES;
+    let decode = move || (operation.decode(&body), memory);
+    if is_inline { decode() } else { tokio::task::spawn_blocking(decode).await.expect("decoding does not panic") }
 }
 
 /// Refuses everything but JSON that is posted to `/`, and the features of AWS's protocol that are not supported.

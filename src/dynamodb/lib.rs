@@ -37,5 +37,5 @@ pub mod value;
 
 pub use error::{Error, ErrorKind};
 pub use injected_bug::InjectedBug;
-pub use operations::Operation;
+pub use operations::{DecodedRequest, Operation};
 pub use session::{Caller, Database, ResponseQuota, Session, StorageQuota, Store};

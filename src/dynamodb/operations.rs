@@ -38,6 +38,9 @@ pub(crate) trait Request: DeserializeOwned + Send {
 /// A running request. It is boxed, so that a `GetItem` does not carry the state of the largest operation.
 type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, Error>> + Send + 'a>>;
 
+/// A request that is decoded, but not yet authorized. [`Session::start`] runs it.
+pub struct DecodedRequest(AnyRequest);
+
 macro_rules! operations {
     (supported { $($module:ident::$name:ident,)* } refused { $($refused:ident,)* }) => {
         /// An operation of the API, which may be one that is refused by name.
@@ -45,6 +48,12 @@ macro_rules! operations {
         pub enum Operation {
             $(#[doc = "Supported."] $name,)*
             $(#[doc = "Refused by name."] $refused,)*
+        }
+
+        /// The parameters of any supported operation.
+        #[allow(clippy::large_enum_variant, reason = "a box would cost every request an allocation")]
+        enum AnyRequest {
+            $($name($module::$name),)*
         }
 
         impl Operation {
@@ -75,14 +84,12 @@ macro_rules! operations {
                 matches!(self, $(Self::$name)|*)
             }
 
-            /// Decodes a request without running it, for the fuzz target. It is inline so that only that compiles it.
-            #[doc(hidden)]
-            #[inline]
-            pub fn check_decoding(self, body: &[u8]) -> Result<(), Error> {
-                match self {
-                    $(Self::$name => <$module::$name as Request>::decode(body).map(drop),)*
-                    _ => Err(Error::not_supported(self.name())),
-                }
+            /// Decodes a request without running it. The largest bodies take about a second.
+            pub fn decode(self, body: &[u8]) -> Result<DecodedRequest, Error> {
+                Ok(DecodedRequest(match self {
+                    $(Self::$name => AnyRequest::$name(<$module::$name as Request>::decode(body)?),)*
+                    _ => return Err(Error::not_supported(self.name())),
+                }))
             }
 
             fn from_name(name: &str) -> Option<Self> {
@@ -95,10 +102,10 @@ macro_rules! operations {
         }
 
         impl<S: Store> Session<'_, S> {
-            fn start<'a>(&'a self, operation: Operation, body: &'a [u8]) -> Result<Call<'a>, Error> {
-                match operation {
-                    $(Operation::$name => Ok(Box::pin(self.run::<$module::$name>(body))),)*
-                    _ => Err(Error::not_supported(operation.name())),
+            /// Runs a request, and returns the JSON document of the response.
+            pub fn start(&self, request: DecodedRequest) -> Call<'_> {
+                match request.0 {
+                    $(AnyRequest::$name(request) => Box::pin(self.run(request)),)*
                 }
             }
         }
@@ -175,11 +182,11 @@ impl Operation {
 impl<S: Store> Session<'_, S> {
     /// Runs the request with the JSON document `body`, and returns that of the response.
     pub async fn call(&self, operation: Operation, body: &[u8]) -> Result<Vec<u8>, Error> {
-        self.start(operation, body)?.await
+        let call = self.start(operation.decode(body)?);
+        call.await
     }
 
-    async fn run<R: Request>(&self, body: &[u8]) -> Result<Vec<u8>, Error> {
-        let request = R::decode(body)?;
+    async fn run<R: Request>(&self, request: R) -> Result<Vec<u8>, Error> {
         for table in request.tables() {
             // This comes first, because it also starts the audit entry.
             self.caller.authorize(table, R::LEVEL)?;

@@ -154,7 +154,7 @@ pub(crate) fn request(body: &Bytes) {
         (None, None) => {}
     }
     for operation in Operation::ALL {
-        let is_accepted = client_result(operation.check_decoding(body)).is_some();
+        let is_accepted = client_result(operation.decode(body)).is_some();
         assert!(!is_accepted || reference.is_some(), "{operation:?} accepted invalid JSON");
     }
     if let Some(ItemParameter(item)) = client_result(decode_request(body)) {

@@ -13,6 +13,8 @@ const DIGITS_MAX: u8 = 38;
 /// The powers of ten that the first digit may have.
 const MAGNITUDE_MIN: i16 = -130;
 const MAGNITUDE_MAX: i16 = 125;
+/// An upper bound on the zeros between the digits of a number and its decimal point.
+const ZEROS_MAX: usize = MAGNITUDE_MIN.unsigned_abs() as usize;
 
 /// The first byte of an encoded number.
 const CLASS_NEGATIVE: u8 = 1;
@@ -215,10 +217,12 @@ impl fmt::Display for Number {
         let mut buffer = [0; DIGITS_MAX as usize];
         let digits = self.digits(&mut buffer);
         let shift = usize::from(self.exponent.unsigned_abs());
+        // The padding of `write!` emits one character at a time.
+        let zeros = |count| str::from_utf8(&[b'0'; ZEROS_MAX][..count]).expect("digits are ASCII");
         if self.exponent >= 0 {
-            write!(f, "{sign}{digits}{:0<shift$}", "")
+            write!(f, "{sign}{digits}{}", zeros(shift))
         } else if shift >= digits.len() {
-            write!(f, "{sign}0.{digits:0>shift$}")
+            write!(f, "{sign}0.{}{digits}", zeros(shift - digits.len()))
         } else {
             let (integer, fraction) = digits.split_at(digits.len() - shift);
             write!(f, "{sign}{integer}.{fraction}")
@@ -241,7 +245,10 @@ impl From<u64> for Number {
 impl Ord for Number {
     fn cmp(&self, other: &Self) -> Ordering {
         other.is_negative.cmp(&self.is_negative).then_with(|| {
-            let order = self.absolute_order().cmp(&other.absolute_order());
+            let order = match self.exponent == other.exponent {
+                true => self.coefficient.cmp(&other.coefficient),
+                false => self.absolute_order().cmp(&other.absolute_order()),
+            };
             if self.is_negative { order.reverse() } else { order }
         })
     }

@@ -22,7 +22,7 @@ const JSON_DEPTH_MAX: usize = 2 * DEPTH_MAX + 16;
 
 /// Maximum memory of the collections in a decoded request. Any one item fits, and so does a batch of 16 MiB unless it
 /// consists of hundreds of thousands of tiny maps, lists or sets.
-const MEMORY_BYTES_MAX: usize = 128 * 1024 * 1024;
+const MEMORY_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The estimated memory of one element or member.
 const ENTRY_MEMORY_BYTES: usize = size_of::<Value>();
 /// The estimated memory of the first allocation of a list or a set, and of a map.

@@ -344,7 +344,7 @@ fn malformed_bodies_are_serialization_errors() {
 
 #[test]
 fn request_of_many_tiny_maps_is_refused_at_the_memory_limit() {
-    let maps = r#"{"":0},"#.repeat(200_000);
+    let maps = r#"{"":0},"#.repeat(400_000);
     assert_fails(decode(&format!(r#""Anything": [{maps} 0]"#)), ErrorKind::Validation, "too many nested values");
 }
 
@@ -361,4 +361,15 @@ fn json_size_is_a_close_upper_bound() {
         let length = serde_json::to_vec(&item).unwrap().len();
         assert!((length..length * 3 / 2).contains(&json_size(&item)), "{value}");
     }
+}
+
+#[test]
+fn full_batch_of_nested_documents_is_within_the_memory_limit() {
+    let place = r#"{"M":{"city":{"S":"Copenhagen"},"postcode":{"S":"1050"},"street":{"S":"Kongens Nytorv"}}}"#;
+    let order = format!(r#"{{"M":{{"customer":{{"S":"Alice Andersen"}},"quantity":{{"N":"3"}},"address":{place}}}}}"#);
+    let item = format!(r#"{{"orders":{{"L":[{}]}}}}"#, vec![order; 3_900].join(","));
+    let body = format!("[{}]", vec![item; 25].join(","));
+    assert!(body.len() < 16 << 20);
+    let items: Vec<ItemParameter> = decode_request(body.as_bytes()).unwrap();
+    assert!(item_size(&items[0].0) > 350_000);
 }
