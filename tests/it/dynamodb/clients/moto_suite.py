@@ -7,6 +7,7 @@ This file is also a pytest plugin, which switches the mock off, so that the test
 `REFUSED` must fail, and the server must have refused the listed parameter or operation by name. All others must pass.
 """
 
+import contextlib
 import fnmatch
 import os
 import sys
@@ -34,6 +35,10 @@ REFUSED = {
         test_batch_write_using_arn""",
     "ExecuteStatement": "test_dynamodb_statements.py::*",
 }
+# Tests that expect a scan to return the partition key "A" before "B". AWS promises no order, and here it depends on the
+# table's random ID. Each attempt creates a new table, so it has an even chance.
+ORDER_DEPENDENT = ["test_scan_with_alternating_hash_keys", "test_scan_with_numeric_range_key"]
+ORDER_ATTEMPTS = 30
 
 # The messages of the errors that the server has returned during the current test.
 errors = []
@@ -63,6 +68,15 @@ class Plugin:
 
     def pytest_runtest_logstart(self):
         errors.clear()
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_pyfunc_call(self, pyfuncitem):
+        """Returns `True` if the test has passed. Otherwise pytest runs it, which is the last attempt."""
+        for _ in range(ORDER_ATTEMPTS if pyfuncitem.name in ORDER_DEPENDENT else 0):
+            with contextlib.suppress(AssertionError):
+                pyfuncitem.obj()
+                return True
+        return None
 
     @pytest.fixture(autouse=True)
     def delete_new_tables(self):
