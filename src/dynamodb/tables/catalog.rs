@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::definition::{decode, encode};
 use super::lease::LEASE_WAIT;
 use super::{TableDefinition, TableId, TableName, TableStatus};
-use crate::{Error, ErrorKind, InjectedBug, Session, Store};
+use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
 /// Maximum number of names that have a table or dropped IDs. It is the highest quota that AWS grants, and bounds the
 /// work of `ListTables`. Concurrent requests can exceed it by their number.
@@ -188,7 +188,7 @@ pub(super) async fn create<S: Store>(
             return Err(Error::new(ErrorKind::LimitExceeded, message));
         }
         if entry.dropped.is_empty() {
-            if list_names(store).await?.len() >= NAMES_MAX {
+            if list_names(store, None).await?.len() >= NAMES_MAX {
                 let message = format!("The cluster has {NAMES_MAX} tables, counting those that are still being purged");
                 return Err(Error::new(ErrorKind::LimitExceeded, message));
             }
@@ -221,11 +221,22 @@ pub(super) fn partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error>
     Ok((0..order.partitions).filter_map(|number| u16::try_from(number).ok()).map(PartitionId::new).collect())
 }
 
-/// Returns the names that may have a table or dropped IDs.
-pub(super) async fn list_names<S: Store>(store: &S) -> Result<BTreeSet<TableName>, Error> {
+/// Returns the names that may have a table or dropped IDs. They take up to 4 MB, which is reserved from `quota`.
+pub(super) async fn list_names<S: Store>(
+    store: &S,
+    quota: Option<&dyn ResponseQuota>,
+) -> Result<BTreeSet<TableName>, Error> {
     let listings = stream::iter(partitions(store)?).map(|partition| list_partition(store, partition, Copies::Majority));
-    let names: Vec<_> = listings.buffer_unordered(READS_MAX).try_collect().await?;
-    Ok(names.into_iter().flatten().collect())
+    let mut listings = listings.buffer_unordered(READS_MAX);
+    let mut names = BTreeSet::new();
+    let mut bytes = 0;
+    while let Some(listed) = listings.try_next().await? {
+        // The nodes of the set are at least half full.
+        bytes += listed.iter().map(|name| 2 * size_of::<TableName>() + name.as_str().len()).sum::<usize>();
+        quota.map_or(Ok(()), |quota| quota.reserve(bytes))?;
+        names.extend(listed);
+    }
+    Ok(names)
 }
 
 /// Returns the names in one partition that may have a table or dropped IDs.

@@ -8,7 +8,7 @@ use crate::{Error, ErrorKind, Store};
 
 /// Returns the definitions of all tables, including those that are being restored, in the order of their names.
 pub async fn list_definitions<S: Store>(store: &S) -> Result<Vec<TableDefinition>, Error> {
-    let names = catalog::list_names(store).await?;
+    let names = catalog::list_names(store, None).await?;
     let reads = stream::iter(names).map(|name| async move { read_definition(store, &name).await });
     let tables: Vec<_> = reads.buffered(READS_MAX).try_collect().await?;
     Ok(tables.into_iter().flatten().collect())

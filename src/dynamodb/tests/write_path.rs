@@ -465,6 +465,7 @@ fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
         (1_000, "GetItem", key_request("a")),
         (1_000, "BatchGetItem", batch.clone()),
         (1_000, "Query", with(query, &json!({"TableName": table}))),
+        (10, "ListTables", json!({})),
         (2_000, "Scan", json!({"TableName": table})),
     ] {
         assert_eq!(failure(call(bytes, operation, request)), Some(ErrorKind::Throttling), "{operation}");
