@@ -67,9 +67,9 @@ impl RequestBudget {
     }
 }
 
-/// The holdings of a request that has not ended.
+/// The reservations of a request that has not ended.
 #[derive(Debug)]
-struct Holdings {
+struct Reservations {
     charge: MemoryCharge,
     /// The part of `charge` that is reserved for the response.
     response_bytes: usize,
@@ -83,7 +83,7 @@ struct Holdings {
 pub(crate) struct RequestMemory {
     budget: RequestBudget,
     client: ClientIdentity,
-    holdings: Mutex<Option<Holdings>>,
+    reservations: Mutex<Option<Reservations>>,
 }
 
 /// The guard that releases the charges of a request when the request ends, even if the client has disconnected.
@@ -107,17 +107,17 @@ impl RequestMemory {
             )));
         }
         let charge = budget.charge(client, bytes).map_err(refusal)?;
-        let holdings = Mutex::new(Some(Holdings { charge, response_bytes: 0, overdraft: None }));
-        Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), client: client.clone(), holdings })))
+        let reservations = Mutex::new(Some(Reservations { charge, response_bytes: 0, overdraft: None }));
+        Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), client: client.clone(), reservations })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Holdings>> {
-        self.holdings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Option<Reservations>> {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn charge_read(&self, client: &ClientIdentity, bytes: usize) -> Result<(), Failure> {
-        let mut holdings = self.lock();
-        let Some(Holdings { charge, overdraft, .. }) = holdings.as_mut() else { return Ok(()) };
+        let mut reservations = self.lock();
+        let Some(Reservations { charge, overdraft, .. }) = reservations.as_mut() else { return Ok(()) };
         if overdraft.is_none() {
             let failure = match self.budget.charge(client, bytes) {
                 Ok(added) => {

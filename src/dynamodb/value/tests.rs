@@ -351,7 +351,7 @@ fn request_of_many_tiny_maps_is_refused_at_the_memory_limit() {
 #[test]
 fn json_size_is_a_close_upper_bound() {
     for value in [
-        json!({"S": "\u{1}\"\\é".repeat(100)}),
+        json!({"S": "\u{1}\"\\\u{e9}".repeat(100)}),
         json!({"B": "AAAA".repeat(100)}),
         json!({"NS": ["-1e125", "-1e-130", "0", "-1.5"]}),
         json!({"L": vec![json!({"BOOL": false}); 100]}),
