@@ -23,7 +23,8 @@ pub(crate) struct SignedCaller<'a> {
     response_quota: Arc<dyn ResponseQuota>,
     /// The audit entry. It starts with the authorization, which is the first step that knows the table.
     action: OnceLock<PendingActions>,
-    /// Whether the authorization failed. The error may not say so: a node without a majority asks for a retry instead.
+    /// Whether the authorization failed. The error may not show that, because a node without a majority returns a
+    /// retryable error instead.
     is_denied: AtomicBool,
 }
 

@@ -83,7 +83,7 @@ impl RequestError {
         }
     }
 
-    /// Classifies the request for the web console. The status cannot do that, because most errors have 400.
+    /// Classifies the request for the web console. The status cannot do that, because most errors have status 400.
     pub(crate) fn outcome(&self, elapsed: Duration) -> RequestOutcome {
         let Self::Operation(error) = self else { return RequestOutcome::Invalid };
         match error.kind {

@@ -1,13 +1,13 @@
 //! The memory of authenticated requests, which counts toward the quota of their principal.
 //!
-//! A request is charged for its decoded form before it is decoded, for each item that it reads, and for its response
-//! from before that is encoded until it is sent. These are estimates, because the allocator keeps
-//! no account per request.
+//! A request is charged for its decoded form before it is decoded, for each item that it reads, and for its response.
+//! The charge for the response begins before it is encoded, and lasts until it is sent. These are estimates, because
+//! the allocator keeps no account per request.
 //!
 //! The fair share of a principal has two exceptions. Each principal can always use [`RESERVED_BYTES`], even while
-//! another has overdrawn the budget. And one request at a time may read beyond its share, because requests that keep
-//! their charges while they wait for more would block each other, or a large one itself. That does not
-//! extend to its response, which outlasts the request.
+//! another has overdrawn the budget. And one request at a time may read beyond its principal's share. A request keeps
+//! its charges while it asks for more, so several requests could otherwise block each other, and a large one could
+//! block itself. This overdraft does not cover the response, which outlasts the request.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::refusal;
 
-/// The memory budget of all authenticated requests, in bytes. One principal can run a few of the largest batches.
+/// The memory budget of all authenticated requests, in bytes. It fits a few batches of the largest items.
 pub(crate) const BUDGET_BYTES: usize = 256 << 20;
 /// The memory that a principal can use whatever the others do. It fits a write of the largest item, or a page.
 const RESERVED_BYTES: usize = 8 << 20;
@@ -31,10 +31,10 @@ const RESPONSE_SLACK_BYTES: usize = 32 << 10;
 const REQUEST_BYTES_MAX: usize = 384 << 20;
 /// The number of forms in which data is in memory at once: as JSON, decoded, and as it is stored.
 const COPIES: usize = 3;
-/// The allowance for each JSON object or element: half of the room for a `Value` and its name in a growing collection.
+/// The estimate for each JSON object or element: half of the memory for a `Value` and its name in a growing collection.
 const ELEMENT_BYTES: usize = 96;
-/// The allowance for each JSON object that starts with another one. A map attribute has two of them, and takes at least
-/// one node of a `BTreeMap`.
+/// The extra estimate for each JSON object whose first member is an object. A map attribute has two of them, and takes
+/// at least one node of a `BTreeMap`.
 const NESTING_BYTES: usize = 320;
 
 /// The memory of all authenticated requests. Clones share their state.
@@ -51,7 +51,7 @@ impl RequestBudget {
         Self { shares: HttpMemoryBudget::new(bytes, rejected), overdraft: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Returns the bytes that all requests are charged.
+    /// Returns the bytes that are charged to all requests.
     pub(crate) fn used(&self) -> usize {
         self.shares.used()
     }
@@ -78,7 +78,8 @@ struct Reservations {
 
 /// The charges of one request.
 ///
-/// The task that serves an item's queue can keep the store of a request that has ended. Its reads are then not charged.
+/// The task that serves an item's queue can keep the store of a request that has ended. Reads through that store are
+/// then not charged.
 #[derive(Debug)]
 pub(crate) struct RequestMemory {
     budget: RequestBudget,

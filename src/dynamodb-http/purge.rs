@@ -10,8 +10,8 @@ use quorate_protocol::types::{NodeId, TableOwner};
 use crate::state::DynamoDbShared;
 
 impl DynamoDbShared {
-    /// Purges the deleted tables of whose catalog items this node is the first live owner. Never returns. `is_alive`
-    /// reports the state of another member.
+    /// Purges each deleted table for which this node is the first live owner of the catalog item. Never returns.
+    /// `is_alive` returns whether another member is alive.
     ///
     /// A node without a listener runs this too, because the listeners may all be on nodes that do not own that item.
     pub async fn run_purges(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {

@@ -54,7 +54,8 @@ struct DynamoDbService {
     is_ready: Box<dyn Fn() -> bool + Send + Sync>,
     /// The memory for bodies whose signature is not verified yet.
     large_bodies: BodyBudget,
-    /// The same for small bodies, which no client can exhaust, not even for the others behind the same proxy.
+    /// The same for small bodies. It is so large that no client can use up its share, even if that is the share of a
+    /// proxy with other clients behind it.
     small_bodies: BodyBudget,
     signing_keys: SigningKeyCache,
     /// The next `x-amzn-RequestId`. It starts at random, so that nodes and restarts do not repeat an ID.
@@ -209,7 +210,7 @@ impl DynamoDbService {
         backend.admit_request(&principal)?;
         let client = ClientIdentity::Principal(principal.clone());
         let memory = RequestMemory::reserve(&self.shared.memory, &client, &buffered.value)?;
-        // The principal now pays for the body, and its address does not.
+        // The body is now charged to the principal, so release the charge of the client's address.
         let body = buffered.value.clone();
         drop(buffered);
         let (decoded, memory) = decode(operation, body, memory).await;

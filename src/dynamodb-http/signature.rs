@@ -146,8 +146,8 @@ impl<'a> Signature<'a> {
 
 /// The signing keys of recent requests, by credential.
 ///
-/// A key is used only with the secret that the access policy has at that time, so the cache cannot outlive a
-/// revocation. Only a valid signature adds a key, so a sender without a secret cannot evict any.
+/// A cached key is used only if the access policy still has the secret from which it was derived, so it cannot outlive
+/// a revocation. Only a valid signature adds a key, so a sender without a secret cannot evict any.
 #[derive(Debug, Default)]
 pub(crate) struct SigningKeyCache(RwLock<BTreeMap<String, (AccessSecret, SigningKey)>>);
 
@@ -189,7 +189,8 @@ impl SigningKeyCache {
     }
 }
 
-/// Returns the value of a header that must not be repeated, because a proxy might evaluate another one than the node.
+/// Returns the value of a header that must not be repeated, because a proxy and the node might use different
+/// occurrences.
 pub(crate) fn single_header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, RequestError> {
     let mut values = headers.get_all(name).iter();
     match (values.next().map(|value| value.to_str()), values.next()) {

@@ -1,4 +1,4 @@
-//! The connection of the DynamoDB API to its node, with its budget, caches and counters.
+//! The state of the DynamoDB API in one node: its access to the shards, memory budget, caches and counters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use crate::tables::TableName;
 
-/// The bytes that one unit pays for.
+/// The bytes that one read unit and one write unit cover.
 const READ_UNIT_BYTES: usize = 4096;
 const WRITE_UNIT_BYTES: usize = 1024;
 
@@ -22,7 +22,7 @@ pub(crate) enum ReturnConsumedCapacity {
     None,
 }
 
-/// The consistency that a read asks for. It changes only the price, because every read is linearizable.
+/// The consistency that a read asks for. It changes only the reported capacity, because every read is linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadConsistency {
     Eventual,
@@ -43,13 +43,13 @@ pub(crate) struct Capacity {
 }
 
 impl Capacity {
-    /// Returns the price of reading `bytes`. Reading nothing costs as much as reading one byte.
+    /// Returns the capacity for reading `bytes`. Reading nothing costs as much as reading one byte.
     pub(crate) fn read(bytes: usize, consistency: ReadConsistency) -> Self {
         let units = bytes.div_ceil(READ_UNIT_BYTES).max(1);
         Self { halves: if consistency == ReadConsistency::Strong { 2 * units } else { units } }
     }
 
-    /// Returns the price of a write. `bytes` is the larger of the item's sizes before and after it.
+    /// Returns the capacity for a write. `bytes` is the larger of the item's sizes before and after it.
     pub(crate) fn write(bytes: usize) -> Self {
         Self { halves: 2 * bytes.div_ceil(WRITE_UNIT_BYTES).max(1) }
     }

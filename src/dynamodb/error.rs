@@ -30,13 +30,13 @@ pub enum ErrorKind {
     TableNotFound,
     /// The table already exists, or is in a state that forbids the request.
     ResourceInUse,
-    /// A quota would be exceeded.
+    /// There are too many tables, or too many dropped IDs of one name. A full storage quota is [`Self::Validation`].
     LimitExceeded,
     /// The condition of a write does not hold.
     ConditionalCheckFailed,
-    /// The node is overloaded, or the principal has used up its rate. A retry is safe.
+    /// The node is overloaded, or the principal has used up its rate or its share of memory. A retry is safe.
     Throttling,
-    /// Too few owners replied. A retry is safe.
+    /// Too few owners replied, or a write did not get its turn in time. A retry is safe.
     ServiceUnavailable,
     /// A disk is too full for the write. AWS has no such error. SDKs do not retry its status, 507.
     InsufficientStorage,

@@ -2,7 +2,8 @@
 //!
 //! The partition key becomes the key of an [`Address`], and the sort key its sort key. Strings and binary values are
 //! stored as they are, and numbers in an encoding that sorts like them. A partition key may be twice as long as the key
-//! of an address, so a long one is stored as its start and its SHA-256. Only such keys have the maximum length.
+//! of an address, so a long one is stored as its start and its SHA-256. A stored key has the maximum length only if it
+//! has such a digest.
 
 use std::fmt;
 
@@ -17,7 +18,7 @@ use crate::value::{Item, Number, Value};
 /// AWS's limits on the length of key values.
 const PARTITION_BYTES_MAX: usize = 2048;
 const SORT_BYTES_MAX: usize = 1024;
-/// The stored length of a partition key of this length or more.
+/// The length from which a partition key is stored with a digest. It is also the length of that stored form.
 const DIGESTED_BYTES: usize = 1024;
 
 /// The type of a key attribute. The order is that of AWS's error message.

@@ -1,7 +1,8 @@
 //! The operations of the DynamoDB API, on top of linearizable items.
 //!
 //! A request either means what it means at AWS, or is refused with the name of what is not supported. Each table is one
-//! internal `.cas` table, and each item is one register in it, so every operation needs a majority of its owners.
+//! internal `.cas` table, and each item is one register in it, so every operation on an item needs a majority of that
+//! item's owners.
 //!
 //! The crate does no I/O. It reaches the cluster, the clocks and randomness through a [`Store`], so the server and the
 //! simulator run the same code. `quorate-dynamodb-http` adds HTTP and signatures.

@@ -38,7 +38,7 @@ pub trait Caller: Send + Sync {
 
 /// A limit on the memory of one response. The JSON of an item can take forty times its size.
 pub trait ResponseQuota: Send + Sync {
-    /// Reserves memory for a response of `bytes` in total, or fails with `Throttling`. Earlier reservations count.
+    /// Reserves memory for a response of `bytes` in total, including earlier reservations, or fails with `Throttling`.
     ///
     /// It is called before items are encoded, and before a write that returns one is applied.
     fn reserve(&self, bytes: usize) -> Result<(), Error>;
@@ -95,7 +95,7 @@ impl Database {
         format!("arn:aws:dynamodb:{}:{}:table/{table}", self.region, self.account)
     }
 
-    /// Refuses an ARN of another account or region. It names another table than ours, such as one at AWS.
+    /// Refuses an ARN of another account or region. It names a table outside this cluster, such as one at AWS.
     pub(crate) fn check_arn(&self, table: &TableName) -> Result<(), Error> {
         match table.location() {
             Some(location) if location.account != self.account => {

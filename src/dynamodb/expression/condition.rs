@@ -42,7 +42,8 @@ pub struct Condition {
     cost: Cost,
 }
 
-/// The work of one evaluation, apart from that of operators that stop at the end of their shorter operand.
+/// The work of one evaluation. It leaves out comparisons with an attribute, which stop at the end of the shorter
+/// operand.
 #[derive(Debug, Default)]
 struct Cost {
     /// The size of the `:value`s that are searched or compared, whatever the item contains.
@@ -163,7 +164,7 @@ impl Predicate {
         };
         cost.passes += others.iter().chain([first]).filter(|operand| matches!(operand, Operand::Size(_))).count();
         match first {
-            // Measuring a value takes time too.
+            // Measuring a value takes time too, so stop measuring once the limit is exceeded.
             Operand::Value(value) if cost.constant_bytes <= WORK_BYTES_MAX => {
                 cost.constant_bytes += others.len() * value.size();
             }

@@ -185,7 +185,7 @@ fn convert_key_conditions(conditions: UniqueMap<String, LegacyCondition>) -> Res
     if !matches!(predicates.len(), 1 | 2) {
         return Err(Error::validation("Conditions can be of length 1 or 2 only"));
     }
-    // Each predicate compares another top-level attribute with values, so only its operator can be wrong.
+    // Each predicate compares a different top-level attribute with values, so only its operator can be wrong.
     KeyCondition::new(&Predicate::And(predicates))
         .map_err(|_| Error::validation("Attempted conditional constraint is not an indexable operation"))
 }

@@ -211,7 +211,8 @@ impl<'a> Parser<'a> {
         if self.text_at(self.position + 1) == "(" && self.closing(self.position + 1) == Some(close - 1) {
             return Err("The expression has redundant parentheses;".to_owned());
         }
-        // Each group but the innermost needs an operator of its own, which may come long after the recursion.
+        // Each group but the innermost needs an operator of its own. That operator may follow the inner groups, so
+        // counting operators alone would not bound the recursion.
         if self.groups > OPERATORS_MAX {
             return Err(too_many_operators());
         }

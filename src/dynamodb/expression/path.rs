@@ -35,7 +35,7 @@ impl Path {
     }
 }
 
-/// The form of AWS's messages. Names are cut, because a short expression can repeat a very long one.
+/// Formats the path as in AWS's messages. Names are truncated, because a short expression can repeat a very long one.
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{:.255}", self.attribute)?;

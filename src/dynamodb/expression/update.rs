@@ -81,7 +81,8 @@ impl Update {
         }
     }
 
-    /// Returns whether the update creates an absent item. It does unless it has actions and all of them take away.
+    /// Returns whether the update creates an absent item. It does unless it has actions and all of them remove
+    /// attributes or members of sets.
     #[must_use]
     pub fn creates_item(&self) -> bool {
         let takes_away =

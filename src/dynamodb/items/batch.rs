@@ -158,7 +158,7 @@ async fn write_with_retries<S: Store>(
             Err(error) => error,
         };
         let retry_at = session.store.instant().after(backoff(RETRY_DELAY_MIN, retries, RETRY_DELAY_MAX));
-        // These kinds mean that the write was not applied. Any other write could overwrite a later one.
+        // These kinds mean that the write was not applied. If it may have been, a retry could overwrite a later write.
         if !matches!(error.kind, ErrorKind::Throttling | ErrorKind::ServiceUnavailable) || retry_at >= deadlines.apply {
             return Err(error);
         }
@@ -174,8 +174,9 @@ fn respond(
 ) -> Result<BatchWriteResponse, Error> {
     let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
     if let Some(&error) = errors.iter().find(|error| error.kind == ErrorKind::InternalServerError).or(errors.first()) {
-        // Every kind but `InternalServerError` promises that the request had no effect. The repeat of a batch that
-        // was applied in part has none, and must report the cause, or its client would repeat it for ever.
+        // Every kind but `InternalServerError` promises that the request had no effect. That holds if no write changed
+        // its item, as when a client retries a batch that was applied in part. Such a retry must report the cause, or
+        // the client would retry forever.
         if !results.iter().flatten().any(|written| written.is_change) {
             return Err(error.clone());
         }

@@ -1,6 +1,7 @@
 //! The effect of a write on an item, as a pure function.
 //!
-//! The writes that share a batch pass one decoded item from each to the next, so a batch decodes and encodes it once.
+//! A *batch* here is the writes that share one compare-and-set in the queue of an item, and not a `BatchWriteItem`.
+//! They are applied to one decoded item, so a batch decodes and encodes it once.
 
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ pub(super) struct Written {
     /// The attributes that `ReturnValues` asks for, unless there are none.
     pub(super) attributes: Option<Item>,
     pub(super) capacity: Capacity,
-    /// Whether the write changed the item. One that did not counts as applied and as not applied alike.
+    /// Whether the write changed the item. If it did not, its request may still report that it had no effect.
     pub(super) is_change: bool,
 }
 
@@ -59,7 +60,7 @@ impl Action {
         Ok(key.address(table.storage()))
     }
 
-    /// Returns the item that the action makes of `old`.
+    /// Returns the item that results from applying the action to `old`.
     fn apply(&self, old: Option<&Item>) -> Result<Option<Arc<Item>>, Error> {
         match self {
             Self::Put(item) => Ok(Some(item.clone())),
@@ -122,7 +123,8 @@ impl ItemQuota {
         Self { table, overhead: RECORD_BYTES + address.key().len() + address.sort().len(), admitted: 0 }
     }
 
-    /// Admits a change of the item's size. Only growth counts, so that a full table can still shrink and renew locks.
+    /// Admits a change of the item's size. Only growth counts, so that clients can still shrink items and renew locks
+    /// in a full table.
     fn admit(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), Error> {
         let growth = match (old_bytes, new_bytes.saturating_sub(old_bytes)) {
             (0, growth @ 1..) => growth + self.overhead,

@@ -215,7 +215,8 @@ fn validate(tables: BTreeMap<TableName, KeysAndAttributes>) -> Result<Vec<TableR
     tables.into_iter().map(start).collect()
 }
 
-/// The bytes that the response to a batch may still take. The first item always fits.
+/// The bytes that the response to a batch may still take. The first item always fits `items` and `json`, but `quota`
+/// can refuse it.
 struct ResponseBudget {
     items: usize,
     json: usize,

@@ -16,7 +16,8 @@ use crate::value::{Item, ItemParameter, UniqueMap, Value};
 use crate::{Error, Session, Store};
 
 /// Defines a request with the parameters that all three have, followed by its own. Serde cannot both flatten a struct
-/// and refuse unknown fields. The last argument makes the [`Action`] of the request and its parsed update.
+/// and refuse unknown fields. The last argument is a function that builds the [`Action`] from the request's item or key
+/// and its parsed update.
 macro_rules! write_request {
     ($name:ident { $field:ident: $type:ty } $({ $($expression:ident: $expression_type:ty,)* })?, $action:expr) => {
         #[derive(Deserialize)]

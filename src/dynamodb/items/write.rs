@@ -29,14 +29,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The purge of a deleted table begins later than this, so no write mistakes a purged item for an absent one.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Returns the deadlines of the writes of a request that starts now. It must not have asked for a lease yet.
+/// Returns the deadlines of the writes of a request that starts now. Call it before the request gets its lease, so that
+/// the deadlines precede any purge of the table.
 pub(super) fn deadlines(now: Instant) -> UpdateDeadlines {
     UpdateDeadlines { apply: now.after(APPLY_TIMEOUT), resolve: now.after(REQUEST_TIMEOUT) }
 }
 
 /// An [`ItemWrite`] in the queue of its item.
 struct QueuedWrite {
-    /// The request owns the write. If its client disconnects, the memory is freed together with its charge.
+    /// The write, which its request owns. If the client disconnects, the memory is freed together with its charge.
     write: Weak<ItemWrite>,
     table: Arc<TableDefinition>,
     /// The latest version of the definition that the request has seen.

@@ -1,7 +1,8 @@
 //! The parameters and the result that `Query` and `Scan` share.
 //!
 //! `Limit` and the size of a page count the items that exist, before the filter and the projection. Deleted items do
-//! not shorten a page, because some applications take a short page for the last one. Only [`PAGE_TIME`] does.
+//! not shorten a page, because some applications take a short page for the last one. Only [`PAGE_TIME`] and the
+//! [work](Condition::work) of an expensive filter do.
 
 use std::time::Duration;
 

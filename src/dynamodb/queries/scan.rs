@@ -122,7 +122,8 @@ async fn fill<S: Store>(
 
 /// Returns a cursor for a deleted item whose partition key is known only as a digest.
 ///
-/// A page that has met nothing else in all its time could otherwise not end, and the scan would never get past it.
+/// A page that finds only such items until its time limit would otherwise have no cursor, and the scan would never get
+/// past them.
 fn stored_key_cursor(address: &Address) -> Item {
     let parts = [address.key(), address.sort()].map(|part| Value::String(STANDARD.encode(part)));
     Item::from([(STORED_KEY_ATTRIBUTE.to_owned(), Value::List(parts.into()))])

@@ -23,11 +23,11 @@ use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
 /// Maximum number of names that have a table or dropped IDs. It is the highest quota that AWS grants, and bounds the
-/// work of `ListTables`. Concurrent requests can exceed it by their number.
+/// work of `ListTables`. Each of several concurrent creations can exceed it by one.
 pub(crate) const NAMES_MAX: usize = 10_000;
 /// Maximum number of dropped IDs of one name. A client that creates and deletes a table in a loop causes about 150.
 pub(crate) const DROPPED_IDS_MAX: usize = 1_000;
-/// Maximum number of writes of one change. Each failed one means that another change was made.
+/// Maximum number of compare-and-sets for one change. Each one that fails means that another change was made.
 const WRITES_MAX: usize = 32;
 /// Maximum number of concurrent scans or gets of one listing.
 pub(super) const READS_MAX: usize = 16;
@@ -231,7 +231,7 @@ pub(super) async fn list_names<S: Store>(
     let mut names = BTreeSet::new();
     let mut bytes = 0;
     while let Some(listed) = listings.try_next().await? {
-        // The nodes of the set are at least half full.
+        // The B-tree nodes of the set are at least half full, so each name takes at most two slots.
         bytes += listed.iter().map(|name| 2 * size_of::<TableName>() + name.as_str().len()).sum::<usize>();
         quota.map_or(Ok(()), |quota| quota.reserve(bytes))?;
         names.extend(listed);

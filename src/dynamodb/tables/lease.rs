@@ -1,7 +1,8 @@
 //! The leases under which a node uses the definition of a table without reading the catalog.
 //!
-//! A lease lasts for [`LEASE`] on the monotonic clock, from before the read that returned the definition. A request may
-//! use a lease that had not ended when the request asked for it, so a slow read still serves its own request.
+//! A lease lasts for [`LEASE`] on the monotonic clock, from the start of the read that returned the definition. A
+//! request may use a lease that had not ended when the request asked for it, so a slow read still serves its own
+//! request.
 //!
 //! Only active tables are cached. A request for another name reads the catalog with the caller's store, so that such
 //! reads count toward its quota. A cached table is refreshed by one read at a time with the node's store, because
@@ -43,7 +44,7 @@ impl Lease {
     }
 }
 
-/// The lock that a refresh holds, with the end and the error of the last refresh that failed.
+/// The lock that a refresh holds, with the end time and the error of the last refresh, if it failed.
 type RefreshLock = tokio::sync::Mutex<Option<(Instant, Error)>>;
 
 #[derive(Debug, Clone)]
@@ -116,7 +117,7 @@ async fn refresh<S: Store>(
 impl<S: Store> Session<'_, S> {
     /// Returns a lease on an active table that had not ended when this call began.
     ///
-    /// A writer whose lease [has ended](Lease::has_ended) calls this again. The table may then have another ID.
+    /// A later call can return a table with another ID, if the name was deleted and created again.
     pub(crate) async fn lease(&self, name: &TableName) -> Result<Lease, Error> {
         self.lease_of_version(name, 0).await
     }
@@ -128,7 +129,7 @@ impl<S: Store> Session<'_, S> {
     }
 
     /// Like [`Self::lease`], but reads the catalog if the cached definition is older than `version`, which an envelope
-    /// names. The result is still older if the table was replaced.
+    /// names. The result can still be older than `version` if the table was replaced.
     pub(crate) async fn lease_of_version(&self, name: &TableName, version: u64) -> Result<Lease, Error> {
         let asked = self.store.instant();
         let is_usable = |lease: &Lease| {

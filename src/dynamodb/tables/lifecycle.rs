@@ -1,6 +1,6 @@
 //! The operations that create, describe, list, update and delete tables.
 //!
-//! A reply shows the passing state that AWS would show, such as `CREATING`, but the change is complete by then.
+//! A reply shows the transitional state that AWS would show, such as `CREATING`, but the change is complete by then.
 
 use std::iter;
 
@@ -176,7 +176,7 @@ impl<S: Store> Session<'_, S> {
     }
 }
 
-/// Returns the `TableName` of an operation for whose absence AWS has a message of its own.
+/// Returns the parameter `TableName`, or the special error that AWS gives in these operations if it is missing.
 fn required(name: Option<&TableName>) -> Result<&TableName, Error> {
     name.ok_or_else(|| Error::validation("The parameter 'TableName' is required but was not present in the request"))
 }
@@ -315,7 +315,8 @@ impl Request for ListTables {
         violations.finish()?;
         let limit = usize::try_from(limit).expect("the limit is small");
 
-        // Other names are removed first, so that they cannot show in the length of a page or in its cursor.
+        // Names that the caller may not read are removed first, so that they cannot show in the length of a page or in
+        // its cursor.
         let mut names = catalog::list_names(&session.store, session.caller.response_quota().as_deref()).await?;
         names.retain(|name| Some(name) > start.as_ref() && session.caller.may_read(name));
         let reads = stream::iter(names).map(|name| async move { catalog::read_listed(&session.store, &name).await });

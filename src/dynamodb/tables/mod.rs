@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `name` | [`TableName`], which a request gives as a name or an ARN |
 //! | `definition` | [`TableDefinition`] and its stored form |
-//! | `catalog` | The linearizable item that each name has, and the changes of it |
+//! | `catalog` | The linearizable item of each table name, and the functions that change it |
 //! | `lease` | The cache through which reads and writes of items get a definition |
 //! | `purger` | [`Purger`], which deletes the items of deleted tables |
 //! | `restore` | The access to the catalog that backups need |

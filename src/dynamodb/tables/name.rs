@@ -45,7 +45,7 @@ impl TableName {
         &self.given
     }
 
-    /// Returns where the table is, if it was given as an ARN.
+    /// Returns the partition, region and account of the table, if it was given as an ARN.
     pub(crate) fn location(&self) -> Option<Location<'_>> {
         split_arn(&self.given).map(|(location, _)| location)
     }
@@ -74,7 +74,7 @@ impl TableName {
             if !name.bytes().all(is_name_byte) {
                 violations.add(&name, path, "satisfy regular expression pattern: [a-zA-Z0-9_.-]+");
             }
-            // AWS first checks the length that a name and an ARN have in common.
+            // AWS first checks the minimum that also applies to an ARN, so an empty name gets the bound 1.
             violations.check_text(&name, path, if name.is_empty() { 1 } else { 3 }..=NAME_BYTES_MAX);
             violations.finish()?;
         }

@@ -60,7 +60,7 @@ pub struct Purger<S> {
 }
 
 impl<S: Store> Purger<S> {
-    /// The pause that the node should make between two rounds.
+    /// The recommended pause between two rounds.
     pub const INTERVAL: Duration = Duration::from_secs(5);
 
     /// Creates a purger that works through the node's own store.
@@ -75,7 +75,7 @@ impl<S: Store> Purger<S> {
     }
 
     /// Makes one pass over each deleted table that is due, if its catalog item is in a partition that `is_turn`
-    /// accepts. It should accept those of which this node is the first live owner.
+    /// accepts. `is_turn` should accept the partitions of which this node is the first live owner.
     ///
     /// Without tables, a round only lists this node's own copy of those partitions, and sends nothing to other nodes.
     pub async fn run_round(&mut self, is_turn: &(dyn Fn(PartitionId) -> bool + Sync)) -> PurgeStats {

@@ -69,7 +69,8 @@ pub async fn abort_restore<S: Store>(store: &S, restored: &TableDefinition) -> R
 
 /// Runs `edit` if the table with this ID is still being restored, and returns whether that table exists.
 ///
-/// If it does not, its ID is dropped again, because the restore may have written items after the end of its purge.
+/// If the table does not exist, its ID is dropped again, because the restore may have written items after the end of
+/// its purge.
 fn edit_restored(entry: &mut CatalogEntry, id: &TableId, edit: fn(&mut CatalogEntry)) -> bool {
     let status = entry.table.as_ref().filter(|table| table.id == *id).map(|table| table.status);
     match status {

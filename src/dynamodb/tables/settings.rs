@@ -13,7 +13,7 @@ use crate::error::Violations;
 pub(super) const CAPACITY_MAX: u64 = 1_000_000_000_000;
 /// The warm throughput of a new on-demand table at AWS.
 const ON_DEMAND_WARM: [u64; 2] = [12_000, 4_000];
-/// The prefixes of the parameters of each pair in this module, in the order of the pair.
+/// The words for reads and writes in parameter names, in the order of every two-element array in this module.
 const DIRECTIONS: [&str; 2] = ["Read", "Write"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]

@@ -1,4 +1,5 @@
-//! The operations that tools call although they do not use the feature. Each reports the feature as disabled.
+//! The operations with fixed replies, which tools call even if they do not use the feature. TTL, continuous backups and
+//! Kinesis destinations are reported as disabled.
 
 use std::iter;
 

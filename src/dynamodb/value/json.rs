@@ -139,7 +139,7 @@ struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// A type that is written as a JSON string, and that a set can hold.
 trait Scalar: Ord + Sized {
-    /// AWS's message for an empty set, with its grammar.
+    /// AWS's message for an empty set, including its grammatical errors.
     const EMPTY_SET: &str;
 
     /// Parses `text`, and charges the size of the result.

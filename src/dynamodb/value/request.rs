@@ -1,6 +1,6 @@
 //! The serde deserializer for the body of a request.
 //!
-//! It differs from that of `serde_json`, which still decodes numbers and escapes, in the ways that the API needs:
+//! It leaves numbers and escapes to `serde_json`, but differs from that crate's deserializer in these ways:
 //!
 //! - Errors keep their cause and their path, so that each gets AWS's type and names the parameter.
 //! - A struct must be an object, and a member that is `null` is absent.
