@@ -145,7 +145,7 @@ fn deterministic_crates_name_no_system_module() {
 fn data_models_name_no_system_module_but_tokio_channels() {
     let mut violations = Vec::new();
     for (path, text) in texts(".rs") {
-        if path.starts_with("src/model/") && !path.contains("/tests") {
+        if (path.starts_with("src/model/") || path.starts_with("src/dynamodb/")) && !path.contains("/tests") {
             let text: String = text.split_whitespace().collect();
             let text = text.replace("tokio::sync::", "").replace("tokio::select!{biased;", "");
             let named = NONDETERMINISTIC_PATHS.split(' ').filter(|name| text.contains(name));

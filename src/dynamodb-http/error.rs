@@ -106,12 +106,12 @@ impl From<Error> for RequestError {
 
 impl From<Failure> for RequestError {
     fn from(failure: Failure) -> Self {
-        Self::Operation(refusal(failure))
+        Self::Operation(from_failure(failure))
     }
 }
 
 /// Converts the failure of one of the node's checks, which change nothing.
-pub(crate) fn refusal(failure: Failure) -> Error {
+pub(crate) fn from_failure(failure: Failure) -> Error {
     let kind = match failure.code {
         FailureCode::NotAllowed => ErrorKind::AccessDenied,
         FailureCode::Overloaded => ErrorKind::Throttling,

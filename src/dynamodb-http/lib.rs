@@ -15,10 +15,10 @@
 //!
 //! Without TLS, an eavesdropper can repeat a signed request for 15 minutes.
 
-mod caller;
 mod error;
 mod memory;
 mod purge;
+mod requester;
 mod service;
 mod signature;
 mod state;

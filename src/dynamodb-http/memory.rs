@@ -18,7 +18,7 @@ use quorate_frontend::{ClientIdentity, HttpMemoryBudget, MemoryCharge, StoreAcco
 use quorate_protocol::wire::{Failure, GetReply};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::error::refusal;
+use crate::error::from_failure;
 
 /// The memory budget of all authenticated requests, in bytes. It fits a few batches of the largest items.
 pub(crate) const BUDGET_BYTES: usize = 256 << 20;
@@ -107,7 +107,7 @@ impl RequestMemory {
                 REQUEST_BYTES_MAX >> 20
             )));
         }
-        let charge = budget.charge(client, bytes).map_err(refusal)?;
+        let charge = budget.charge(client, bytes).map_err(from_failure)?;
         let reservations = Mutex::new(Some(Reservations { charge, response_bytes: 0, overdraft: None }));
         Ok(RequestMemoryGuard(Arc::new(Self { budget: budget.clone(), client: client.clone(), reservations })))
     }
@@ -147,7 +147,7 @@ impl ResponseQuota for RequestMemory {
             && let Some(held) = self.lock().as_mut()
             && bytes > held.response_bytes + RESPONSE_SLACK_BYTES
         {
-            held.charge.merge(self.budget.charge(&self.client, bytes - held.response_bytes).map_err(refusal)?);
+            held.charge.merge(self.budget.charge(&self.client, bytes - held.response_bytes).map_err(from_failure)?);
             held.response_bytes = bytes;
         }
         Ok(())

@@ -13,7 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use crc_fast::CrcAlgorithm;
 use futures_util::future::BoxFuture;
-use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, Session};
+use quorate_dynamodb::{DecodedRequest, Error, ErrorKind, Operation, REQUEST_TIMEOUT, Session};
 use quorate_frontend::body;
 use quorate_frontend::system::random;
 use quorate_frontend::{
@@ -25,9 +25,9 @@ use quorate_protocol::access::{AccessLevel, AccessSecret};
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::wire::{ClientInterface, Failure, FailureCode, RequestOutcome};
 
-use crate::caller::SignedCaller;
 use crate::error::{Rejection, RequestError};
 use crate::memory::{RequestMemory, RequestMemoryGuard};
+use crate::requester::SignedRequester;
 use crate::signature::{Signature, SigningKeyCache, single_header};
 use crate::state::DynamoDbShared;
 
@@ -37,8 +37,6 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 const SMALL_BODY_BYTES: usize = 64 << 10;
 /// The size up to which a body is decoded on the worker thread. That takes some tens of milliseconds at worst.
 const INLINE_BODY_BYTES: usize = 512 << 10;
-/// The time limit of an operation, from when its body is decoded.
-const TIMEOUT: Duration = Duration::from_secs(10);
 /// The further time after which an operation is abandoned. Normally it ends by itself, and knows whether it wrote.
 const TIMEOUT_SLACK: Duration = Duration::from_secs(2);
 const JSON: &str = "application/x-amz-json-1.0";
@@ -215,16 +213,17 @@ impl DynamoDbService {
         drop(buffered);
         let (decoded, memory) = decode(operation, body, memory).await;
 
-        let store = NodeItemStore::new(self.shared.shards.clone(), client, TIMEOUT);
+        let store = NodeItemStore::new(self.shared.shards.clone(), client, REQUEST_TIMEOUT);
         let store = store.with_shared_timeout().with_accounting(memory.accounting());
         let endpoint = single_header(&request.headers, "host")?.unwrap_or_default();
-        let caller =
-            SignedCaller::new(backend, &principal, peer.identity(), operation, endpoint, memory.response_quota());
-        let session = Session { database: &self.shared.database, store, node_store: &self.node_store, caller: &caller };
+        let requester =
+            SignedRequester::new(backend, &principal, peer.identity(), operation, endpoint, memory.response_quota());
+        let session =
+            Session { database: &self.shared.database, store, node_store: &self.node_store, requester: &requester };
         let call = decoded.map(|decoded| session.start(decoded));
-        let result = tokio::time::timeout(TIMEOUT + TIMEOUT_SLACK, async { call?.await }).await;
+        let result = tokio::time::timeout(REQUEST_TIMEOUT + TIMEOUT_SLACK, async { call?.await }).await;
         let result = result.unwrap_or_else(|_| Err(abandoned(operation)));
-        caller.finish(result.as_ref().err());
+        requester.finish(result.as_ref().err());
         Ok(match result {
             Ok(json) => Reply { error: None, body: memory.into_response(json) },
             // The error of a failed condition can hold a whole item.
@@ -295,7 +294,7 @@ fn body_error(failure: Failure) -> RequestError {
 
 /// Returns the error of an operation that did not end in time. Only a read is known to have changed nothing.
 fn abandoned(operation: Operation) -> Error {
-    let message = format!("the request did not finish within {} s", TIMEOUT.as_secs());
+    let message = format!("the request did not finish within {} s", REQUEST_TIMEOUT.as_secs());
     match operation.level() {
         AccessLevel::Read => Error::new(ErrorKind::ServiceUnavailable, message),
         _ => Error::new(ErrorKind::InternalServerError, format!("{message}; it may still take effect")),

@@ -38,5 +38,6 @@ pub mod value;
 
 pub use error::{Error, ErrorKind};
 pub use injected_bug::InjectedBug;
+pub use items::REQUEST_TIMEOUT;
 pub use operations::{DecodedRequest, Operation};
-pub use session::{Caller, Database, ResponseQuota, Session, StorageQuota, Store};
+pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Store};

@@ -80,7 +80,8 @@ macro_rules! operations {
 
             /// Returns whether the operation is implemented rather than refused by name.
             #[must_use]
-            pub const fn is_supported(self) -> bool {
+            #[cfg(test)]
+            pub(crate) const fn is_supported(self) -> bool {
                 matches!(self, $(Self::$name)|*)
             }
 
@@ -189,7 +190,7 @@ impl<S: Store> Session<'_, S> {
     async fn run<R: Request>(&self, request: R) -> Result<Vec<u8>, Error> {
         for table in request.tables() {
             // This comes first, because it also starts the audit entry.
-            self.caller.authorize(table, R::LEVEL)?;
+            self.requester.authorize(table, R::LEVEL)?;
             self.database.check_arn(table)?;
         }
         let response = request.run(self).await?;

@@ -1,4 +1,4 @@
-//! The state in which a request runs: the node's [`Database`], a [`Store`] and a [`Caller`].
+//! The state in which a request runs: the node's [`Database`], a [`Store`] and a [`Requester`].
 
 use std::sync::Arc;
 
@@ -15,14 +15,14 @@ pub trait Store: SpawningStore + ScanStore {}
 impl<S: SpawningStore + ScanStore> Store for S {}
 
 /// The authenticated sender of a request.
-pub trait Caller: Send + Sync {
-    /// Checks that the caller has at least `level` on a table, whether or not the table exists.
+pub trait Requester: Send + Sync {
+    /// Checks that the requester has at least `level` on a table, whether or not the table exists.
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error>;
 
-    /// Returns whether `ListTables` may show a table to the caller.
+    /// Returns whether `ListTables` may show a table to the requester.
     fn may_read(&self, table: &TableName) -> bool;
 
-    /// Returns the host and port to which the caller sent the request, for `DescribeEndpoints`.
+    /// Returns the host and port to which the requester sent the request, for `DescribeEndpoints`.
     fn endpoint(&self) -> &str;
 
     /// Returns the storage quota of a table, if it has one. By default, no table does.
@@ -111,16 +111,16 @@ impl Database {
     }
 }
 
-/// One caller's access to the tables.
+/// One requester's access to the tables.
 pub struct Session<'a, S> {
     /// The state of the node.
     pub database: &'a Arc<Database>,
-    /// The store whose requests count toward the caller's quotas.
+    /// The store whose requests count toward the requester's quotas.
     pub store: S,
-    /// The store for work that callers share. It has no deadline, and counts toward no caller's quotas.
+    /// The store for work that requesters share. It has no deadline, and counts toward no requester's quotas.
     pub node_store: &'a S,
     /// The sender of the request.
-    pub caller: &'a dyn Caller,
+    pub requester: &'a dyn Requester,
 }
 
 impl<S: Store> Session<'_, S> {

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem};
 pub(crate) use single::{DeleteItem, PutItem, UpdateItem};
+pub use write::REQUEST_TIMEOUT;
 
 use crate::envelope::Envelope;
 use crate::tables::TableDefinition;

@@ -69,7 +69,7 @@ impl Request for GetItem {
         read.confirm(session).await?;
         let capacity = Capacity::read(item.as_ref().map_or(0, item_size), self.consistent_read.into());
         let item = item.map(|item| project(projection.as_ref(), item));
-        reserve_response(session.caller.response_quota().as_deref(), item.as_ref())?;
+        reserve_response(session.requester.response_quota().as_deref(), item.as_ref())?;
         Ok(GetResponse { item, consumed_capacity: capacity.report(&self.table_name, self.return_consumed_capacity) })
     }
 }
@@ -291,7 +291,7 @@ impl Request for BatchGetItem {
         let mut budget = ResponseBudget {
             items: BATCH_BYTES_MAX,
             json: BATCH_JSON_BYTES_MAX,
-            quota: session.caller.response_quota(),
+            quota: session.requester.response_quota(),
         };
         let mut reads =
             stream::iter(0..keys.len()).map(|index| session.read_stored(&keys[index].1)).buffered(READS_MAX);

@@ -23,7 +23,7 @@ use crate::value::Item;
 use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
 /// The time limit of a request. The store of a [`Session`] enforces it too.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age of a request from which its write is no longer applied. The rest of its time is for learning the outcome.
 ///
 /// The purge of a deleted table begins later than this, so no write mistakes a purged item for an absent one.
@@ -137,14 +137,14 @@ impl<S: Store> Session<'_, S> {
         let mut checked_version = table.version;
         // The queue ends this loop at the deadline.
         loop {
-            let quota = self.caller.storage_quota(&table.name).map(|quota| ItemQuota::new(quota, address));
+            let quota = self.requester.storage_quota(&table.name).map(|quota| ItemQuota::new(quota, address));
             let queued = QueuedWrite {
                 write: Arc::downgrade(write),
                 table: table.clone(),
                 definition_version,
                 checked_version,
                 quota,
-                response: self.caller.response_quota(),
+                response: self.requester.response_quota(),
                 bug,
             };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {

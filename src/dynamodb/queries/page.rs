@@ -18,7 +18,7 @@ use crate::items::decode_envelope;
 use crate::key::{EncodedKey, KeySchema};
 use crate::tables::{TableDefinition, TableName};
 use crate::value::{Item, item_size, json_size};
-use crate::{Caller, Error, Session, Store};
+use crate::{Error, Requester, Session, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
@@ -136,7 +136,12 @@ impl PageBuilder {
     }
 
     /// Evaluates the next item. Returns its key if the page is then full.
-    pub(super) fn add(&mut self, schema: &KeySchema, item: &Item, caller: &dyn Caller) -> Result<Option<Item>, Error> {
+    pub(super) fn add(
+        &mut self,
+        schema: &KeySchema,
+        item: &Item,
+        requester: &dyn Requester,
+    ) -> Result<Option<Item>, Error> {
         self.page.scanned_count += 1;
         let bytes = item_size(item);
         self.bytes += bytes;
@@ -146,7 +151,7 @@ impl PageBuilder {
             if let Some(items) = &mut self.page.items {
                 let projected = self.projection.as_ref().map(|projection| projection.apply(item));
                 let returned = projected.as_ref().unwrap_or(item);
-                if let Some(quota) = caller.response_quota() {
+                if let Some(quota) = requester.response_quota() {
                     self.json_bytes += json_size(returned);
                     quota.reserve(self.json_bytes)?;
                 }

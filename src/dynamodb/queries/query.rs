@@ -119,7 +119,7 @@ async fn fill<S: Store>(
         for (sort, reply) in found.items {
             address.set_sort(sort).map_err(|_| invalid_sort_key())?;
             if let Some(item) = page.decode(table, &address, &reply)?
-                && let Some(key) = page.add(&table.key_schema, &item, session.caller)?
+                && let Some(key) = page.add(&table.key_schema, &item, session.requester)?
             {
                 return Ok(Some(key));
             }

@@ -109,7 +109,7 @@ async fn fill<S: Store>(
         for (address, reply) in &batch {
             let Some(item) = page.decode(table, address, reply)? else { continue };
             last_item_key = Some(schema.key_of(&item));
-            if let Some(key) = page.add(schema, &item, session.caller)? {
+            if let Some(key) = page.add(schema, &item, session.requester)? {
                 return Ok(Some(key));
             }
         }

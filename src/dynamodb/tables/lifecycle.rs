@@ -317,8 +317,8 @@ impl Request for ListTables {
 
         // Names that the caller may not read are removed first, so that they cannot show in the length of a page or in
         // its cursor.
-        let mut names = catalog::list_names(&session.store, session.caller.response_quota().as_deref()).await?;
-        names.retain(|name| Some(name) > start.as_ref() && session.caller.may_read(name));
+        let mut names = catalog::list_names(&session.store, session.requester.response_quota().as_deref()).await?;
+        names.retain(|name| Some(name) > start.as_ref() && session.requester.may_read(name));
         let reads = stream::iter(names).map(|name| async move { catalog::read_listed(&session.store, &name).await });
         let mut entries = reads.buffered(READS_MAX);
         let mut page = Vec::new();

@@ -29,7 +29,7 @@ impl Request for DescribeEndpoints {
     }
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
-        let endpoint = json!({"Address": session.caller.endpoint(), "CachePeriodInMinutes": ENDPOINT_CACHE_MINUTES});
+        let endpoint = json!({"Address": session.requester.endpoint(), "CachePeriodInMinutes": ENDPOINT_CACHE_MINUTES});
         Ok(json!({"Endpoints": [endpoint]}))
     }
 }

@@ -21,7 +21,7 @@ use serde_json::{Value as Json, json};
 pub(crate) use self::store::{Fault, LATENCY, RequestKind, StoreRequest, TestStore};
 use self::store::{Shared, State};
 use crate::tables::{TableDefinition, TableName, read_definition};
-use crate::{Caller, Database, Error, ErrorKind, Operation, Session};
+use crate::{Database, Error, ErrorKind, Operation, Requester, Session};
 
 pub(crate) const REGION: &str = "us-east-1";
 pub(crate) const ACCOUNT: &str = "123456789012";
@@ -29,15 +29,15 @@ pub(crate) const ACCOUNT: &str = "123456789012";
 const RUN_TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// A caller that has one level on all tables whose names have a prefix.
-pub(crate) struct TestCaller {
+pub(crate) struct TestRequester {
     pub(crate) prefix: &'static str,
     pub(crate) level: AccessLevel,
 }
 
 /// The caller that may do everything.
-pub(crate) const ADMIN: TestCaller = TestCaller { prefix: "", level: AccessLevel::Admin };
+pub(crate) const ADMIN: TestRequester = TestRequester { prefix: "", level: AccessLevel::Admin };
 
-impl Caller for TestCaller {
+impl Requester for TestRequester {
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
         match self.may_read(table) && level <= self.level {
             true => Ok(()),
@@ -62,8 +62,8 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
-    pub(crate) fn session<'a>(&'a self, caller: &'a dyn Caller) -> Session<'a, TestStore> {
-        Session { database: &self.database, store: self.store.for_caller(), node_store: &self.store, caller }
+    pub(crate) fn session<'a>(&'a self, requester: &'a dyn Requester) -> Session<'a, TestStore> {
+        Session { database: &self.database, store: self.store.for_caller(), node_store: &self.store, requester }
     }
 
     /// Sends a request as [`ADMIN`]. The future must be passed to [`TestCluster::run`].
@@ -71,9 +71,9 @@ impl TestNode {
         self.call_as(&ADMIN, operation, body).await
     }
 
-    pub(crate) async fn call_as(&self, caller: &dyn Caller, operation: &str, body: Json) -> Result<Json, Error> {
+    pub(crate) async fn call_as(&self, requester: &dyn Requester, operation: &str, body: Json) -> Result<Json, Error> {
         let operation = *Operation::ALL.iter().find(|known| known.name() == operation).expect("unknown operation");
-        let response = self.session(caller).call(operation, body.to_string().as_bytes()).await?;
+        let response = self.session(requester).call(operation, body.to_string().as_bytes()).await?;
         Ok(serde_json::from_slice(&response).unwrap())
     }
 }

@@ -16,7 +16,7 @@ use super::{ADMIN, Fault, LATENCY, RequestKind, StoreRequest, TestCluster};
 use crate::envelope::Envelope;
 use crate::tables::TableName;
 use crate::value::{Item, Value};
-use crate::{Caller, Error, ErrorKind, InjectedBug, Operation, ResponseQuota, Session, StorageQuota};
+use crate::{Error, ErrorKind, InjectedBug, Operation, Requester, ResponseQuota, Session, StorageQuota};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -357,16 +357,16 @@ fn repeat_of_a_batch_that_fits_only_in_part_reports_the_cause() {
 
 /// A caller that may do everything, and whose quota counts the bytes that it admits.
 #[derive(Clone, Default)]
-struct MeteredCaller(Arc<AtomicU64>);
+struct MeteredRequester(Arc<AtomicU64>);
 
-impl StorageQuota for MeteredCaller {
+impl StorageQuota for MeteredRequester {
     fn admit(&self, bytes: u64) -> Result<(), Error> {
         self.0.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }
 }
 
-impl Caller for MeteredCaller {
+impl Requester for MeteredRequester {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
         Ok(())
     }
@@ -388,11 +388,11 @@ impl Caller for MeteredCaller {
 fn write_that_is_repeated_after_a_conflict_counts_once_toward_the_quota() {
     let cluster = warm_cluster();
     cluster.fail_next(RequestKind::Write, Fault::DelayRequest(SECOND));
-    let caller = MeteredCaller::default();
-    let put = cluster.nodes[0].call_as(&caller, "PutItem", put_request(&sized_item("a", 10_000)));
+    let requester = MeteredRequester::default();
+    let put = cluster.nodes[0].call_as(&requester, "PutItem", put_request(&sized_item("a", 10_000)));
     let (put, other) = cluster.run(join(put, cluster.nodes[1].call("UpdateItem", increment())));
     assert_eq!((failure(put), failure(other), count_writes(&cluster)), (None, None, 3));
-    assert!((10_000..11_000).contains(&caller.0.load(Ordering::Relaxed)));
+    assert!((10_000..11_000).contains(&requester.0.load(Ordering::Relaxed)));
 }
 
 #[test]
@@ -418,15 +418,15 @@ fn batch_waits_for_a_slow_catalog_only_a_few_times() {
 
 /// A caller that may do everything, and whose responses may take this many bytes.
 #[derive(Clone, Copy)]
-struct LimitedCaller(usize);
+struct LimitedRequester(usize);
 
-impl ResponseQuota for LimitedCaller {
+impl ResponseQuota for LimitedRequester {
     fn reserve(&self, bytes: usize) -> Result<(), Error> {
         if bytes <= self.0 { Ok(()) } else { Err(Error::new(ErrorKind::Throttling, "no memory")) }
     }
 }
 
-impl Caller for LimitedCaller {
+impl Requester for LimitedRequester {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
         Ok(())
     }
@@ -452,7 +452,8 @@ fn request_without_memory_for_its_response_is_refused_and_changes_nothing() {
         cluster.call("PutItem", put_request(&item)).unwrap();
     }
     let before = cluster.call("GetItem", key_request("a")).unwrap();
-    let call = |bytes, operation, body| cluster.run(cluster.nodes[0].call_as(&LimitedCaller(bytes), operation, body));
+    let call =
+        |bytes, operation, body| cluster.run(cluster.nodes[0].call_as(&LimitedRequester(bytes), operation, body));
     let old = json!({"ReturnValues": "ALL_OLD"});
     let table = key_request("a")["TableName"].as_str().unwrap().to_owned();
     let batch = json!({"RequestItems": {&table: {"Keys": [key("a"), key("b")]}}});

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Caller, Database, Error, ErrorKind, Operation, Session};
+use quorate_dynamodb::{Database, Error, ErrorKind, Operation, Requester, Session};
 use quorate_frontend::NodeItemStore;
 use quorate_model::json::format_time;
 use quorate_protocol::access::{AccessLevel, Resource};
@@ -40,7 +40,7 @@ impl Default for ConsoleDatabase {
     }
 }
 
-impl Caller for DataRequest {
+impl Requester for DataRequest {
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
         let result = self.state.backend.authorize(&self.principal, Resource::DynamoDb(table.as_str()), level);
         result.map_err(|failure| Error::new(failure.code.into(), failure.message))
@@ -66,7 +66,7 @@ async fn call(request: &DataRequest, operation: Operation, body: Json) -> Result
         database: &state.console.dynamodb.0,
         store: store.with_accounting(state.reply_charges()),
         node_store: &NodeItemStore::for_node(state.shards.clone()),
-        caller: request,
+        requester: request,
     };
     let response = session.call(operation, body.to_string().as_bytes()).await?;
     serde_json::from_slice(&response).map_err(|error| Error::new(ErrorKind::InternalServerError, error.to_string()))

@@ -8,7 +8,7 @@ use std::task::{Context, Wake as _, Waker};
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use quorate_dynamodb::tables::{Purger, TableName};
-use quorate_dynamodb::{Caller, Database, Error, Operation, Session};
+use quorate_dynamodb::{Database, Error, Operation, Requester, Session};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::replica::ScanOrder;
@@ -42,7 +42,7 @@ impl Connection {
 /// A caller that has every grant.
 struct Administrator;
 
-impl Caller for Administrator {
+impl Requester for Administrator {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Frontend {
         let body = connection.body.clone();
         let call = async move {
             let session =
-                Session { database: &database, store: store.clone(), node_store: &store, caller: &Administrator };
+                Session { database: &database, store: store.clone(), node_store: &store, requester: &Administrator };
             session.call(operation, &body).await
         };
         self.calls.push((connection, call.boxed_local()));

@@ -4,16 +4,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Caller, Error, ErrorKind, Operation, ResponseQuota, StorageQuota};
+use quorate_dynamodb::{Error, ErrorKind, Operation, Requester, ResponseQuota, StorageQuota};
 use quorate_frontend::audit::{Action, AuditOutcome, PendingActions};
 use quorate_frontend::{Backend, ClientIdentity, StorageMeter};
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, Resource};
 
-use crate::error::refusal;
+use crate::error::from_failure;
 
 /// The sender of a request whose signature is verified.
-pub(crate) struct SignedCaller<'a> {
+pub(crate) struct SignedRequester<'a> {
     backend: &'a Arc<dyn Backend>,
     principal: &'a Role,
     source: &'a ClientIdentity,
@@ -28,7 +28,7 @@ pub(crate) struct SignedCaller<'a> {
     is_denied: AtomicBool,
 }
 
-impl<'a> SignedCaller<'a> {
+impl<'a> SignedRequester<'a> {
     pub(crate) fn new(
         backend: &'a Arc<dyn Backend>,
         principal: &'a Role,
@@ -49,7 +49,7 @@ impl<'a> SignedCaller<'a> {
         }
     }
 
-    /// Records the outcome of an administrative request. If the caller is dropped instead, the outcome is unknown.
+    /// Records the outcome of an administrative request. If the requester is dropped instead, the outcome is unknown.
     pub(crate) fn finish(self, error: Option<&Error>) {
         let Some(action) = self.action.into_inner() else { return };
         match error.map(|error| error.kind) {
@@ -72,13 +72,13 @@ impl<'a> SignedCaller<'a> {
     }
 }
 
-impl Caller for SignedCaller<'_> {
+impl Requester for SignedRequester<'_> {
     fn authorize(&self, table: &TableName, level: AccessLevel) -> Result<(), Error> {
         if level == AccessLevel::Admin {
             self.action.get_or_init(|| self.start_action(table));
         }
         let result = self.backend.authorize(self.principal, Resource::DynamoDb(table.as_str()), level);
-        result.inspect_err(|_| self.is_denied.store(true, Ordering::Relaxed)).map_err(refusal)
+        result.inspect_err(|_| self.is_denied.store(true, Ordering::Relaxed)).map_err(from_failure)
     }
 
     fn may_read(&self, table: &TableName) -> bool {
@@ -103,6 +103,6 @@ struct MeteredQuota(Arc<StorageMeter>);
 
 impl StorageQuota for MeteredQuota {
     fn admit(&self, bytes: u64) -> Result<(), Error> {
-        self.0.admit(bytes).map_err(refusal)
+        self.0.admit(bytes).map_err(from_failure)
     }
 }
