@@ -1,14 +1,20 @@
 //! The stored form of an item.
 //!
 //! ```text
-//! envelope = format definition_version sections image?
+//! envelope = format definition_version sections image? entries? (intent | event)?
+//! entries  = count (index_id nonce)+
+//! intent   = record_key attempt_id has_change (sections image? entries?)?
+//! event    = id stream_id slot time cause sections old_image?
 //! ```
 //!
-//! `format` is the byte 1, and `definition_version` is LEB128. The byte `sections` has one bit for each section that
-//! follows, in the order of the bits. Only the image is defined. A decoder refuses a format or a section that it does
-//! not know, so a node never rewrites an envelope without a part that a newer node has stored in it.
+//! `format` is the byte 1. Versions, counts, lengths, slots and times are LEB128, and IDs and nonces are big-endian. The
+//! byte `sections` has one bit for each section that follows, in the order of the bits. A decoder refuses a format or a
+//! section that it does not know, so a node never rewrites an envelope without a part that a newer node has stored.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_protocol::types::WallTime;
 
 use crate::value::stored::{Reader, write_image, write_integer};
 use crate::value::{Item, item_size};
@@ -16,55 +22,238 @@ use crate::{Error, ErrorKind};
 
 const FORMAT: u8 = 1;
 const SECTION_IMAGE: u8 = 1;
+const SECTION_ENTRIES: u8 = 2;
+const SECTION_INTENT: u8 = 4;
+const SECTION_EVENT: u8 = 8;
+/// Maximum number of entries that an envelope names: one for each index that a table can have.
+const ENTRIES_MAX: u64 = 25;
 
-/// The value of the register that holds an item.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The value of the register that holds an item. The default stands for an item that has no value.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Envelope {
     /// The version of the table's definition under which the envelope was written.
     pub definition_version: u64,
+    /// The item, unless the transaction of an [`Intent`] has committed.
+    pub content: Content,
+    /// The work that must be finished before the item can change again.
+    pub pending: Option<Pending>,
+}
+
+/// An item with its index entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Content {
     /// The whole item, or `None` if the item is absent.
-    pub image: Option<Item>,
+    pub image: Option<Arc<Item>>,
+    /// The entry of `image` in each index. Each was written before this content.
+    pub entries: Vec<EntryName>,
+}
+
+/// The name of an index entry. The rest of its address follows from the image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EntryName {
+    /// The ID of the index.
+    pub index: u128,
+    /// A random number. Once an envelope has stopped naming it, none names it again.
+    pub nonce: u64,
+}
+
+/// Unfinished work in an envelope, which any node can finish.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Pending {
+    /// A transaction holds the item.
+    Intent(Intent),
+    /// The latest change may not be in the table's stream yet.
+    Event(Event),
+}
+
+/// One attempt of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Attempt {
+    /// The key of the transaction's record.
+    pub record: Bytes,
+    /// A random number. A record with another one belongs to another attempt with the same token.
+    pub id: u128,
+}
+
+/// The part of a transaction that concerns one item.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Intent {
+    /// The attempt whose record decides whether `change` takes effect.
+    pub attempt: Attempt,
+    /// The new content, or `None` if the transaction only depends on the item.
+    pub change: Option<Content>,
+}
+
+/// A change of an item, for the table's stream. The new image is that of the envelope.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    /// A random number, by which a publisher finds the event in the log.
+    pub id: u128,
+    /// The ID of the stream.
+    pub stream: u128,
+    /// A slot that the log had reached before the change. The event is in no earlier one.
+    pub slot: u64,
+    /// The time of the change, by the clock of its writer.
+    pub time: WallTime,
+    /// The origin of the change.
+    pub cause: Cause,
+    /// The item before the change.
+    pub old_image: Option<Arc<Item>>,
+}
+
+/// The origin of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// A request.
+    User = 0,
+    /// The sweeper, because the item's TTL had passed.
+    Ttl = 1,
 }
 
 impl Envelope {
-    /// Returns the stored form. The image must be within the limits of size and depth, or it cannot be decoded.
+    /// Creates an envelope that has only an image.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
-        Self::encode_parts(self.definition_version, self.image.as_ref())
+    pub fn of_image(definition_version: u64, image: Item) -> Self {
+        let content = Content { image: Some(Arc::new(image)), entries: Vec::new() };
+        Self { definition_version, content, pending: None }
     }
 
-    /// Like [`Self::encode`], for an image that the caller does not own.
-    pub(crate) fn encode_parts(definition_version: u64, image: Option<&Item>) -> Bytes {
+    /// Returns the image, whatever the outcome of an intent.
+    #[must_use]
+    pub fn into_image(self) -> Option<Item> {
+        drop(self.pending);
+        self.content.image.map(Arc::unwrap_or_clone)
+    }
+
+    /// Returns whether the envelope holds nothing, so that its register can be deleted.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.content.image.is_none() && self.pending.is_none()
+    }
+
+    /// Returns the stored form. The images must be within the limits of size and depth, or it cannot be decoded.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
         // The estimate saves reallocations unless the item has many small nested values.
-        let image_bytes = image.map_or(0, |image| item_size(image) + 4 * image.len());
+        let image_bytes = self.content.image.as_ref().map_or(0, |image| item_size(image) + 4 * image.len());
         let mut output = Vec::with_capacity(16 + image_bytes);
         output.push(FORMAT);
-        write_integer(definition_version, &mut output);
-        output.push(if image.is_some() { SECTION_IMAGE } else { 0 });
-        if let Some(image) = image {
-            write_image(image, &mut output);
+        write_integer(self.definition_version, &mut output);
+        match &self.pending {
+            None => self.content.write(0, &mut output),
+            Some(Pending::Intent(intent)) => {
+                self.content.write(SECTION_INTENT, &mut output);
+                intent.write(&mut output);
+            }
+            Some(Pending::Event(event)) => {
+                self.content.write(SECTION_EVENT, &mut output);
+                event.write(&mut output);
+            }
         }
         output.into()
     }
 
     /// Decodes and validates untrusted bytes. Fails with `InternalServerError`.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
-        Self::read(Reader::new(bytes)).ok_or_else(|| {
+        Self::read(&mut Reader::new(bytes)).ok_or_else(|| {
             let message = "cannot decode a stored item: it is corrupt, or was written by a newer release";
             Error::new(ErrorKind::InternalServerError, message)
         })
     }
 
-    fn read(mut reader: Reader<'_>) -> Option<Self> {
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
         if reader.byte()? != FORMAT {
             return None;
         }
         let definition_version = reader.integer()?;
-        let image = match reader.byte()? {
+        let (content, other_sections) = Content::read(reader)?;
+        let pending = match other_sections {
             0 => None,
-            SECTION_IMAGE => Some(reader.image()?),
+            SECTION_INTENT => Some(Pending::Intent(Intent::read(reader)?)),
+            SECTION_EVENT => Some(Pending::Event(Event::read(reader)?)),
             _ => return None,
         };
-        reader.is_at_end().then_some(Self { definition_version, image })
+        reader.is_at_end().then_some(Self { definition_version, content, pending })
+    }
+}
+
+impl Content {
+    fn write(&self, other_sections: u8, output: &mut Vec<u8>) {
+        let image_section = if self.image.is_some() { SECTION_IMAGE } else { 0 };
+        let entries_section = if self.entries.is_empty() { 0 } else { SECTION_ENTRIES };
+        output.push(image_section | entries_section | other_sections);
+        if let Some(image) = &self.image {
+            write_image(image, output);
+        }
+        if !self.entries.is_empty() {
+            write_integer(self.entries.len() as u64, output);
+        }
+        for entry in &self.entries {
+            output.extend(entry.index.to_be_bytes());
+            output.extend(entry.nonce.to_be_bytes());
+        }
+    }
+
+    /// Returns the content, and the bits of the sections that follow it.
+    fn read(reader: &mut Reader<'_>) -> Option<(Self, u8)> {
+        let sections = reader.byte()?;
+        let image = if sections & SECTION_IMAGE == 0 { None } else { Some(Arc::new(reader.image()?)) };
+        let mut entries = Vec::new();
+        if sections & SECTION_ENTRIES != 0 {
+            for _ in 0..reader.integer().filter(|count| image.is_some() && (1..=ENTRIES_MAX).contains(count))? {
+                let index = u128::from_be_bytes(reader.array()?);
+                entries.push(EntryName { index, nonce: u64::from_be_bytes(reader.array()?) });
+            }
+        }
+        Some((Self { image, entries }, sections & !(SECTION_IMAGE | SECTION_ENTRIES)))
+    }
+
+    /// Reads a content that no other section follows.
+    fn read_alone(reader: &mut Reader<'_>) -> Option<Self> {
+        Self::read(reader).and_then(|(content, other_sections)| (other_sections == 0).then_some(content))
+    }
+}
+
+impl Intent {
+    fn write(&self, output: &mut Vec<u8>) {
+        write_integer(self.attempt.record.len() as u64, output);
+        output.extend_from_slice(&self.attempt.record);
+        output.extend(self.attempt.id.to_be_bytes());
+        output.push(self.change.is_some().into());
+        if let Some(change) = &self.change {
+            change.write(0, output);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let record = reader.sized_bytes()?;
+        let attempt = Attempt { record, id: u128::from_be_bytes(reader.array()?) };
+        let change = match reader.byte()? {
+            0 => None,
+            1 => Some(Content::read_alone(reader)?),
+            _ => return None,
+        };
+        Some(Self { attempt, change })
+    }
+}
+
+impl Event {
+    fn write(&self, output: &mut Vec<u8>) {
+        output.extend(self.id.to_be_bytes());
+        output.extend(self.stream.to_be_bytes());
+        write_integer(self.slot, output);
+        write_integer(self.time.as_millis(), output);
+        output.push(self.cause as u8);
+        Content { image: self.old_image.clone(), entries: Vec::new() }.write(0, output);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let id = u128::from_be_bytes(reader.array()?);
+        let stream = u128::from_be_bytes(reader.array()?);
+        let slot = reader.integer()?;
+        let time = WallTime::from_millis(reader.integer()?);
+        let cause = *[Cause::User, Cause::Ttl].get(usize::from(reader.byte()?))?;
+        let old_image = Content::read_alone(reader).filter(|old| old.entries.is_empty())?.image;
+        Some(Self { id, stream, slot, time, cause, old_image })
     }
 }

@@ -34,6 +34,8 @@ pub enum ErrorKind {
     LimitExceeded,
     /// The condition of a write does not hold.
     ConditionalCheckFailed,
+    /// A transaction holds the item. A retry is safe.
+    TransactionConflict,
     /// The node is overloaded, or the principal has used up its rate or its share of memory. A retry is safe.
     Throttling,
     /// Too few owners replied, or a write did not get its turn in time. A retry is safe.
@@ -58,6 +60,7 @@ impl ErrorKind {
             Self::ResourceInUse => "ResourceInUseException",
             Self::LimitExceeded => "LimitExceededException",
             Self::ConditionalCheckFailed => "ConditionalCheckFailedException",
+            Self::TransactionConflict => "TransactionConflictException",
             Self::Throttling => "ThrottlingException",
             Self::ServiceUnavailable => "ServiceUnavailable",
             Self::InsufficientStorage => "InsufficientStorage",
@@ -151,6 +154,11 @@ impl Error {
     /// Refuses a parameter or an operation that AWS has and Quorate lacks.
     pub(crate) fn not_supported(name: &str) -> Self {
         Self::validation(format!("{name} is not supported by Quorate"))
+    }
+
+    /// Creates the error for an item that a pending transaction holds.
+    pub(crate) fn transaction_conflict() -> Self {
+        Self::new(ErrorKind::TransactionConflict, "Transaction is ongoing for the item")
     }
 
     /// Converts the failure of a read, or of a write that was not applied.

@@ -20,6 +20,54 @@ pub enum InjectedBug {
     WriteWithoutRevision,
     /// A query ends at a range read that finds only deleted items.
     QueryEndsAtEmptyRange,
+    /// A dead index entry is deleted without a fence, although its writer may still name it.
+    NoFence,
+    /// An absent item whose revision is not the basis of an entry counts as changed.
+    AbsentNotFenced,
+    /// All entries of an item and an index key have one address, so a late delete removes a new one.
+    EntryWithoutNonce,
+    /// An index entry is written after its item.
+    EntryAfterItem,
+    /// An entry that only an intent names counts as dead.
+    IntentNonceNotNamed,
+    /// A backfill begins while nodes still write under the old definition.
+    NoWaitForLeases,
+    /// A write that outlasts its lease is acknowledged without a check of the definition.
+    NoCheckAfterWrite,
+    /// A write that changes nothing is acknowledged although its item lacks an index entry.
+    NoChangeSkipsSettle,
+    /// A reader that finds no record for an intent shows the old image without reading the item again.
+    NoReread,
+    /// `TransactGetItems` reads each item once.
+    SingleCollect,
+    /// A `ConditionCheck` stores no intent.
+    CheckWithoutIntent,
+    /// A transaction is marked as done before its intents are installed.
+    RecordRemovedEarly,
+    /// The record of a committed transaction keeps its TTL.
+    CommittedRecordExpires,
+    /// A transaction is answered before its intents are installed.
+    AnswerBeforeInstall,
+    /// A repeated token of a committed transaction is answered before the intents are installed.
+    RepeatAnswersAtOnce,
+    /// A publisher appends an event without searching the log for it.
+    NoSearch,
+    /// A publisher whose slot was taken counts its event as published.
+    ConflictCountsAsPublished,
+    /// A write replaces an event without publishing it.
+    WriteOverEvent,
+    /// A publisher ignores the trim point.
+    NoTrimCheck,
+    /// A publisher that has fallen behind the trim point goes on without reading its item again.
+    NoRereadAfterTrim,
+    /// A publisher checks the trim point only for the slot that has its event.
+    TrimCheckOnlyAtTheEnd,
+    /// A log is trimmed without a pass over the table.
+    TrimWithoutSweep,
+    /// `GetRecords` reads past a slot that it did not see.
+    ReaderSkipsGap,
+    /// `GetRecords` returns slots below the trim point.
+    ReaderIgnoresTrimPoint,
 }
 
 impl InjectedBug {
@@ -33,5 +81,29 @@ impl InjectedBug {
         Self::AbsentHasNoRevision,
         Self::WriteWithoutRevision,
         Self::QueryEndsAtEmptyRange,
+        Self::NoFence,
+        Self::AbsentNotFenced,
+        Self::EntryWithoutNonce,
+        Self::EntryAfterItem,
+        Self::IntentNonceNotNamed,
+        Self::NoWaitForLeases,
+        Self::NoCheckAfterWrite,
+        Self::NoChangeSkipsSettle,
+        Self::NoReread,
+        Self::SingleCollect,
+        Self::CheckWithoutIntent,
+        Self::RecordRemovedEarly,
+        Self::CommittedRecordExpires,
+        Self::AnswerBeforeInstall,
+        Self::RepeatAnswersAtOnce,
+        Self::NoSearch,
+        Self::ConflictCountsAsPublished,
+        Self::WriteOverEvent,
+        Self::NoTrimCheck,
+        Self::NoRereadAfterTrim,
+        Self::TrimCheckOnlyAtTheEnd,
+        Self::TrimWithoutSweep,
+        Self::ReaderSkipsGap,
+        Self::ReaderIgnoresTrimPoint,
     ];
 }

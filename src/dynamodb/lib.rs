@@ -15,6 +15,10 @@
 //! | [`tables`] | Table definitions, the catalog that stores them, and the operations on tables |
 //! | [`items`] | The write path, and the operations on single items and batches |
 //! | [`queries`] | `Query` and `Scan` |
+//! | [`indexes`] | Secondary indexes, whose entries point to items |
+//! | `transactions` | `TransactWriteItems` and `TransactGetItems` |
+//! | [`streams`] | The logs of changes, and the operations of DynamoDB Streams |
+//! | [`sweeper`] | The background work on tables: backfills, TTL, trimming, checks and purges |
 //! | [`expression`] | The expression language, and the legacy parameters that preceded it |
 //! | [`value`] | Attribute values, exact numbers, and their JSON and stored forms |
 //! | [`key`] | The mapping of primary keys to addresses |
@@ -25,15 +29,19 @@ mod capacity;
 pub mod envelope;
 mod error;
 pub mod expression;
+pub mod indexes;
 mod injected_bug;
 pub mod items;
 pub mod key;
 mod operations;
 pub mod queries;
 mod session;
+pub mod streams;
+pub mod sweeper;
 pub mod tables;
 #[cfg(test)]
 mod tests;
+mod transactions;
 pub mod value;
 
 pub use error::{Error, ErrorKind};

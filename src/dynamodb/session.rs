@@ -6,7 +6,7 @@ use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
 
-use crate::tables::{LeaseCache, TableDefinition, TableName};
+use crate::tables::{LeaseCache, TableName};
 use crate::{Error, ErrorKind, InjectedBug};
 
 /// The access to a cluster that the operations need.
@@ -121,11 +121,4 @@ pub struct Session<'a, S> {
     pub node_store: &'a S,
     /// The sender of the request.
     pub requester: &'a dyn Requester,
-}
-
-impl<S: Store> Session<'_, S> {
-    /// Returns the definition of an active table, from the cache while its lease lasts.
-    pub(crate) async fn table(&self, name: &TableName) -> Result<Arc<TableDefinition>, Error> {
-        Ok(self.lease(name).await?.definition)
-    }
 }

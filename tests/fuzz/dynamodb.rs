@@ -180,7 +180,7 @@ fn is_plain(json: &Json, depth: usize) -> bool {
 pub(crate) fn envelope(input: &Bytes) {
     let Ok(envelope) = Envelope::decode(input) else { return };
     assert_eq!(envelope.encode(), input);
-    if let Some(image) = envelope.image {
+    if let Some(image) = envelope.into_image() {
         check_round_trips(image);
     }
 }
@@ -190,6 +190,6 @@ fn check_round_trips(item: Item) {
     assert!(item_size(&item) <= ITEM_BYTES_MAX && item.values().all(|value| value.depth() <= DEPTH_MAX));
     let json = serde_json::to_vec(&item).expect("an item has only strings as keys");
     assert_eq!(decode_request::<ItemParameter>(&json).as_ref().map(|decoded| &decoded.0), Ok(&item));
-    let envelope = Envelope { definition_version: 1, image: Some(item) };
+    let envelope = Envelope::of_image(1, item);
     assert_eq!(Envelope::decode(&envelope.encode()), Ok(envelope));
 }

@@ -61,11 +61,11 @@ impl DynamoDbRestore {
     /// Returns the address and the value that an entry gets in `table`, or `None` if the entry is invalid.
     fn convert(table: &TableDefinition, entry: &IndexEntry, data: EntryData) -> Option<(Address, Bytes)> {
         let EntryData::Register { value: Some(value), .. } = data else { return None };
-        let image = Envelope::decode(&value.bytes).ok()?.image?;
+        let image = Envelope::decode(&value.bytes).ok()?.into_image()?;
         let address = table.key_schema.encode_item_key(&image).ok()?.address(table.storage());
         let is_valid =
             entry.values == 1 && address.key() == entry.address.key() && address.sort() == entry.address.sort();
-        is_valid.then(|| (address, Envelope { definition_version: table.version, image: Some(image) }.encode()))
+        is_valid.then(|| (address, Envelope::of_image(table.version, image).encode()))
     }
 }
 

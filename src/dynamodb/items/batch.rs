@@ -18,7 +18,7 @@ use super::require_distinct;
 use super::write::deadlines;
 use crate::capacity::{Capacity, ConsumedCapacity};
 use crate::operations::Request;
-use crate::tables::{TableDefinition, TableName};
+use crate::tables::{LeasedTable, TableName};
 use crate::value::{ItemParameter, UniqueMap, Value};
 use crate::{Error, ErrorKind, Session, Store};
 
@@ -68,9 +68,9 @@ pub(crate) struct BatchWriteResponse {
 type WritesByTable = BTreeMap<TableName, Vec<Arc<ItemWrite>>>;
 
 /// A write that has passed all checks.
-struct Element<'a> {
+struct Element<'a, S> {
     name: &'a TableName,
-    table: Arc<TableDefinition>,
+    table: &'a LeasedTable<S>,
     address: Address,
     write: Arc<ItemWrite>,
 }
@@ -131,12 +131,11 @@ impl Request for BatchWriteItem {
         let (tables, options) = self.validate()?;
         let deadlines = deadlines(session.store.instant());
         let mut elements = Vec::new();
-        let leases = session.leases(tables.keys().collect()).await?;
-        for ((name, writes), lease) in tables.iter().zip(leases) {
-            let table = lease.definition;
+        let leases = session.tables(tables.keys().collect()).await?;
+        for ((name, writes), table) in tables.iter().zip(&leases) {
             for write in writes {
-                let address = write.action.address(&table)?;
-                elements.push(Element { name, table: table.clone(), address, write: write.clone() });
+                let address = write.action.address(table.definition())?;
+                elements.push(Element { name, table, address, write: write.clone() });
             }
         }
         require_distinct(elements.iter().map(|element| &element.address))?;
@@ -148,12 +147,16 @@ impl Request for BatchWriteItem {
 
 async fn write_with_retries<S: Store>(
     session: &Session<'_, S>,
-    element: &Element<'_>,
+    element: &Element<'_, S>,
     deadlines: UpdateDeadlines,
 ) -> Result<Written, Error> {
     let mut retries = 0;
     loop {
-        let error = match session.write_item(&element.table, &element.address, &element.write, deadlines).await {
+        let error = match element
+            .table
+            .write_item(&element.address, &element.write, Some(session.requester), deadlines)
+            .await
+        {
             Ok(written) => return Ok(written),
             Err(error) => error,
         };
@@ -167,8 +170,8 @@ async fn write_with_retries<S: Store>(
     }
 }
 
-fn respond(
-    elements: &[Element<'_>],
+fn respond<S>(
+    elements: &[Element<'_, S>],
     results: &[Result<Written, Error>],
     options: ReturnOptions,
 ) -> Result<BatchWriteResponse, Error> {

@@ -5,17 +5,16 @@
 
 use std::sync::Arc;
 
-use quorate_model::registers::Draft;
-use quorate_protocol::register::{self, Change};
-use quorate_protocol::types::Address;
+use quorate_model::registers::Snapshot;
+use quorate_protocol::types::{Address, WallTime};
 
 use super::options::{ReturnOptions, ReturnValues};
 use crate::capacity::Capacity;
-use crate::envelope::Envelope;
+use crate::envelope::Cause;
 use crate::expression::{Condition, Update};
 use crate::tables::TableDefinition;
 use crate::value::{Item, item_size, json_size};
-use crate::{Error, ErrorKind, ResponseQuota, StorageQuota};
+use crate::{Error, ErrorKind, ResponseQuota, StorageQuota, indexes, sweeper};
 
 /// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
 /// so this bounds both the time for which a batch occupies its thread and the memory of its return values.
@@ -24,51 +23,75 @@ const BATCH_BYTES_MAX: usize = 4_000 * 1024;
 const RECORD_BYTES: usize = 100;
 
 /// The change that a write asks for.
-pub(super) enum Action {
+pub(crate) enum Action {
     Put(Arc<Item>),
-    Update { key: Item, update: Update },
-    Delete { key: Item },
+    Update {
+        key: Item,
+        update: Update,
+    },
+    Delete {
+        key: Item,
+    },
+    /// No change, for the `ConditionCheck` of a transaction.
+    Check {
+        key: Item,
+    },
+    /// A delete that applies only if the item's TTL has passed at `now`.
+    Expire {
+        key: Item,
+        now: WallTime,
+    },
 }
 
-/// A validated `PutItem`, `UpdateItem` or `DeleteItem`, or an element of `BatchWriteItem`.
-pub(super) struct ItemWrite {
-    pub(super) action: Action,
-    pub(super) condition: Option<Condition>,
-    pub(super) options: ReturnOptions,
+/// A validated write to one item.
+pub(crate) struct ItemWrite {
+    pub(crate) action: Action,
+    pub(crate) condition: Option<Condition>,
+    pub(crate) options: ReturnOptions,
 }
 
 /// The result of a write whose condition held.
-pub(super) struct Written {
+pub(crate) struct Written {
     /// The attributes that `ReturnValues` asks for, unless there are none.
-    pub(super) attributes: Option<Item>,
-    pub(super) capacity: Capacity,
+    pub(crate) attributes: Option<Item>,
+    pub(crate) capacity: Capacity,
     /// Whether the write changed the item. If it did not, its request may still report that it had no effect.
-    pub(super) is_change: bool,
+    pub(crate) is_change: bool,
+    /// The item with the intent, if the write was stored as one.
+    pub(crate) intent: Option<Snapshot>,
 }
 
 impl Action {
     /// Checks the action against the key schema of `table`, and returns the address of its item.
-    pub(super) fn address(&self, table: &TableDefinition) -> Result<Address, Error> {
+    pub(crate) fn address(&self, table: &TableDefinition) -> Result<Address, Error> {
         let schema = &table.key_schema;
         let key = match self {
             Self::Put(item) => schema.encode_item_key(item)?,
-            Self::Update { key, .. } | Self::Delete { key } => schema.encode_key(key)?,
+            Self::Update { key, .. } | Self::Delete { key } | Self::Check { key } | Self::Expire { key, .. } => {
+                schema.encode_key(key)?
+            }
         };
-        if let Self::Update { update, .. } = self {
-            update.check_key(schema)?;
+        match self {
+            Self::Put(item) => indexes::check_item(table, None, item)?,
+            Self::Update { update, .. } => update.check_key(schema)?,
+            _ => {}
         }
         Ok(key.address(table.storage()))
     }
 
     /// Returns the item that results from applying the action to `old`.
-    fn apply(&self, old: Option<&Item>) -> Result<Option<Arc<Item>>, Error> {
+    fn apply(&self, table: &TableDefinition, old: Option<&Arc<Item>>) -> Result<Option<Arc<Item>>, Error> {
         match self {
-            Self::Put(item) => Ok(Some(item.clone())),
+            Self::Put(item) => indexes::check_item(table, None, item).map(|()| Some(item.clone())),
             Self::Update { key, update } => {
+                let old = old.map(|old| &**old);
                 let new = update.apply(old.unwrap_or(key))?;
+                indexes::check_item(table, old, &new)?;
                 Ok((old.is_some() || update.creates_item()).then(|| Arc::new(new)))
             }
             Self::Delete { .. } => Ok(None),
+            Self::Check { .. } => Ok(old.cloned()),
+            Self::Expire { now, .. } => Ok(old.filter(|old| !sweeper::is_expired(table, old, *now)).cloned()),
         }
     }
 }
@@ -140,13 +163,12 @@ impl ItemQuota {
 
 /// An item with the changes that a batch has made so far.
 pub(super) struct ItemDraft {
-    /// The condition under which the changes may be stored.
-    condition: register::Condition,
     /// The item, or the reason why its envelope cannot be decoded.
     image: Result<Option<Arc<Item>>, Error>,
     /// The size of `image`.
     bytes: usize,
-    definition_version: u64,
+    /// The origin of the latest change.
+    cause: Cause,
     /// Whether any write has changed the item, even if another has changed it back. The revision must then rise, or an
     /// earlier write with an unknown outcome could still take effect.
     is_changed: bool,
@@ -155,38 +177,47 @@ pub(super) struct ItemDraft {
 }
 
 impl ItemDraft {
-    /// Starts a batch on the stored envelope, if there is one.
-    pub(super) fn new(condition: register::Condition, envelope: Option<Result<Envelope, Error>>) -> Self {
-        let (definition_version, image) = match envelope {
-            None => (0, Ok(None)),
-            Some(Ok(envelope)) => (envelope.definition_version, Ok(envelope.image.map(Arc::new))),
-            Some(Err(error)) => (0, Err(error)),
-        };
+    /// Starts a batch on the stored image, or on an envelope that cannot be decoded.
+    pub(super) fn new(image: Result<Option<Arc<Item>>, Error>) -> Self {
         let bytes = image.iter().flatten().map(|image| item_size(image)).sum();
-        Self { condition, image, bytes, definition_version, is_changed: false, batch_bytes: 0 }
+        Self { image, bytes, cause: Cause::User, is_changed: false, batch_bytes: 0 }
     }
 
-    /// Returns the version of the definition under which the item was last changed.
-    pub(super) const fn definition_version(&self) -> u64 {
-        self.definition_version
+    /// Returns whether the batch has done enough work, so that other writes must wait for the next one.
+    pub(super) const fn is_full(&self) -> bool {
+        self.batch_bytes >= BATCH_BYTES_MAX
     }
 
-    /// Applies `write` under this version of the table's definition. After an error, the item is unchanged.
+    pub(super) const fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    /// Returns the item as the writes so far have left it.
+    pub(super) fn image(&self) -> Option<Arc<Item>> {
+        self.image.as_ref().ok()?.clone()
+    }
+
+    pub(super) const fn cause(&self) -> Cause {
+        self.cause
+    }
+
+    /// Applies `write`. After an error, the item is unchanged.
     pub(super) fn apply(
         &mut self,
         write: &ItemWrite,
-        definition_version: u64,
+        table: &TableDefinition,
         quota: Option<&mut ItemQuota>,
         response: Option<&dyn ResponseQuota>,
     ) -> Result<Written, Error> {
         self.batch_bytes += self.bytes + write.condition.as_ref().map_or(0, |condition| condition.work(self.bytes));
-        let old = match &self.image {
-            Ok(image) => image.as_deref(),
+        let stored = match &self.image {
+            Ok(image) => image.as_ref(),
             Err(_) if write.is_blind_delete() => None,
             Err(error) => return Err(error.clone()),
         };
+        let old = stored.map(|image| &**image);
         write.check_condition(old, response)?;
-        let new = write.action.apply(old)?;
+        let new = write.action.apply(table, stored)?;
         let attributes = write.returned_attributes(old, new.as_deref());
         // Once the write is applied, it is too late to refuse it.
         reserve_response(response, attributes.as_ref())?;
@@ -195,26 +226,11 @@ impl ItemDraft {
         let is_change = self.image.is_err() || new.as_deref() != old;
         if is_change {
             self.is_changed = true;
-            self.definition_version = definition_version;
+            self.cause = if matches!(write.action, Action::Expire { .. }) { Cause::Ttl } else { Cause::User };
         }
         let old_bytes = std::mem::replace(&mut self.bytes, new_bytes);
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);
         self.image = Ok(new);
-        Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)), is_change })
-    }
-}
-
-impl Draft for ItemDraft {
-    fn is_full(&self) -> bool {
-        self.batch_bytes >= BATCH_BYTES_MAX
-    }
-
-    fn into_write(self) -> Option<(register::Condition, Change)> {
-        let change = match self.image.ok().filter(|_| self.is_changed)? {
-            Some(image) => Change::put(Envelope::encode_parts(self.definition_version, Some(&image))),
-            // Unlike an empty envelope, a delete is accepted over a storage quota and on a full disk.
-            None => Change::Delete,
-        };
-        Some((self.condition, change))
+        Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)), is_change, intent: None })
     }
 }

@@ -8,7 +8,7 @@ use crate::error::Violations;
 
 /// The attributes that a write returns.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum ReturnValues {
+pub(crate) enum ReturnValues {
     #[default]
     None,
     AllOld,
@@ -19,24 +19,24 @@ pub(super) enum ReturnValues {
 
 /// The parameters as a request has them.
 #[derive(Default)]
-pub(super) struct ReturnParameters {
-    pub(super) consumed_capacity: Option<String>,
-    pub(super) item_collection_metrics: Option<String>,
-    pub(super) values: Option<String>,
-    pub(super) values_on_condition_check_failure: Option<String>,
+pub(crate) struct ReturnParameters {
+    pub(crate) consumed_capacity: Option<String>,
+    pub(crate) item_collection_metrics: Option<String>,
+    pub(crate) values: Option<String>,
+    pub(crate) values_on_condition_check_failure: Option<String>,
 }
 
 /// The validated [`ReturnParameters`].
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ReturnOptions {
-    pub(super) capacity: Option<ReturnConsumedCapacity>,
-    pub(super) values: ReturnValues,
+pub(crate) struct ReturnOptions {
+    pub(crate) capacity: Option<ReturnConsumedCapacity>,
+    pub(crate) values: ReturnValues,
     /// The attributes that a `ConditionalCheckFailedException` carries.
-    pub(super) values_on_failure: ReturnValues,
+    pub(crate) values_on_failure: ReturnValues,
 }
 
 impl ReturnParameters {
-    pub(super) fn parse(self) -> Result<ReturnOptions, Error> {
+    pub(crate) fn parse(self) -> Result<ReturnOptions, Error> {
         use ReturnConsumedCapacity::{Indexes, Total};
         use ReturnValues::{AllNew, AllOld, UpdatedNew, UpdatedOld};
         let none = ("NONE", ReturnValues::None);

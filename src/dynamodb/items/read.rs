@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::draft::reserve_response;
-use super::{decode_envelope, require_distinct};
+use super::require_distinct;
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::expression::{Names, Parameters, Projection};
 use crate::operations::Request;
-use crate::tables::{Lease, TableName};
+use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Item, UniqueMap, Value, item_size, json_size};
 use crate::{Error, ResponseQuota, Session, Store};
 
@@ -61,12 +61,12 @@ impl Request for GetItem {
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<GetResponse, Error> {
         let projection =
             parse_projection(self.attributes_to_get, self.projection_expression, self.expression_attribute_names)?;
-        let lease = session.lease(&self.table_name).await?;
-        let address = address_of(&lease, &self.key.0)?;
+        let table = session.table(&self.table_name).await?;
+        let address = address_of(table.definition(), &self.key.0)?;
         let stored = session.read_stored(&address).await?;
-        let mut read = LeasedReads::new(lease);
-        let item = read.decode(&address, stored)?;
-        read.confirm(session).await?;
+        let mut read = LeasedReads::new(table);
+        let item = read.decode(&address, &stored).await?;
+        read.confirm().await?;
         let capacity = Capacity::read(item.as_ref().map_or(0, item_size), self.consistent_read.into());
         let item = item.map(|item| project(projection.as_ref(), item));
         reserve_response(session.requester.response_quota().as_deref(), item.as_ref())?;
@@ -89,8 +89,8 @@ fn project(projection: Option<&Projection>, item: Item) -> Item {
     }
 }
 
-fn address_of(lease: &Lease, key: &Item) -> Result<Address, Error> {
-    Ok(lease.definition.key_schema.encode_key(key)?.address(lease.definition.storage()))
+fn address_of(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
+    Ok(table.key_schema.encode_key(key)?.address(table.storage()))
 }
 
 impl<S: Store> Session<'_, S> {
@@ -100,35 +100,31 @@ impl<S: Store> Session<'_, S> {
 }
 
 /// The reads of one request under the lease of one table.
-struct LeasedReads {
-    lease: Lease,
+struct LeasedReads<S> {
+    table: LeasedTable<S>,
     /// The highest version of the table's definition that an envelope has named.
     version: u64,
     has_absent_item: bool,
 }
 
-impl LeasedReads {
-    const fn new(lease: Lease) -> Self {
-        Self { lease, version: 0, has_absent_item: false }
+impl<S: Store> LeasedReads<S> {
+    const fn new(table: LeasedTable<S>) -> Self {
+        Self { table, version: 0, has_absent_item: false }
     }
 
     /// Returns the item that was read at `address`. It counts only after [`Self::confirm`].
-    fn decode(&mut self, address: &Address, stored: Snapshot) -> Result<Option<Item>, Error> {
-        let Some(bytes) = stored.value else {
-            self.has_absent_item = true;
-            return Ok(None);
-        };
-        let envelope = decode_envelope(&self.lease.definition, address, &bytes)?;
+    async fn decode(&mut self, address: &Address, stored: &Snapshot) -> Result<Option<Item>, Error> {
+        let envelope = self.table.visible(address, self.table.decode(address, stored)?).await?;
         self.version = self.version.max(envelope.definition_version);
-        Ok(envelope.image)
+        self.has_absent_item |= envelope.content.image.is_none();
+        Ok(envelope.into_image())
     }
 
     /// Checks the definition again if the items may not belong to it.
-    async fn confirm<S: Store>(&self, session: &Session<'_, S>) -> Result<(), Error> {
-        let Self { lease, version, has_absent_item } = self;
+    async fn confirm(&mut self) -> Result<(), Error> {
         // After a slow read, an item may be absent only because its table was deleted and purged.
-        if *version > lease.definition.version || *has_absent_item && lease.has_ended(session.store.instant()) {
-            Box::pin(session.current_version(&lease.definition, *version)).await?;
+        if self.version > self.table.definition().version || self.has_absent_item {
+            self.table.renew(self.version).await?;
         }
         Ok(())
     }
@@ -277,13 +273,13 @@ impl Request for BatchGetItem {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<BatchGetResponse, Error> {
         let mut tables = validate(self.request_items.0)?;
-        let held = session.leases(tables.iter().map(|table| &table.name).collect()).await?;
+        let held = session.tables(tables.iter().map(|table| &table.name).collect()).await?;
         let mut leased: Vec<_> = held.into_iter().map(LeasedReads::new).collect();
         // The position of each key's table, and the key's address.
         let mut keys = Vec::new();
         for (position, table) in tables.iter().enumerate() {
             for key in &table.request.keys {
-                keys.push((position, address_of(&leased[position].lease, &key.0)?));
+                keys.push((position, address_of(leased[position].table.definition(), &key.0)?));
             }
         }
         require_distinct(keys.iter().map(|(_, address)| address))?;
@@ -297,12 +293,12 @@ impl Request for BatchGetItem {
             stream::iter(0..keys.len()).map(|index| session.read_stored(&keys[index].1)).buffered(READS_MAX);
         for (position, address) in &keys {
             let stored = reads.next().await.expect("each key has a read")?;
-            let item = leased[*position].decode(address, stored)?;
+            let item = leased[*position].decode(address, &stored).await?;
             if !tables[*position].add(item, &mut budget)? {
                 break;
             }
         }
-        let checks: Vec<_> = leased.iter().map(|table| table.confirm(session)).collect();
+        let checks: Vec<_> = leased.iter_mut().map(LeasedReads::confirm).collect();
         stream::iter(checks).buffered(READS_MAX).try_collect::<()>().await?;
         Ok(respond(tables, self.return_consumed_capacity))
     }

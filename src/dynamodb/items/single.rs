@@ -131,7 +131,8 @@ async fn run<S: Store>(
     let write = write?;
     let deadlines = deadlines(session.store.instant());
     let table = session.table(&name).await?;
-    let address = write.action.address(&table)?;
-    let Written { attributes, capacity, .. } = session.write_item(&table, &address, &write, deadlines).await?;
+    let address = write.action.address(table.definition())?;
+    let Written { attributes, capacity, .. } =
+        table.write_item(&address, &write, Some(session.requester), deadlines).await?;
     Ok(WriteResponse { attributes, consumed_capacity: capacity.report(&name, write.options.capacity) })
 }

@@ -1,28 +1,34 @@
-//! The write path, which every put, update and delete takes, with or without a condition.
+//! The write path, which every change of an item takes: puts, updates, deletes, intents and expiries.
 //!
-//! A write joins the queue of its item ([`run_queued`]). The queue reads the item, applies the waiting writes to an
-//! [`ItemDraft`], and stores the result if the revision is unchanged. That condition is what keeps a delayed write from
-//! taking effect after a later one, so an absent item is written by its revision too.
+//! A write joins the queue of its item ([`run_queued`]). For each batch of waiting writes, the queue:
+//!
+//! 1. Reads the item and [settles](super::settle) it.
+//! 2. Applies the writes to an [`ItemDraft`].
+//! 3. Writes an entry to each index whose key changes.
+//! 4. Stores the result if the revision is unchanged. That condition is what keeps a delayed write from taking effect
+//!    after a later one, so an absent item is written by its revision too.
+//! 5. Settles the result, under a definition that is current after step 4. An acknowledged write is therefore in every
+//!    index and in the stream.
 //!
 //! Only `InternalServerError` leaves the outcome open. After any other error, the write never takes effect.
 
-use std::future::ready;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_model::registers::{QueuedUpdate, Snapshot, UpdateDeadlines, WriteError, run_queued};
-use quorate_protocol::register::Condition;
+use quorate_model::registers::{Draft, DraftOutcome, QueuedUpdate, Snapshot, UpdateDeadlines, WriteError, run_queued};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant};
+use quorate_protocol::wire::{Failure, FailureCode};
 
-use super::decode_envelope;
 use super::draft::{ItemDraft, ItemQuota, ItemWrite, Written};
-use crate::envelope::Envelope;
-use crate::tables::TableDefinition;
+use super::settle::{Purpose, Replacement, StoredItem, change_to, next_try};
+use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
+use crate::tables::LeasedTable;
 use crate::value::Item;
-use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
+use crate::{Error, ErrorKind, InjectedBug, Requester, ResponseQuota, Store, indexes};
 
-/// The time limit of a request. The store of a [`Session`] enforces it too.
+/// The time limit of a request. The store of a [`Session`](crate::Session) enforces it too.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age of a request from which its write is no longer applied. The rest of its time is for learning the outcome.
 ///
@@ -31,24 +37,20 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns the deadlines of the writes of a request that starts now. Call it before the request gets its lease, so that
 /// the deadlines precede any purge of the table.
-pub(super) fn deadlines(now: Instant) -> UpdateDeadlines {
+pub(crate) fn deadlines(now: Instant) -> UpdateDeadlines {
     UpdateDeadlines { apply: now.after(APPLY_TIMEOUT), resolve: now.after(REQUEST_TIMEOUT) }
 }
 
 /// An [`ItemWrite`] in the queue of its item.
-struct QueuedWrite {
+struct QueuedWrite<S> {
     /// The write, which its request owns. If the client disconnects, the memory is freed together with its charge.
     write: Weak<ItemWrite>,
-    table: Arc<TableDefinition>,
-    /// The latest version of the definition that the request has seen.
-    definition_version: u64,
-    /// The highest version in an envelope for which the request need not read the catalog.
-    checked_version: u64,
+    table: LeasedTable<S>,
+    /// The transaction for which the write is stored as an intent.
+    attempt: Option<Attempt>,
     /// The storage quota of the table, if it has one.
     quota: Option<ItemQuota>,
     response: Option<Arc<dyn ResponseQuota>>,
-    /// The injected bug in the condition of the write, if any.
-    bug: Option<InjectedBug>,
 }
 
 /// The result of a write whose batch has not committed yet.
@@ -61,13 +63,13 @@ struct PendingResult {
 
 impl PendingResult {
     fn new(mut result: Result<Written, Error>) -> Self {
-        let returned = returned_item(&mut result).take().map(|item| Envelope::encode_parts(0, Some(&item)));
+        let returned = returned_item(&mut result).take().map(|item| Envelope::of_image(0, item).encode());
         Self { result, returned }
     }
 
     fn into_result(mut self) -> Result<Written, Error> {
         if let Some(bytes) = self.returned {
-            *returned_item(&mut self.result) = Envelope::decode(&bytes)?.image;
+            *returned_item(&mut self.result) = Envelope::decode(&bytes)?.into_image();
         }
         self.result
     }
@@ -80,80 +82,265 @@ const fn returned_item(result: &mut Result<Written, Error>) -> &mut Option<Item>
     }
 }
 
-enum Evaluation {
-    Done(PendingResult),
-    /// The write was not applied, because the item was changed under this newer version of the definition.
-    NewerDefinition(u64),
+/// One try of a batch, from its read to its write.
+struct WriteBatch<S> {
+    table: LeasedTable<S>,
+    address: Address,
+    /// The settled item.
+    basis: StoredItem,
+    /// The changes, or the error with which all writes of the batch fail.
+    draft: Result<ItemDraft, Error>,
+    /// The transaction of the batch's only write, if it is an intent.
+    attempt: Option<Attempt>,
+    /// The envelope that was sent.
+    sent: Option<Envelope>,
+    /// The item with the intent, once that is stored.
+    stored_intent: Option<Snapshot>,
 }
 
-impl<S: Store> QueuedUpdate<S> for QueuedWrite {
-    type Draft = ItemDraft;
-    type Output = Evaluation;
+/// Separates the errors that the queue handles, because they may depend on the quota or the deadline of one write.
+fn queue_error<S: Store>(error: &Error) -> Option<S::Error> {
+    let code = match error.kind {
+        ErrorKind::Throttling => FailureCode::Overloaded,
+        ErrorKind::InsufficientStorage => FailureCode::DiskFull,
+        ErrorKind::ServiceUnavailable => FailureCode::NotApplied,
+        _ => return None,
+    };
+    Some(S::local_error(Failure::new(code, error.message.clone())))
+}
 
-    fn load(
-        &mut self,
-        _: &S,
-        address: &Address,
-        stored: Snapshot,
-    ) -> impl Future<Output = Result<ItemDraft, S::Error>> + Send {
-        let condition = match self.bug {
-            Some(InjectedBug::WriteWithoutRevision) => Condition::None,
-            Some(InjectedBug::AbsentHasNoRevision) if stored.value.is_none() => Condition::Absent,
-            _ => Condition::Revision(stored.revision),
+impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
+    type Draft = WriteBatch<S>;
+    type Output = PendingResult;
+
+    async fn load(&mut self, _: &S, address: &Address, stored: Snapshot) -> Result<WriteBatch<S>, S::Error> {
+        let mut table = self.table.clone();
+        let mut basis = StoredItem { revision: stored.revision, envelope: Envelope::default() };
+        let draft = match table.decode(address, &stored) {
+            Ok(item) => table.settle(address, item, Purpose::Write).await.map(|settled| {
+                basis = settled;
+                ItemDraft::new(Ok(basis.envelope.content.image.clone()))
+            }),
+            Err(error) => table.renew(0).await.map(|()| ItemDraft::new(Err(error))),
         };
-        ready(Ok(ItemDraft::new(condition, stored.value.map(|bytes| decode_envelope(&self.table, address, &bytes)))))
+        if let Some(error) = draft.as_ref().err().and_then(queue_error::<S>) {
+            return Err(error);
+        }
+        Ok(WriteBatch { table, address: address.clone(), basis, draft, attempt: None, sent: None, stored_intent: None })
     }
 
-    fn apply(&mut self, _: &S, draft: &mut ItemDraft) -> Evaluation {
-        if draft.definition_version() > self.checked_version {
-            return Evaluation::NewerDefinition(draft.definition_version());
+    fn can_follow(&self, batch: &WriteBatch<S>) -> bool {
+        let Ok(draft) = &batch.draft else { return true };
+        // An envelope has room for one intent, or for the event of one change.
+        let is_sealed = self.attempt.is_some() || batch.table.definition().open_stream().is_some();
+        batch.attempt.is_none() && !draft.is_full() && !(is_sealed && draft.is_changed())
+    }
+
+    fn apply(&mut self, _: &S, batch: &mut WriteBatch<S>) -> PendingResult {
+        let result = match (&mut batch.draft, self.write.upgrade()) {
+            (Err(error), _) => Err(error.clone()),
+            (_, None) => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
+            (Ok(draft), Some(write)) => {
+                draft.apply(&write, batch.table.definition(), self.quota.as_mut(), self.response.as_deref())
+            }
+        };
+        if result.is_ok() {
+            batch.attempt.clone_from(&self.attempt);
         }
-        Evaluation::Done(PendingResult::new(match self.write.upgrade() {
-            Some(write) => draft.apply(&write, self.definition_version, self.quota.as_mut(), self.response.as_deref()),
-            None => Err(Error::new(ErrorKind::ServiceUnavailable, "the request was dropped")),
-        }))
+        PendingResult::new(result)
+    }
+
+    fn amend(&self, output: &mut PendingResult, batch: &WriteBatch<S>) {
+        match (&batch.draft, &mut output.result) {
+            (Err(error), _) => *output = PendingResult::new(Err(error.clone())),
+            (Ok(_), Ok(written)) if self.attempt.is_some() => written.intent.clone_from(&batch.stored_intent),
+            _ => {}
+        }
     }
 }
 
-impl<S: Store> Session<'_, S> {
-    /// Applies `write` to the item of `table` at `address`.
-    ///
-    /// The write succeeds even if the table is deleted while it runs. It began under a lease, before that deletion was
-    /// answered, and so counts as the earlier of the two. An error would be wrong, because a read may have seen it.
-    pub(super) async fn write_item(
+impl<S: Store> Draft<S> for WriteBatch<S> {
+    async fn prepare(&mut self) -> Result<Option<(Condition, Change)>, S::Error> {
+        let envelope = match self.new_envelope().await {
+            Ok(Some(envelope)) => envelope,
+            Ok(None) => return Ok(None),
+            Err(error) => {
+                let queue_error = queue_error::<S>(&error);
+                self.draft = Err(error);
+                return queue_error.map_or(Ok(None), Err);
+            }
+        };
+        let condition = if self.table.has_bug(InjectedBug::WriteWithoutRevision) {
+            Condition::None
+        } else if self.table.has_bug(InjectedBug::AbsentHasNoRevision) && self.basis.envelope.is_empty() {
+            Condition::Absent
+        } else {
+            Condition::Revision(self.basis.revision)
+        };
+        let change = change_to(&envelope);
+        if self.attempt.is_some() {
+            self.stored_intent = Some(Snapshot::new(change.value().cloned(), self.basis.revision));
+        }
+        self.sent = Some(envelope);
+        Ok(Some((condition, change)))
+    }
+
+    async fn finish(&mut self, outcome: DraftOutcome) {
+        let old = &self.basis.envelope.content;
+        let result = match (outcome, self.sent.take(), &mut self.stored_intent) {
+            (DraftOutcome::Written(revision), _, Some(intent)) => {
+                // The transaction checks the definition itself, once it has all of its intents.
+                intent.revision = revision;
+                Ok(())
+            }
+            (DraftOutcome::Written(revision), Some(envelope), None) => {
+                indexes::delete_entries(&self.table, &self.address, old, &envelope.content);
+                self.complete(revision, envelope).await.map_err(|error| {
+                    let message = format!("the item was written, but may not be in its indexes and stream: {error}");
+                    Error::new(ErrorKind::InternalServerError, message)
+                })
+            }
+            (DraftOutcome::Conflict, Some(Envelope { content, pending, .. }), _) => {
+                let new = if let Some(Pending::Intent(intent)) = pending { intent.change } else { Some(content) };
+                indexes::delete_entries(&self.table, &self.address, &new.unwrap_or_default(), old);
+                Ok(())
+            }
+            // The item was settled under a definition that was current after its read.
+            _ => Ok(()),
+        };
+        if let Err(error) = result {
+            self.draft = Err(error);
+        }
+    }
+}
+
+impl<S: Store> WriteBatch<S> {
+    /// Writes the index entries of the batch's result, and returns the envelope to store, if any.
+    async fn new_envelope(&self) -> Result<Option<Envelope>, Error> {
+        let Self { table, address, basis, draft: Ok(draft), .. } = self else { return Ok(None) };
+        let change = match draft.image() {
+            _ if !draft.is_changed() => None,
+            image if table.definition().indexes.is_empty() => Some(Content { image, entries: Vec::new() }),
+            image => Some(Box::pin(indexes::add_entries(table, address, basis, image)).await?),
+        };
+        let old = &basis.envelope.content;
+        Ok(match (self.attempt.clone(), change) {
+            (Some(attempt), change) => {
+                let pending = Some(Pending::Intent(Intent { attempt, change }));
+                Some(Envelope { pending, ..table.envelope(old.clone(), None) })
+            }
+            // Both images are absent if the batch has removed an envelope that cannot be decoded.
+            (None, Some(new)) if new.image.is_none() && old.image.is_none() => Some(table.envelope(new, None)),
+            (None, Some(new)) => Some(table.envelope(new, table.event_for(address, old, draft.cause()).await?)),
+            (None, None) => None,
+        })
+    }
+
+    /// Settles the envelope that was stored at `revision`.
+    async fn complete(&self, revision: Revision, envelope: Envelope) -> Result<(), Error> {
+        let now = self.table.store.instant();
+        let is_current = !self.table.has_ended(now) || self.table.has_bug(InjectedBug::NoCheckAfterWrite);
+        if is_current && envelope.pending.is_none() {
+            return Ok(());
+        }
+        match Box::pin(self.settle_written(StoredItem { revision, envelope }, now.after(APPLY_TIMEOUT))).await {
+            // The write began under a lease, and so precedes the deletion. A read may have seen it.
+            Err(error) if error.kind == ErrorKind::ResourceNotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn settle_written(&self, mut item: StoredItem, deadline: Instant) -> Result<(), Error> {
+        let Self { address, basis, draft: Ok(draft), .. } = self else { return Ok(()) };
+        // The write has taken effect, so the rest must not depend on a quota.
+        let mut table = self.table.for_node();
+        table.renew(0).await?;
+        let stream = table.definition().open_stream().map(|stream| stream.id.as_u128());
+        if stream.is_some() && stream != self.table.definition().open_stream().map(|stream| stream.id.as_u128()) {
+            // A stream was enabled during the write. A consumer may have scanned the table before the write arrived.
+            let event = table.event_for(address, &basis.envelope.content, draft.cause()).await?;
+            let late = table.envelope(item.envelope.content, event);
+            let Replacement::Applied(replaced) = table.replace(address, item.revision, late).await? else {
+                return Err(Error::new(ErrorKind::InternalServerError, "a stream was enabled during the write"));
+            };
+            item = replaced;
+        }
+        match table.settle(address, item, Purpose::Clean).await {
+            // An intent is stored only on an item whose event is published, but maybe under the same old definition.
+            Err(error) if error.kind == ErrorKind::TransactionConflict => {
+                if table.definition().version != self.table.definition().version {
+                    let current = table.get(address).await?;
+                    table.settle_by(address, current, deadline).await?;
+                }
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+}
+
+impl<S: Store> LeasedTable<S> {
+    /// Applies `write` to the item at `address`. Waits for a transaction that holds the item.
+    pub(crate) async fn write_item(
         &self,
-        table: &Arc<TableDefinition>,
         address: &Address,
         write: &Arc<ItemWrite>,
+        requester: Option<&dyn Requester>,
+        deadlines: UpdateDeadlines,
+    ) -> Result<Written, Error> {
+        let mut waits = 0;
+        loop {
+            let result = self.enqueue(address, write, None, requester, deadlines).await;
+            if !matches!(&result, Err(error) if error.kind == ErrorKind::TransactionConflict) {
+                return result;
+            }
+            // The write waits outside the queue, in which the transaction may need its turn.
+            let retry_at = next_try(self.store.instant(), waits);
+            if retry_at >= deadlines.apply {
+                return result;
+            }
+            self.store.sleep_until(retry_at).await;
+            waits += 1;
+        }
+    }
+
+    /// Stores the result of `write` as an intent of `attempt`, which [`Written::intent`] returns.
+    ///
+    /// Fails with `TransactionConflict` if another transaction holds the item.
+    pub(crate) async fn write_intent(
+        &self,
+        address: &Address,
+        write: &Arc<ItemWrite>,
+        attempt: &Attempt,
+        requester: &dyn Requester,
+        deadlines: UpdateDeadlines,
+    ) -> Result<Written, Error> {
+        self.enqueue(address, write, Some(attempt), Some(requester), deadlines).await
+    }
+
+    async fn enqueue(
+        &self,
+        address: &Address,
+        write: &Arc<ItemWrite>,
+        attempt: Option<&Attempt>,
+        requester: Option<&dyn Requester>,
         mut deadlines: UpdateDeadlines,
     ) -> Result<Written, Error> {
-        let has_bug = |bug| self.database.has_bug(bug);
-        let bug =
-            [InjectedBug::WriteWithoutRevision, InjectedBug::AbsentHasNoRevision].into_iter().find(|it| has_bug(*it));
+        let has_bug = |bug| self.has_bug(bug);
         if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) || has_bug(InjectedBug::ReportUnknownAsUnavailable) {
             deadlines.resolve = Instant::default();
         }
-        let mut definition_version = table.version;
-        let mut checked_version = table.version;
-        // The queue ends this loop at the deadline.
         loop {
-            let quota = self.requester.storage_quota(&table.name).map(|quota| ItemQuota::new(quota, address));
+            let quota = requester.and_then(|requester| requester.storage_quota(&self.definition().name));
             let queued = QueuedWrite {
                 write: Arc::downgrade(write),
-                table: table.clone(),
-                definition_version,
-                checked_version,
-                quota,
-                response: self.requester.response_quota(),
-                bug,
+                table: self.clone(),
+                attempt: attempt.cloned(),
+                quota: quota.map(|quota| ItemQuota::new(quota, address)),
+                response: requester.and_then(Requester::response_quota),
             };
             match run_queued(&self.store, address.clone(), deadlines, queued).await {
-                Ok(Evaluation::Done(pending)) => return pending.into_result(),
-                Ok(Evaluation::NewerDefinition(version)) => {
-                    definition_version = Box::pin(self.current_version(table, version)).await?;
-                    // A version that the catalog has never had must not make the item unwritable.
-                    checked_version = version.max(definition_version);
-                }
+                Ok(pending) => return pending.into_result(),
                 Err(WriteError::OutcomeUnknown { .. }) if has_bug(InjectedBug::EvaluateAfterUnknownOutcome) => {}
                 Err(WriteError::OutcomeUnknown { cause, .. }) if has_bug(InjectedBug::ReportUnknownAsUnavailable) => {
                     return Err(Error::new(ErrorKind::ServiceUnavailable, cause.to_string()));
@@ -174,9 +361,9 @@ mod tests {
     fn pending_result_holds_no_decoded_item() {
         let item = Some(Item::from([("a".to_owned(), Value::List(vec![Value::Null]))]));
         let failed = Error { item: item.clone(), ..Error::new(ErrorKind::ConditionalCheckFailed, "failed") };
-        for result in
-            [Ok(Written { attributes: item.clone(), capacity: Capacity::default(), is_change: true }), Err(failed)]
-        {
+        let written =
+            Written { attributes: item.clone(), capacity: Capacity::default(), is_change: true, intent: None };
+        for result in [Ok(written), Err(failed)] {
             let mut pending = PendingResult::new(result);
             assert_eq!(*returned_item(&mut pending.result), None);
             assert_eq!(*returned_item(&mut pending.into_result()), item);

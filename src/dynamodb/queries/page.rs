@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use quorate_model::registers::Snapshot;
 use quorate_protocol::types::Address;
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
@@ -14,11 +15,10 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::error::Violations;
 use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BYTES_MAX};
-use crate::items::decode_envelope;
 use crate::key::{EncodedKey, KeySchema};
-use crate::tables::{TableDefinition, TableName};
+use crate::tables::{LeasedTable, TableName};
 use crate::value::{Item, item_size, json_size};
-use crate::{Error, Requester, Session, Store};
+use crate::{Error, Requester, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
@@ -123,16 +123,16 @@ impl PageBuilder {
     }
 
     /// Decodes the item that was read at `address`, if it exists.
-    pub(super) fn decode(
+    pub(super) async fn decode<S: Store>(
         &mut self,
-        table: &TableDefinition,
+        table: &LeasedTable<S>,
         address: &Address,
-        reply: &GetReply,
+        reply: GetReply,
     ) -> Result<Option<Item>, Error> {
-        let Some(version) = reply.versions.first() else { return Ok(None) };
-        let envelope = decode_envelope(table, address, &version.value)?;
+        let stored = Snapshot::from_reply::<S>(reply).map_err(|error| Error::from_store::<S>(&error))?;
+        let envelope = table.visible(address, table.decode(address, &stored)?).await?;
         self.definition_version = self.definition_version.max(envelope.definition_version);
-        Ok(envelope.image)
+        Ok(envelope.into_image())
     }
 
     /// Evaluates the next item. Returns its key if the page is then full.
@@ -167,12 +167,11 @@ impl PageBuilder {
     /// Fails if the table has been deleted meanwhile, because its purge may have removed items from the page.
     pub(super) async fn finish<S: Store>(
         self,
-        session: &Session<'_, S>,
         name: &TableName,
-        table: &TableDefinition,
+        mut table: LeasedTable<S>,
         last_evaluated_key: Option<Item>,
     ) -> Result<Page, Error> {
-        session.current_version(table, self.definition_version).await?;
+        table.renew(self.definition_version).await?;
         let capacity = Capacity::read(self.bytes, self.consistent_read.into());
         let consumed_capacity = capacity.report(name, self.return_consumed_capacity);
         Ok(Page { last_evaluated_key, consumed_capacity, ..self.page })

@@ -15,7 +15,7 @@ use crate::capacity::ReturnConsumedCapacity;
 use crate::expression::{ConditionalOperator, KeyCondition, LegacyCondition, Names, Parameters, SortCondition, Values};
 use crate::key::{EncodedKey, KeySchema};
 use crate::operations::Request;
-use crate::tables::{TableDefinition, TableName};
+use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Item, UniqueMap, Value};
 use crate::{Error, ErrorKind, InjectedBug, Session, Store};
 
@@ -85,7 +85,8 @@ impl Request for Query {
         })?;
         let missing = "Either the KeyConditions or KeyConditionExpression parameter must be specified in the request.";
         let condition = page.key_condition.take().ok_or_else(|| Error::validation(missing))?;
-        let table = session.table(&self.table_name).await?;
+        let leased = session.table(&self.table_name).await?;
+        let table = leased.definition().clone();
         page.check_index()?;
         let schema = &table.key_schema;
         let mut range = KeyRange::new(schema, condition)?;
@@ -94,19 +95,20 @@ impl Request for Query {
             range.resume(schema, &key.0)?;
         }
         page.filter.as_ref().map(|filter| filter.check_query_filter(schema)).transpose()?;
-        let last_key = fill(session, &table, range, &mut page).await?;
-        page.finish(session, &self.table_name, &table, last_key).await
+        let last_key = fill(session, &leased, range, &mut page).await?;
+        page.finish(&self.table_name, leased, last_key).await
     }
 }
 
 /// Adds the items of `range` to `page`. Returns the `LastEvaluatedKey`.
 async fn fill<S: Store>(
     session: &Session<'_, S>,
-    table: &TableDefinition,
+    leased: &LeasedTable<S>,
     mut range: KeyRange,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
     let store = &session.store;
+    let table = leased.definition();
     let deadline = store.instant().after(PAGE_TIME);
     // Deleted items count toward the limit of a range read if they need a get, so every further read asks for more.
     let mut spare_items = 0;
@@ -118,7 +120,7 @@ async fn fill<S: Store>(
         }
         for (sort, reply) in found.items {
             address.set_sort(sort).map_err(|_| invalid_sort_key())?;
-            if let Some(item) = page.decode(table, &address, &reply)?
+            if let Some(item) = page.decode(leased, &address, reply).await?
                 && let Some(key) = page.add(&table.key_schema, &item, session.requester)?
             {
                 return Ok(Some(key));

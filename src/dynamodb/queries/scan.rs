@@ -18,7 +18,7 @@ use crate::capacity::ReturnConsumedCapacity;
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
 use crate::operations::Request;
-use crate::tables::{TableDefinition, TableName};
+use crate::tables::{LeasedTable, TableDefinition, TableName};
 use crate::value::{Item, UniqueMap, Value};
 use crate::{Error, Session, Store};
 
@@ -78,7 +78,8 @@ impl Request for Scan {
             },
         })?;
         let segment = Segment::new(self.segment, self.total_segments)?;
-        let table = session.table(&self.table_name).await?;
+        let leased = session.table(&self.table_name).await?;
+        let table = leased.definition().clone();
         page.check_index()?;
         let store = &session.store;
         let mut walk = TableWalk::new(store, table.storage()).within(&segment.hashes()).expecting(page.items_left());
@@ -89,25 +90,26 @@ impl Request for Scan {
             segment.check_start(hash)?;
             walk = walk.after(&address, hash);
         }
-        let last_key = fill(session, &table, walk, &mut page).await?;
-        page.finish(session, &self.table_name, &table, last_key).await
+        let last_key = fill(session, &leased, walk, &mut page).await?;
+        page.finish(&self.table_name, leased, last_key).await
     }
 }
 
 /// Adds the items of `walk` to `page`. Returns the `LastEvaluatedKey`.
 async fn fill<S: Store>(
     session: &Session<'_, S>,
-    table: &TableDefinition,
+    leased: &LeasedTable<S>,
     mut walk: TableWalk<S>,
     page: &mut PageBuilder,
 ) -> Result<Option<Item>, Error> {
     let store = &session.store;
+    let table = leased.definition();
     let schema = &table.key_schema;
     let deadline = store.instant().after(PAGE_TIME);
     let mut last_item_key = None;
     while let Some(batch) = walk.next_batch().await? {
-        for (address, reply) in &batch {
-            let Some(item) = page.decode(table, address, reply)? else { continue };
+        for (address, reply) in batch {
+            let Some(item) = page.decode(leased, &address, reply).await? else { continue };
             last_item_key = Some(schema.key_of(&item));
             if let Some(key) = page.add(schema, &item, session.requester)? {
                 return Ok(Some(key));

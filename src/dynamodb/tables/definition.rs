@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::TableName;
 use super::settings::Settings;
+use crate::indexes::IndexDefinition;
 use crate::key::KeySchema;
+use crate::streams::StreamDefinition;
 use crate::{Error, ErrorKind};
 
 /// The first byte of a stored definition or catalog entry. The rest is postcard, so the order of all fields and
@@ -25,7 +27,7 @@ pub struct TableId {
 }
 
 impl TableId {
-    pub(super) fn new(bits: u128) -> Self {
+    pub(crate) fn new(bits: u128) -> Self {
         Self { bits, storage: types::TableName::of_dynamodb(bits) }
     }
 
@@ -86,6 +88,12 @@ pub struct TableDefinition {
     pub created_at: WallTime,
     /// The attributes of the primary key, which never change.
     pub key_schema: KeySchema,
+    /// The secondary indexes, oldest first.
+    pub indexes: Vec<IndexDefinition>,
+    /// The streams that can still be read, oldest first.
+    pub streams: Vec<StreamDefinition>,
+    /// The attribute that holds the expiry time of an item, if TTL is enabled.
+    pub ttl_attribute: Option<String>,
     pub(crate) settings: Settings,
     pub(crate) tags: BTreeMap<String, String>,
     /// The backup and the table in it from which this one was restored. A resumed restore finds its table by this.

@@ -31,15 +31,14 @@ pub(crate) const CACHE_MAX: usize = 4_096;
 
 /// The definition of an active table, with the time until which it may be used.
 #[derive(Debug, Clone)]
-pub(crate) struct Lease {
-    pub(crate) definition: Arc<TableDefinition>,
+struct Lease {
+    definition: Arc<TableDefinition>,
     /// The start of the read that returned the definition.
     start: Instant,
 }
 
 impl Lease {
-    /// Returns whether a change of the table may have been answered by `now` without this definition showing it.
-    pub(crate) fn has_ended(&self, now: Instant) -> bool {
+    fn has_ended(&self, now: Instant) -> bool {
         now.since(self.start) >= LEASE
     }
 }
@@ -114,62 +113,143 @@ async fn refresh<S: Store>(
     result
 }
 
+/// Returns a lease on an active table that had not ended when this call began.
+///
+/// Reads the catalog if the cached definition is older than `version`, which an envelope names. The result can still be
+/// older if the table was replaced.
+async fn acquire<S: Store>(
+    database: &Arc<Database>,
+    store: &S,
+    node_store: &S,
+    name: &TableName,
+    version: u64,
+) -> Result<Lease, Error> {
+    let asked = store.instant();
+    let is_usable = |lease: &Lease| {
+        let is_valid = !lease.has_ended(asked) || database.has_bug(InjectedBug::KeepLease);
+        is_valid && (lease.definition.version >= version || lease.start > asked)
+    };
+    let lease = match database.leases.get(name) {
+        Some(cached) if is_usable(&cached.lease) => {
+            if asked.since(cached.lease.start) >= REFRESH_AGE {
+                refresh_ahead(database, node_store, &cached);
+            }
+            Some(cached.lease)
+        }
+        Some(cached) => {
+            let mut failure = cached.refresh.lock().await;
+            if let Some((_, error)) = failure.as_ref().filter(|(ended, _)| *ended > asked) {
+                return Err(error.clone());
+            }
+            match database.leases.get(name) {
+                Some(current) if is_usable(&current.lease) => Some(current.lease),
+                Some(_) => refresh(database, node_store, name, &mut failure).await?,
+                None => {
+                    drop(failure);
+                    read(database, store, name).await?
+                }
+            }
+        }
+        None => read(database, store, name).await?,
+    };
+    lease.ok_or_else(not_found)
+}
+
+fn not_found() -> Error {
+    Error::new(ErrorKind::ResourceNotFound, "Requested resource not found")
+}
+
+fn refresh_ahead<S: Store>(database: &Arc<Database>, node_store: &S, cached: &CachedTable) {
+    let Ok(mut failure) = cached.refresh.clone().try_lock_owned() else { return };
+    let database = database.clone();
+    let store = node_store.clone();
+    let table = cached.lease.definition.clone();
+    node_store.spawn(async move {
+        // The requests that wait for this refresh find its error in the lock.
+        refresh(&database, &store, &table.name, &mut failure).await.unwrap_or_default();
+    });
+}
+
+/// A lease on one table, with the stores through which its holder reaches the items.
+#[derive(Clone)]
+pub(crate) struct LeasedTable<S> {
+    pub(crate) database: Arc<Database>,
+    /// The store whose requests count toward the holder's quotas.
+    pub(crate) store: S,
+    /// The store for work that requesters share. It has no deadline, and counts toward no requester's quotas.
+    pub(crate) node_store: S,
+    lease: Lease,
+    /// The highest version for which the catalog need not be read. It exceeds that of the definition only if an
+    /// envelope names a version that the catalog has never had, which must not make its item unusable.
+    checked_version: u64,
+}
+
+impl<S: Store> LeasedTable<S> {
+    /// Leases an active table. A later call can return a table with another ID, if the name was deleted and reused.
+    pub(crate) async fn open(
+        database: &Arc<Database>,
+        store: &S,
+        node_store: &S,
+        name: &TableName,
+    ) -> Result<Self, Error> {
+        let lease = acquire(database, store, node_store, name, 0).await?;
+        let checked_version = lease.definition.version;
+        Ok(Self {
+            database: database.clone(),
+            store: store.clone(),
+            node_store: node_store.clone(),
+            lease,
+            checked_version,
+        })
+    }
+
+    pub(crate) const fn definition(&self) -> &Arc<TableDefinition> {
+        &self.lease.definition
+    }
+
+    /// Returns whether a change of the table may have been answered by `now` without the definition showing it.
+    pub(crate) fn has_ended(&self, now: Instant) -> bool {
+        self.lease.has_ended(now)
+    }
+
+    pub(crate) fn has_bug(&self, bug: InjectedBug) -> bool {
+        self.database.has_bug(bug)
+    }
+
+    /// Returns the same lease for work that has neither the deadline nor the quotas of a request.
+    pub(crate) fn for_node(&self) -> Self {
+        Self { store: self.node_store.with_timeout(REFRESH_TIMEOUT), ..self.clone() }
+    }
+
+    /// Replaces the lease if it has ended, or if it is older than `version`, which an envelope names.
+    ///
+    /// Fails with `ResourceNotFound` if the table was deleted, even if another one has taken its name.
+    pub(crate) async fn renew(&mut self, version: u64) -> Result<(), Error> {
+        let is_checked = version <= self.checked_version;
+        if is_checked && !self.has_ended(self.store.instant()) {
+            return Ok(());
+        }
+        let Self { database, store, node_store, lease, .. } = self;
+        let wanted = if is_checked { lease.definition.version } else { version };
+        let new = Box::pin(acquire(database, store, node_store, &lease.definition.name, wanted)).await?;
+        if new.definition.id != lease.definition.id {
+            return Err(not_found());
+        }
+        self.checked_version = self.checked_version.max(version).max(new.definition.version);
+        self.lease = new;
+        Ok(())
+    }
+}
+
 impl<S: Store> Session<'_, S> {
     /// Returns a lease on an active table that had not ended when this call began.
-    ///
-    /// A later call can return a table with another ID, if the name was deleted and created again.
-    pub(crate) async fn lease(&self, name: &TableName) -> Result<Lease, Error> {
-        self.lease_of_version(name, 0).await
+    pub(crate) async fn table(&self, name: &TableName) -> Result<LeasedTable<S>, Error> {
+        LeasedTable::open(self.database, &self.store, self.node_store, name).await
     }
 
-    /// Returns a [lease](Self::lease) on each table of a batch, in order. The reads of the catalog overlap.
-    pub(crate) async fn leases(&self, names: Vec<&TableName>) -> Result<Vec<Lease>, Error> {
-        let leases: Vec<_> = names.into_iter().map(|name| self.lease(name)).collect();
-        stream::iter(leases).buffered(catalog::READS_MAX).try_collect().await
-    }
-
-    /// Like [`Self::lease`], but reads the catalog if the cached definition is older than `version`, which an envelope
-    /// names. The result can still be older than `version` if the table was replaced.
-    pub(crate) async fn lease_of_version(&self, name: &TableName, version: u64) -> Result<Lease, Error> {
-        let asked = self.store.instant();
-        let is_usable = |lease: &Lease| {
-            let is_valid = !lease.has_ended(asked) || self.database.has_bug(InjectedBug::KeepLease);
-            is_valid && (lease.definition.version >= version || lease.start > asked)
-        };
-        let lease = match self.database.leases.get(name) {
-            Some(cached) if is_usable(&cached.lease) => {
-                if asked.since(cached.lease.start) >= REFRESH_AGE {
-                    self.refresh_ahead(&cached);
-                }
-                Some(cached.lease)
-            }
-            Some(cached) => {
-                let mut failure = cached.refresh.lock().await;
-                if let Some((_, error)) = failure.as_ref().filter(|(ended, _)| *ended > asked) {
-                    return Err(error.clone());
-                }
-                match self.database.leases.get(name) {
-                    Some(current) if is_usable(&current.lease) => Some(current.lease),
-                    Some(_) => refresh(self.database, self.node_store, name, &mut failure).await?,
-                    None => {
-                        drop(failure);
-                        read(self.database, &self.store, name).await?
-                    }
-                }
-            }
-            None => read(self.database, &self.store, name).await?,
-        };
-        lease.ok_or_else(|| Error::new(ErrorKind::ResourceNotFound, "Requested resource not found"))
-    }
-
-    fn refresh_ahead(&self, cached: &CachedTable) {
-        let Ok(mut failure) = cached.refresh.clone().try_lock_owned() else { return };
-        let database = self.database.clone();
-        let store = self.node_store.clone();
-        let table = cached.lease.definition.clone();
-        self.node_store.spawn(async move {
-            // The requests that wait for this refresh find its error in the lock.
-            refresh(&database, &store, &table.name, &mut failure).await.unwrap_or_default();
-        });
+    /// Returns a [lease](Self::table) on each table of a batch, in order. The reads of the catalog overlap.
+    pub(crate) async fn tables(&self, names: Vec<&TableName>) -> Result<Vec<LeasedTable<S>>, Error> {
+        let tables: Vec<_> = names.into_iter().map(|name| self.table(name)).collect();
+        stream::iter(tables).buffered(catalog::READS_MAX).try_collect().await
     }
 }

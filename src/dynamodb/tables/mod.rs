@@ -29,7 +29,7 @@ pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_addre
 pub use definition::{TableDefinition, TableId, TableStatus};
 #[cfg(test)]
 pub(crate) use lease::CACHE_MAX;
-pub(crate) use lease::{Lease, LeaseCache};
+pub(crate) use lease::{LeaseCache, LeasedTable};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
 pub use purger::{PurgeStats, Purger};

@@ -40,7 +40,7 @@ fn cluster_with_table() -> TestCluster {
 
 /// Returns the definition with which `node` would serve a request for an item.
 async fn used(node: &TestNode) -> Result<TableDefinition, Error> {
-    Ok((*node.session(&ADMIN).table(&name("things")).await?).clone())
+    Ok((**node.session(&ADMIN).table(&name("things")).await?.definition()).clone())
 }
 
 fn entry(cluster: &TestCluster) -> CatalogEntry {
@@ -167,11 +167,12 @@ fn absence_is_not_cached_and_is_read_with_the_store_of_the_caller() {
 fn newer_version_forces_a_refresh_before_the_lease_ends() {
     let cluster = cluster_with_table();
     let session = cluster.nodes[1].session(&ADMIN);
-    let lease = cluster.run(session.lease(&name("things"))).unwrap();
+    let mut lease = cluster.run(session.table(&name("things"))).unwrap();
     let newer = TableDefinition { version: 2, ..cluster.definition("things") };
     store_entry(&cluster, "things", &CatalogEntry { table: Some(newer), dropped: Vec::new() });
     for (wanted, found) in [(1, 1), (2, 2), (9, 2)] {
-        assert_eq!(cluster.run(session.lease_of_version(&name("things"), wanted)).unwrap().definition.version, found);
+        cluster.run(lease.renew(wanted)).unwrap();
+        assert_eq!(lease.definition().version, found);
     }
     assert!(!lease.has_ended(session.store.instant()) && lease.has_ended(session.store.instant().after(millis(250))));
 }

@@ -40,7 +40,7 @@ impl Things {
     }
 
     fn put(&self, image: &Json) {
-        let envelope = Envelope { definition_version: self.table.version, image: Some(item(image)) };
+        let envelope = Envelope::of_image(self.table.version, item(image));
         self.cluster.state().put(self.address(image), envelope.encode());
     }
 
@@ -312,7 +312,7 @@ fn scan_returns_an_item_whose_listed_delete_is_not_chosen() {
 fn deleted_items_do_not_shorten_a_page() {
     let things = Things::numbered(503);
     (0..500).for_each(|number| things.delete(&key("a", number)));
-    let without_image = Envelope { definition_version: things.table.version, image: None };
+    let without_image = Envelope { definition_version: things.table.version, ..Envelope::default() };
     things.cluster.state().put(things.address(&key("a", 0)), without_image.encode());
     for operation in ["Query", "Scan"] {
         assert_eq!(counts(&things.pages(operation, json!({"Limit": 2}))), [2, 1]);

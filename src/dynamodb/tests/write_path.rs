@@ -297,7 +297,7 @@ fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
         let cluster = warm_cluster();
         let address = address(&cluster);
         let image = Some(Item::from([("pk".to_owned(), Value::String("a".to_owned()))]));
-        cluster.state().put(address.clone(), Envelope { definition_version: 99, image }.encode());
+        cluster.state().put(address.clone(), Envelope::of_image(99, image.unwrap()).encode());
         cluster.take_requests();
         cluster.call(operation, request).unwrap();
         let requests = cluster.take_requests();

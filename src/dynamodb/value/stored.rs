@@ -114,6 +114,16 @@ impl<'a> Reader<'a> {
         self.rest.split_off_first().copied()
     }
 
+    pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.rest.split_off(..N)?.try_into().ok()
+    }
+
+    /// Reads a length and that many bytes.
+    pub(crate) fn sized_bytes(&mut self) -> Option<Bytes> {
+        let length = usize::try_from(self.integer()?).ok()?;
+        self.rest.split_off(..length).map(|bytes| self.source.slice_ref(bytes))
+    }
+
     pub(crate) fn integer(&mut self) -> Option<u64> {
         let mut integer = 0;
         for shift in (0..u64::BITS).step_by(7) {

@@ -52,7 +52,7 @@ fn number(text: &str) -> Number {
 }
 
 fn envelope(value: Value) -> Envelope {
-    Envelope { definition_version: 1, image: Some(Item::from([("v".to_owned(), value)])) }
+    Envelope::of_image(1, Item::from([("v".to_owned(), value)]))
 }
 
 #[track_caller]
@@ -160,7 +160,7 @@ proptest! {
         let mut image = Item::from([("v".to_owned(), value)]);
         let padding = Bytes::from(vec![0; ITEM_BYTES_MAX + excess - item_size(&image) - 1]);
         image.insert("p".to_owned(), Value::Binary(padding));
-        let stored = Envelope { definition_version: 1, image: Some(image) }.encode();
+        let stored = Envelope::of_image(1, image).encode();
         prop_assert_eq!(Envelope::decode(&stored).is_ok(), excess == 0);
     }
 }
@@ -188,10 +188,10 @@ fn stored_form_matches_the_golden_bytes() {
         b"\x01t\x02",
         b"\x01z\x00",
     ];
-    let envelope = Envelope { definition_version: 300, image: Some(every_type()) };
+    let envelope = Envelope::of_image(300, every_type());
     assert_eq!(envelope.encode(), golden.concat());
     assert_eq!(Envelope::decode(&golden.concat().into()), Ok(envelope));
-    assert_eq!(Envelope { definition_version: 0, image: None }.encode(), b"\x01\x00\x00"[..]);
+    assert_eq!(Envelope { definition_version: 0, ..Envelope::default() }.encode(), b"\x01\x00\x00"[..]);
 }
 
 #[test]
@@ -222,13 +222,13 @@ fn hostile_envelopes_are_refused() {
 #[test]
 fn two_images_of_the_worst_shapes_fit_in_two_mebibytes() {
     let set = Value::StringSet(BTreeSet::from([String::new()]));
-    let list = envelope(Value::List(vec![set.clone(); ITEM_BYTES_MAX - 4])).image.unwrap();
+    let list = envelope(Value::List(vec![set.clone(); ITEM_BYTES_MAX - 4])).into_image().unwrap();
     let pairs = (0..128).flat_map(|first| (0..128).map(move |second| String::from_utf8(vec![first, second]).unwrap()));
     let mut short_names: Item = pairs.map(|name| (name, set.clone())).collect();
     short_names.insert("v".to_owned(), Value::List(vec![set; ITEM_BYTES_MAX - 4 - 2 * 128 * 128]));
     for image in [list, short_names] {
         assert_eq!(item_size(&image), ITEM_BYTES_MAX);
-        let stored = Envelope { definition_version: u64::MAX, image: Some(image) }.encode();
+        let stored = Envelope::of_image(u64::MAX, image).encode();
         assert!(2 * stored.len() < 1700 * 1024, "{}", stored.len());
     }
 }

@@ -28,7 +28,7 @@ pub use self::contender::{is_held_lock, is_lock_value};
 pub use self::lock::{DEFAULT_LEASE, LEASE_RANGE, Lock, LockError, LockGuard};
 pub use self::outcome::{describe_outcome, outcome_name};
 use self::queue::UpdateQueues;
-pub use self::queue::{Draft, QueuedUpdate, UpdateDeadlines, run_queued};
+pub use self::queue::{Draft, DraftOutcome, QueuedUpdate, UpdateDeadlines, run_queued};
 pub use self::recent_deletes::RecentDeletes;
 pub use self::update::{Edit, UpdateResult, update};
 use crate::expiry::kept_expiry;
@@ -114,7 +114,7 @@ impl<E> WriteError<E> {
 }
 
 /// The value of a linearizable item at one revision.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Snapshot {
     /// The value, or `None` if the item is absent.
     pub value: Option<Bytes>,
@@ -125,13 +125,20 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Describes a value that was written with the default TTL of its table.
+    #[must_use]
+    pub const fn new(value: Option<Bytes>, revision: Revision) -> Self {
+        Self { value, revision, expires_at: Expiry::NEVER }
+    }
+
     /// Reads a linearizable item.
     pub async fn read<S: RegisterStore>(store: &S, address: &Address) -> Result<Self, S::Error> {
         let request = GetRequest { address: address.clone(), consistency: Consistency::strict(0) };
         Self::from_reply::<S>(store.get(request).await?)
     }
 
-    pub(crate) fn from_reply<S: RegisterStore>(mut reply: GetReply) -> Result<Self, S::Error> {
+    /// Converts the reply for a linearizable item.
+    pub fn from_reply<S: RegisterStore>(mut reply: GetReply) -> Result<Self, S::Error> {
         let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
         let revision =
             reply.revision().ok_or_else(|| S::local_error(Failure::new(FailureCode::Unsupported, message)))?;

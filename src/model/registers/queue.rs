@@ -15,7 +15,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant, WriteId, backoff};
 use quorate_protocol::wire::{Decision, Failure, FailureCode, UpdateRequest};
 use tokio::sync::{mpsc, oneshot};
@@ -36,7 +36,7 @@ const RESOLVE_DELAY_MAX: Duration = Duration::from_millis(200);
 /// A read-modify-write that can share its read and its write with others of the same type.
 pub trait QueuedUpdate<S: SpawningStore>: Send + 'static {
     /// The working copy of the item.
-    type Draft: Draft;
+    type Draft: Draft<S>;
     /// The result for the caller.
     type Output: Send + 'static;
 
@@ -48,20 +48,37 @@ pub trait QueuedUpdate<S: SpawningStore>: Send + 'static {
         stored: Snapshot,
     ) -> impl Future<Output = Result<Self::Draft, S::Error>> + Send;
 
+    /// Returns whether the update can be applied after those in `draft`. If not, it starts the next batch.
+    fn can_follow(&self, _draft: &Self::Draft) -> bool {
+        true
+    }
+
     /// Applies the update to the draft. Runs again whenever another writer came first, and must not block.
     fn apply(&mut self, store: &S, draft: &mut Self::Draft) -> Self::Output;
+
+    /// Adjusts the output to the result of [`Draft::finish`], once the batch has committed.
+    fn amend(&self, _output: &mut Self::Output, _draft: &Self::Draft) {}
 }
 
 /// An item with the changes that a batch has made so far.
-pub trait Draft: Send {
-    /// Returns whether the batch has done enough work, so that its other calls must wait for the next one.
-    fn is_full(&self) -> bool {
-        false
-    }
-
+pub trait Draft<S: SpawningStore>: Send {
     /// Returns the write that stores the changes if the item still has the revision that was read. Returns `None` if no
     /// call has made a change.
-    fn into_write(self) -> Option<(Condition, Change)>;
+    fn prepare(&mut self) -> impl Future<Output = Result<Option<(Condition, Change)>, S::Error>> + Send;
+
+    /// Runs after a write has been decided, and before the calls are answered or the item is written again.
+    fn finish(&mut self, _outcome: DraftOutcome) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+}
+
+/// The outcome of the write of a [`Draft`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DraftOutcome {
+    /// The write was applied, and gave the item this revision.
+    Written(Revision),
+    /// The write was not applied, and never will be.
+    Conflict,
 }
 
 /// The time limits of a [`QueuedUpdate`]. Those of its single requests are up to its store.
@@ -251,11 +268,16 @@ async fn commit<S: SpawningStore, U: QueuedUpdate<S>>(
 
         remove_expired(batch, store.instant());
         deferred.extend(apply_calls(batch, &mut draft));
-        let Some(((condition, change), oldest)) = draft.into_write().zip(batch.first()) else { return Ok(None) };
+        let Some(oldest) = batch.first() else { return Ok(None) };
         store.clone_from(&oldest.store);
+        let Some((condition, change)) = draft.prepare().await.map_err(WriteError::NotApplied)? else {
+            amend_outputs(batch, &draft);
+            return Ok(None);
+        };
 
         let sent = store.instant();
-        let Decision { current, contended, .. } = match write(store, address.clone(), condition, change).await {
+        let Decision { current, contended, revision, .. } = match write(store, address.clone(), condition, change).await
+        {
             Err(error @ WriteError::OutcomeUnknown { write_id, .. }) => {
                 // Boxed, so that the task of every queue is not as large as this rare step.
                 Box::pin(resolve(address, batch, write_id, error)).await?
@@ -263,9 +285,19 @@ async fn commit<S: SpawningStore, U: QueuedUpdate<S>>(
             decided => decided?,
         };
         if current.is_none() {
-            return Ok(contended.then(|| jitter(store, PAUSE_MAX.min(store.instant().since(sent) * 2))));
+            let pause = contended.then(|| jitter(store, PAUSE_MAX.min(store.instant().since(sent) * 2)));
+            draft.finish(DraftOutcome::Written(revision)).await;
+            amend_outputs(batch, &draft);
+            return Ok(pause);
         }
+        draft.finish(DraftOutcome::Conflict).await;
         known = current;
+    }
+}
+
+fn amend_outputs<S: SpawningStore, U: QueuedUpdate<S>>(batch: &mut Batch<S, U>, draft: &U::Draft) {
+    for call in batch {
+        call.update.amend(call.tentative.as_mut().expect("every call of a committed batch was applied"), draft);
     }
 }
 
@@ -277,13 +309,13 @@ fn remove_expired<S: SpawningStore, U: QueuedUpdate<S>>(batch: &mut Batch<S, U>,
     }
 }
 
-/// Applies the calls in order, and removes those that panic. Returns the rest of the batch if the draft gets full.
+/// Applies the calls in order, and removes those that panic. Returns the calls that must wait for the next batch.
 fn apply_calls<S: SpawningStore, U: QueuedUpdate<S>>(
     batch: &mut Batch<S, U>,
     draft: &mut U::Draft,
 ) -> Option<Batch<S, U>> {
-    let mut calls = std::mem::take(batch).into_iter();
-    for mut call in calls.by_ref() {
+    let mut calls = std::mem::take(batch).into_iter().peekable();
+    while let Some(mut call) = calls.next_if(|call| batch.is_empty() || call.update.can_follow(draft)) {
         match catch_unwind(AssertUnwindSafe(|| call.update.apply(&call.store, draft))) {
             Ok(output) => {
                 call.tentative = Some(output);
@@ -291,11 +323,8 @@ fn apply_calls<S: SpawningStore, U: QueuedUpdate<S>>(
             }
             Err(panic) => call.reply.send(Err(panic)).unwrap_or_default(),
         }
-        if draft.is_full() {
-            return Some(calls.collect());
-        }
     }
-    None
+    calls.peek().is_some().then(|| calls.collect())
 }
 
 /// Learns the outcome of a write, and cancels it if it has none yet. Each call gets `unknown` at its own deadline.

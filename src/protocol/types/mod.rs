@@ -26,7 +26,7 @@ pub use policy::ConflictPolicy;
 pub use quorum::{Consistency, Quorum, QuorumError, Strictness};
 pub use table_class::{
     AUDIT_TABLE, BACKUPS_TABLE, BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, BackupRule, CHUNKS_TABLE, DYNAMODB_CATALOG_TABLE,
-    DYNAMODB_TOTAL_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, TableClass, TableGrant, TableOwner,
-    counted_name,
+    DYNAMODB_TOTAL_TABLE, DYNAMODB_TRANSACTIONS_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE, PARTS_TABLE, TableClass,
+    TableGrant, TableOwner, counted_name,
 };
 pub use time::{Hlc, Instant, WallTime, backoff};

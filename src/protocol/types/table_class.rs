@@ -21,6 +21,8 @@ pub const AUDIT_TABLE: &str = "quorate.audit";
 pub const BACKUPS_TABLE: &str = "quorate.backups";
 /// The table of the DynamoDB API's table definitions. Nodes accept its writes even on a nearly full disk.
 pub const DYNAMODB_CATALOG_TABLE: &str = "quorate.ddb-catalog.cas";
+/// The table of the records that decide the transactions of the DynamoDB API.
+pub const DYNAMODB_TRANSACTIONS_TABLE: &str = "quorate.ddb-transactions.cas";
 /// The name under which metrics and usage count all tables of the DynamoDB API. It has no items of its own.
 pub const DYNAMODB_TOTAL_TABLE: &str = "quorate.ddb.cas";
 
@@ -35,6 +37,7 @@ const INTERNAL_TABLES: &[(&str, TableOwner, TableGrant, BackupRule)] = &[
     (AUDIT_TABLE, TableOwner::Node, TableGrant::None, BackupRule::Omit),
     (BACKUPS_TABLE, TableOwner::Node, TableGrant::None, BackupRule::Omit),
     (DYNAMODB_CATALOG_TABLE, TableOwner::DynamoDb, TableGrant::AllDynamoDb, BackupRule::DynamoDbCatalog),
+    (DYNAMODB_TRANSACTIONS_TABLE, TableOwner::DynamoDb, TableGrant::AllDynamoDb, BackupRule::Omit),
     (DYNAMODB_TOTAL_TABLE, TableOwner::DynamoDb, TableGrant::AllDynamoDb, BackupRule::Fail),
 ];
 

@@ -1,0 +1,54 @@
+//! The definition of an index. The order of all fields and variants is part of the catalog's format.
+
+use serde::{Deserialize, Serialize};
+
+use crate::key::KeyAttribute;
+use crate::tables::TableId;
+
+/// A secondary index of a table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexDefinition {
+    /// The name, which is unique in the table.
+    pub name: String,
+    /// The random ID of the internal table that holds the entries.
+    pub id: TableId,
+    /// The kind, which decides only what requests may ask for.
+    pub kind: IndexKind,
+    /// The state.
+    pub status: IndexStatus,
+    /// The one to four attributes of the partition key.
+    pub partition: Vec<KeyAttribute>,
+    /// The up to four attributes of the sort key.
+    pub sort: Vec<KeyAttribute>,
+    /// The attributes that reads of the index show.
+    pub projection: IndexProjection,
+}
+
+/// The kind of an index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IndexKind {
+    /// A global secondary index.
+    Global,
+    /// A local secondary index, which has the table's partition key.
+    Local,
+}
+
+/// The state of an index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IndexStatus {
+    /// Writes maintain the index, but its backfill has not finished, so it cannot be read.
+    Creating,
+    /// The index lists every item.
+    Active,
+}
+
+/// The attributes that an index shows in addition to its own key and the table's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IndexProjection {
+    /// All attributes.
+    All,
+    /// No others.
+    KeysOnly,
+    /// Those with these names.
+    Include(Vec<String>),
+}

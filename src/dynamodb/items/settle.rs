@@ -1,0 +1,272 @@
+//! The resolution of the unfinished work in an envelope, for readers and for writers.
+//!
+//! An item is *settled* if it has no intent, its latest change is in the table's stream, and it has an entry in every
+//! index that should list it. Only a settled item is changed. Each step toward that state is one compare-and-set that
+//! any node may try at any time, so the crash of a writer leaves nothing that only that writer could finish.
+
+use std::time::Duration;
+
+use quorate_model::registers::{self, Snapshot, WriteError};
+use quorate_protocol::register::{Change, Condition, Revision};
+use quorate_protocol::types::{Address, Instant, backoff};
+
+use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
+use crate::tables::LeasedTable;
+use crate::transactions::{self, AttemptState};
+use crate::{Error, ErrorKind, InjectedBug, Store, indexes, streams};
+
+/// Maximum number of times that one call finds the item changed by another writer.
+const ROUNDS_MAX: usize = 32;
+/// The first delay of a writer that waits for a transaction: about the time of its commit.
+const WAIT_DELAY_MIN: Duration = Duration::from_millis(4);
+/// The cap on that delay. It adds to the time for which a crashed node blocks an item.
+const WAIT_DELAY_MAX: Duration = Duration::from_millis(200);
+
+/// An envelope at one revision. An item without a value has an empty envelope.
+#[derive(Debug, Clone)]
+pub(crate) struct StoredItem {
+    pub(crate) revision: Revision,
+    pub(crate) envelope: Envelope,
+}
+
+/// The result of [`LeasedTable::replace`].
+pub(crate) enum Replacement {
+    Applied(StoredItem),
+    /// The item has changed. The write never takes effect.
+    Conflict(StoredItem),
+    /// The write may take effect until the item changes. This is the item at a later read.
+    Unknown(StoredItem),
+}
+
+impl Replacement {
+    fn into_item(self) -> StoredItem {
+        let (Self::Applied(item) | Self::Conflict(item) | Self::Unknown(item)) = self;
+        item
+    }
+}
+
+/// The purpose for which an item is settled.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Purpose<'a> {
+    /// The caller is about to replace the envelope, so a published event may stay in it.
+    Write,
+    /// The caller leaves the item as it is, so a published event is cleared.
+    Clean,
+    /// Like `Clean`, for a caller that knows the outcome of this attempt, and so need not read its record.
+    Finish(&'a Attempt, AttemptState),
+}
+
+/// Returns the write that stores `envelope`.
+pub(super) fn change_to(envelope: &Envelope) -> Change {
+    // Unlike an empty envelope, a delete is accepted over a storage quota and on a full disk.
+    if envelope.is_empty() { Change::Delete } else { Change::put(envelope.encode()) }
+}
+
+/// Returns the time at which a writer that has waited `waits` times for a transaction tries again.
+pub(super) fn next_try(now: Instant, waits: u32) -> Instant {
+    now.after(backoff(WAIT_DELAY_MIN, waits, WAIT_DELAY_MAX))
+}
+
+fn too_many_changes() -> Error {
+    Error::new(ErrorKind::Throttling, "the item is being changed by too many requests; retry")
+}
+
+impl<S: Store> LeasedTable<S> {
+    /// Reads and decodes an item.
+    pub(crate) async fn get(&self, address: &Address) -> Result<StoredItem, Error> {
+        let stored = Snapshot::read(&self.store, address).await.map_err(|error| Error::from_store::<S>(&error))?;
+        self.decode(address, &stored)
+    }
+
+    /// Decodes the item at `address`. The error names the item's key, which the caller of a scan cannot know.
+    pub(crate) fn decode(&self, address: &Address, stored: &Snapshot) -> Result<StoredItem, Error> {
+        let table = self.definition();
+        let envelope = stored.value.as_ref().map(Envelope::decode).transpose().map_err(|error| {
+            let key = table.key_schema.decode(address).and_then(|key| serde_json::to_string(&key).ok());
+            let key = key.unwrap_or_else(|| format!("that is stored as {}", address.key().escape_ascii()));
+            let remedy = format!("to remove it, send an unconditional DeleteItem to {} with the key {key}", table.name);
+            Error::new(error.kind, format!("{error}; {remedy}"))
+        })?;
+        Ok(StoredItem { revision: stored.revision, envelope: envelope.unwrap_or_default() })
+    }
+
+    /// Returns the envelope that a reader shows: its content is that of the intent, if the transaction has committed.
+    pub(crate) async fn visible(&self, address: &Address, item: StoredItem) -> Result<Envelope, Error> {
+        match &item.envelope.pending {
+            Some(Pending::Intent(Intent { change: Some(_), .. })) => Box::pin(self.read_intent(address, item)).await,
+            Some(Pending::Event(event)) => {
+                streams::notice(self, address, event);
+                Ok(item.envelope)
+            }
+            _ => Ok(item.envelope),
+        }
+    }
+
+    async fn read_intent(&self, address: &Address, mut item: StoredItem) -> Result<Envelope, Error> {
+        for _ in 0..ROUNDS_MAX {
+            let Some(Pending::Intent(Intent { attempt, change: Some(change) })) = item.envelope.pending.take() else {
+                return Ok(item.envelope);
+            };
+            match transactions::read_state(self, &attempt).await? {
+                AttemptState::Pending => return Ok(item.envelope),
+                AttemptState::Committed => return Ok(Envelope { content: change, ..item.envelope }),
+                AttemptState::Ended if self.has_bug(InjectedBug::NoReread) => return Ok(item.envelope),
+                // A transaction that commits ends only after it has installed its intents.
+                AttemptState::Ended => match self.get(address).await? {
+                    current if current.revision == item.revision => return Ok(item.envelope),
+                    current => item = current,
+                },
+            }
+        }
+        Err(too_many_changes())
+    }
+
+    /// Stores `envelope` if the item still has the revision `basis`.
+    pub(crate) async fn replace(
+        &self,
+        address: &Address,
+        basis: Revision,
+        envelope: Envelope,
+    ) -> Result<Replacement, Error> {
+        match registers::write(&self.store, address.clone(), Condition::Revision(basis), change_to(&envelope)).await {
+            Ok(decision) => match decision.current.map(Snapshot::from_reply::<S>) {
+                None => Ok(Replacement::Applied(StoredItem { revision: decision.revision, envelope })),
+                Some(Ok(current)) => self.decode(address, &current).map(Replacement::Conflict),
+                Some(Err(error)) => Err(Error::from_store::<S>(&error)),
+            },
+            Err(WriteError::OutcomeUnknown { .. }) => self.get(address).await.map(Replacement::Unknown),
+            Err(WriteError::NotApplied(error)) => Err(Error::from_store::<S>(&error)),
+        }
+    }
+
+    /// Settles an item under a definition that is current, and returns it without any pending work.
+    ///
+    /// Fails with `TransactionConflict` if a pending transaction holds the item.
+    pub(crate) async fn settle(
+        &mut self,
+        address: &Address,
+        item: StoredItem,
+        purpose: Purpose<'_>,
+    ) -> Result<StoredItem, Error> {
+        self.renew(item.envelope.definition_version).await?;
+        if item.envelope.pending.is_none() && indexes::is_complete(self.definition(), &item.envelope.content) {
+            return Ok(item);
+        }
+        Box::pin(self.finish_pending(address, item, purpose)).await
+    }
+
+    /// Like [`Self::settle`] for [`Purpose::Clean`], but waits for pending transactions until `deadline`.
+    pub(crate) async fn settle_by(
+        &mut self,
+        address: &Address,
+        mut item: StoredItem,
+        deadline: Instant,
+    ) -> Result<StoredItem, Error> {
+        let mut waits = 0;
+        loop {
+            let result = self.settle(address, item, Purpose::Clean).await;
+            let retry_at = next_try(self.store.instant(), waits);
+            if retry_at >= deadline || !matches!(&result, Err(error) if error.kind == ErrorKind::TransactionConflict) {
+                return result;
+            }
+            self.store.sleep_until(retry_at).await;
+            waits += 1;
+            item = self.get(address).await?;
+        }
+    }
+
+    async fn finish_pending(
+        &mut self,
+        address: &Address,
+        mut item: StoredItem,
+        purpose: Purpose<'_>,
+    ) -> Result<StoredItem, Error> {
+        let is_write = matches!(purpose, Purpose::Write);
+        let mut published = None;
+        for _ in 0..ROUNDS_MAX {
+            self.renew(item.envelope.definition_version).await?;
+            let is_complete = indexes::is_complete(self.definition(), &item.envelope.content)
+                || is_write && self.has_bug(InjectedBug::NoChangeSkipsSettle);
+            let must_clear = match item.envelope.pending.take() {
+                None => false,
+                Some(Pending::Intent(intent)) => {
+                    item = self.resolve_intent(address, item, intent, purpose).await?;
+                    continue;
+                }
+                Some(Pending::Event(_)) if is_write && self.has_bug(InjectedBug::WriteOverEvent) => false,
+                // The events of later changes are left to their writers, or a busy item would never count as settled.
+                Some(Pending::Event(event))
+                    if !is_write && is_complete && published.is_some_and(|id| id != event.id) =>
+                {
+                    false
+                }
+                Some(Pending::Event(event)) => {
+                    if published.replace(event.id) != Some(event.id) {
+                        streams::publish(self, address, &event, item.envelope.content.image.as_ref()).await?;
+                    }
+                    !is_write
+                }
+            };
+            if is_complete && !must_clear {
+                return Ok(item);
+            }
+            item = self.add_missing_entries(address, item).await?;
+        }
+        Err(too_many_changes())
+    }
+
+    /// Stores the item with all of its entries, and without pending work. Returns the item after that attempt.
+    async fn add_missing_entries(&self, address: &Address, item: StoredItem) -> Result<StoredItem, Error> {
+        let content = indexes::add_entries(self, address, &item, item.envelope.content.image.clone()).await?;
+        let replacement = self.replace(address, item.revision, self.envelope(content.clone(), None)).await?;
+        if matches!(replacement, Replacement::Conflict(_)) {
+            indexes::delete_entries(self, address, &content, &item.envelope.content);
+        }
+        Ok(replacement.into_item())
+    }
+
+    /// Installs or removes an intent, which the caller has taken out of `item`. Returns the item after that attempt.
+    async fn resolve_intent(
+        &self,
+        address: &Address,
+        item: StoredItem,
+        intent: Intent,
+        purpose: Purpose<'_>,
+    ) -> Result<StoredItem, Error> {
+        let state = match purpose {
+            Purpose::Finish(attempt, state) if *attempt == intent.attempt => state,
+            _ => transactions::read_state(self, &intent.attempt).await?,
+        };
+        let old = item.envelope.content;
+        let (kept, dropped, event) = match (state, intent.change) {
+            (AttemptState::Pending, _) => return Err(Error::transaction_conflict()),
+            (AttemptState::Committed, Some(new)) => {
+                let event = self.event_for(address, &old, Cause::User).await?;
+                (new, old, event)
+            }
+            // If the transaction has committed and ended, it has changed the revision, and the write fails.
+            (_, change) => (old, change.unwrap_or_default(), None),
+        };
+        let replacement = self.replace(address, item.revision, self.envelope(kept.clone(), event)).await?;
+        if matches!(replacement, Replacement::Applied(_)) {
+            indexes::delete_entries(self, address, &dropped, &kept);
+        }
+        Ok(replacement.into_item())
+    }
+
+    /// Returns the event for a change of the item that has the content `old`, if the table has a stream.
+    pub(super) async fn event_for(
+        &self,
+        address: &Address,
+        old: &Content,
+        cause: Cause,
+    ) -> Result<Option<Event>, Error> {
+        let Some(stream) = self.definition().open_stream() else { return Ok(None) };
+        Box::pin(streams::new_event(self, stream, address, old.image.clone(), cause)).await.map(Some)
+    }
+
+    /// Returns an envelope of the current definition.
+    pub(super) fn envelope(&self, content: Content, event: Option<Event>) -> Envelope {
+        Envelope { definition_version: self.definition().version, content, pending: event.map(Pending::Event) }
+    }
+}
