@@ -7,7 +7,7 @@ use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
 
 use crate::tables::{LeaseCache, TableName};
-use crate::{Error, ErrorKind, InjectedBug};
+use crate::{Error, ErrorKind, InjectedBug, Stats};
 
 /// The access to a cluster that the operations need.
 pub trait Store: SpawningStore + ScanStore {}
@@ -56,6 +56,8 @@ pub struct Database {
     region: String,
     account: String,
     pub(crate) leases: LeaseCache,
+    /// The counters of the node.
+    pub stats: Stats,
     #[cfg(any(test, feature = "fault-injection"))]
     injected_bug: std::sync::OnceLock<InjectedBug>,
 }
@@ -68,6 +70,7 @@ impl Database {
             region: region.to_owned(),
             account: account.to_owned(),
             leases: LeaseCache::default(),
+            stats: Stats::default(),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: std::sync::OnceLock::new(),
         })
