@@ -71,12 +71,12 @@ pub(crate) fn catalog_address(name: &TableName) -> Address {
 }
 
 /// Returns the error of an operation on a table that does not exist.
-pub(super) fn not_found(name: &TableName) -> Error {
+pub(crate) fn not_found(name: &TableName) -> Error {
     Error::new(ErrorKind::ResourceNotFound, format!("Requested resource not found: Table: {name} not found"))
 }
 
 /// Returns the revision in the reply for a linearizable item.
-pub(super) fn revision_of(reply: &GetReply) -> Result<Revision, Error> {
+pub(crate) fn revision_of(reply: &GetReply) -> Result<Revision, Error> {
     let message = "a node returned a linearizable item without a revision; check the versions of the nodes";
     reply.revision().ok_or_else(|| Error::new(ErrorKind::InternalServerError, message))
 }
@@ -87,12 +87,12 @@ async fn get<S: Store>(store: &S, name: &TableName) -> Result<GetReply, Error> {
 }
 
 /// Reads the entry of `name`.
-pub(super) async fn read<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
+pub(crate) async fn read<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
     CatalogEntry::from_reply(name, &get(store, name).await?)
 }
 
 /// Reads the entry of `name` for a listing, in which an entry that cannot be decoded is reported and counts as empty.
-pub(super) async fn read_listed<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
+pub(crate) async fn read_listed<S: Store>(store: &S, name: &TableName) -> Result<CatalogEntry, Error> {
     let entry = CatalogEntry::from_reply(name, &get(store, name).await?);
     Ok(entry.inspect_err(|error| store.report_undecodable(&catalog_address(name), error)).unwrap_or_default())
 }
@@ -110,10 +110,10 @@ fn too_many_changes(name: &TableName) -> Error {
 }
 
 /// A function that changes an entry, or refuses to. It runs again if another writer came first.
-pub(super) type Edit<'a> = &'a mut (dyn FnMut(&mut CatalogEntry) -> Result<(), Error> + Send);
+pub(crate) type Edit<'a> = &'a mut (dyn FnMut(&mut CatalogEntry) -> Result<(), Error> + Send);
 
 /// Changes the entry of `name` without waiting for leases.
-pub(super) async fn update<S: Store>(store: &S, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
+pub(crate) async fn update<S: Store>(store: &S, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
     for _ in 0..WRITES_MAX {
         let basis = get(store, name).await?;
         let old = CatalogEntry::from_reply(name, &basis)?;
@@ -136,7 +136,7 @@ pub(super) async fn update<S: Store>(store: &S, name: &TableName, edit: Edit<'_>
 ///
 /// It also waits if `edit` changes nothing or refuses. The request may be a retry that finds its own change, whose
 /// outcome was unknown, and the client then takes that change as done.
-pub(super) async fn alter<S: Store>(session: &Session<'_, S>, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
+pub(crate) async fn alter<S: Store>(session: &Session<'_, S>, name: &TableName, edit: Edit<'_>) -> Result<(), Error> {
     let mut may_have_leases = false;
     let result = update(&session.store, name, &mut |entry: &mut CatalogEntry| {
         may_have_leases = *entry != CatalogEntry::default();
@@ -150,7 +150,7 @@ pub(super) async fn alter<S: Store>(session: &Session<'_, S>, name: &TableName, 
 }
 
 /// Changes the definition of an active table like [`alter`], and returns the result.
-pub(super) async fn alter_table<S: Store>(
+pub(crate) async fn alter_table<S: Store>(
     session: &Session<'_, S>,
     name: &TableName,
     edit: &(dyn Fn(&mut TableDefinition) -> Result<(), Error> + Sync),
@@ -208,7 +208,7 @@ pub(super) async fn create<S: Store>(
 
 /// The copies of a partition that a listing reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Copies {
+pub(crate) enum Copies {
     /// A majority, so that the listing has every table.
     Majority,
     /// The copy of this node, which may lag.
@@ -216,7 +216,7 @@ pub(super) enum Copies {
 }
 
 /// Returns all partitions of the cluster.
-pub(super) fn partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error> {
+pub(crate) fn partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error> {
     let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
     Ok((0..order.partitions).filter_map(|number| u16::try_from(number).ok()).map(PartitionId::new).collect())
 }
@@ -240,7 +240,7 @@ pub(super) async fn list_names<S: Store>(
 }
 
 /// Returns the names in one partition that may have a table or dropped IDs.
-pub(super) async fn list_partition<S: Store>(
+pub(crate) async fn list_partition<S: Store>(
     store: &S,
     partition: PartitionId,
     copies: Copies,

@@ -6,19 +6,17 @@
 //! | `definition` | [`TableDefinition`] and its stored form |
 //! | `catalog` | The linearizable item of each table name, and the functions that change it |
 //! | `lease` | The cache through which reads and writes of items get a definition |
-//! | `purger` | [`Purger`], which deletes the items of deleted tables |
 //! | `restore` | The access to the catalog that backups need |
 //! | `lifecycle` | The operations that create, describe, list, update and delete tables |
 //! | `settings` | Billing mode, throughput and table class, which are stored but throttle nothing |
 //! | `tags` | The operations on tags |
 //! | `stubs` | The operations that report a feature as disabled |
 
-mod catalog;
+pub(crate) mod catalog;
 mod definition;
 mod lease;
 mod lifecycle;
 mod name;
-mod purger;
 mod restore;
 mod settings;
 mod stubs;
@@ -32,7 +30,6 @@ pub(crate) use lease::CACHE_MAX;
 pub(crate) use lease::{LeaseCache, LeasedTable};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
-pub use purger::{PurgeStats, Purger};
 pub use restore::{abort_restore, begin_restore, finish_restore, list_definitions, read_definition};
 pub(crate) use stubs::{
     DescribeContinuousBackups, DescribeEndpoints, DescribeKinesisStreamingDestination, DescribeLimits,

@@ -10,8 +10,9 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestStore, create_table_request};
+use crate::sweeper::Sweeper;
 use crate::tables::{
-    CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, Purger, TableDefinition, TableId, TableName, abort_restore,
+    CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, TableDefinition, TableId, TableName, abort_restore,
     begin_restore, catalog_address, finish_restore, list_definitions,
 };
 use crate::{Error, ErrorKind, InjectedBug};
@@ -321,12 +322,12 @@ fn restored_table_serves_requests_only_when_finished() {
 }
 
 /// Runs rounds as a node does for `seconds`, and returns the number of deleted items.
-fn purge_for(cluster: &TestCluster, purger: &mut Purger<TestStore>, seconds: u64) -> u64 {
+fn purge_for(cluster: &TestCluster, purger: &mut Sweeper<TestStore>, seconds: u64) -> u64 {
     let end = cluster.elapsed() + Duration::from_secs(seconds);
     let mut items = 0;
     while cluster.elapsed() < end {
-        items += cluster.run(purger.run_round(&|_| true)).items;
-        cluster.advance(Purger::<TestStore>::INTERVAL);
+        items += cluster.run(purger.run_round(&|_| true)).purged_items;
+        cluster.advance(Sweeper::<TestStore>::INTERVAL);
     }
     items
 }
@@ -342,7 +343,7 @@ fn purge_deletes_late_writes_and_spares_the_new_table() {
         put_item(&cluster, &old, key);
         put_item(&cluster, &new, key);
     }
-    let purger = &mut Purger::new(cluster.nodes[1].store.clone());
+    let purger = &mut Sweeper::new(cluster.nodes[1].database.clone(), cluster.nodes[1].store.clone());
     assert_eq!(purge_for(&cluster, purger, 11), 0);
     assert_eq!(purge_for(&cluster, purger, 40), 100);
     put_item(&cluster, &old, 100);
@@ -358,13 +359,13 @@ fn purge_outlasts_failures_and_a_new_purger_waits_again() {
     put_item(&cluster, &table, 1);
     cluster.call("DeleteTable", things()).unwrap();
     cluster.set_hook(|request| (request.table != DYNAMODB_CATALOG_TABLE).then_some(Fault::Fail(FailureCode::TimedOut)));
-    let purger = &mut Purger::new(cluster.nodes[0].store.clone());
+    let purger = &mut Sweeper::new(cluster.nodes[0].database.clone(), cluster.nodes[0].store.clone());
     purge_for(&cluster, purger, 100);
     let stats = cluster.run(purger.run_round(&|_| true));
     assert!(stats.error.is_some() && stats.pending == 1 && stats.tables == 0, "{stats:?}");
 
     cluster.set_hook(|_| None);
-    let purger = &mut Purger::new(cluster.nodes[1].store.clone());
+    let purger = &mut Sweeper::new(cluster.nodes[1].database.clone(), cluster.nodes[1].store.clone());
     assert_eq!(purge_for(&cluster, purger, 55), 1);
     assert_eq!(entry(&cluster).dropped, [table.id]);
     // A round that cannot read the catalog does not restart the delay.
@@ -376,7 +377,7 @@ fn purge_outlasts_failures_and_a_new_purger_waits_again() {
 #[test]
 fn purger_without_work_sends_nothing_to_other_nodes() {
     let cluster = TestCluster::new();
-    let mut purger = Purger::new(cluster.nodes[0].store.clone());
+    let mut purger = Sweeper::new(cluster.nodes[0].database.clone(), cluster.nodes[0].store.clone());
     cluster.run(purger.run_round(&|partition| partition.as_u16() < 5));
     let kinds: Vec<_> = cluster.take_requests().iter().map(|request| request.kind).collect();
     assert_eq!(kinds, [RequestKind::LocalScan; 5]);

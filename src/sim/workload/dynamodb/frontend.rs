@@ -7,7 +7,8 @@ use std::task::{Context, Wake as _, Waker};
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use quorate_dynamodb::tables::{Purger, TableName};
+use quorate_dynamodb::sweeper::Sweeper;
+use quorate_dynamodb::tables::TableName;
 use quorate_dynamodb::{Database, Error, Operation, Requester, Session};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
@@ -84,8 +85,10 @@ impl Frontend {
         });
         // Two nodes purge each table, as they do while they disagree on which owners are up.
         let is_turn = |partition: &PartitionId| owners_of(layout, *partition).iter().take(2).any(|it| *it == index);
-        let tasks =
-            vec![purge(stores[1].0.clone(), layout.partitions().filter(is_turn).collect(), records).boxed_local()];
+        let tasks = vec![
+            purge(database.clone(), stores[1].0.clone(), layout.partitions().filter(is_turn).collect(), records)
+                .boxed_local(),
+        ];
         Self { incarnation: node.incarnation, stores, database, calls: Vec::new(), tasks, is_woken: WakeFlag::new() }
     }
 
@@ -128,11 +131,16 @@ impl Frontend {
 }
 
 /// Purges the deleted tables whose catalog items are in `partitions`, forever.
-async fn purge(store: SimItemStore, partitions: Vec<PartitionId>, records: Rc<RefCell<Records>>) {
-    let mut purger = Purger::new(store.clone());
+async fn purge(
+    database: Arc<Database>,
+    store: SimItemStore,
+    partitions: Vec<PartitionId>,
+    records: Rc<RefCell<Records>>,
+) {
+    let mut purger = Sweeper::new(database, store.clone());
     loop {
-        store.sleep(Purger::<SimItemStore>::INTERVAL).await;
+        store.sleep(Sweeper::<SimItemStore>::INTERVAL).await;
         let stats = purger.run_round(&|partition| partitions.contains(&partition)).await;
-        records.borrow_mut().stats.purged_items += stats.items;
+        records.borrow_mut().stats.purged_items += stats.purged_items;
     }
 }

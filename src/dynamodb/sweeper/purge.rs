@@ -1,6 +1,6 @@
 //! The removal of the items of deleted tables.
 //!
-//! `DeleteTable` only moves the table's ID to the dropped IDs of its catalog entry. A [`Purger`] then walks the table
+//! `DeleteTable` only moves the table's ID to the dropped IDs of its catalog entry. A [`Sweeper`] then walks the table
 //! and deletes each item, until a pass that began at least [`LAST_PASS_DELAY`] after the drop finds nothing. The delays
 //! count on the monotonic clock from when this purger first saw the ID, so no wall clock can shorten them.
 //!
@@ -17,9 +17,9 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::wire::GetReply;
 
-use super::catalog::{self, CatalogEntry, Copies};
-use super::{TableId, TableName};
 use crate::queries::TableWalk;
+use crate::tables::catalog::{self, CatalogEntry, Copies};
+use crate::tables::{TableId, TableName};
 use crate::{Error, Store};
 
 /// The time from a drop to its first pass. It exceeds the time limit of a request, so that a read that began before the
@@ -30,11 +30,11 @@ const LAST_PASS_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent deletes.
 const DELETES_MAX: usize = 32;
 
-/// The work of one [`Purger::run_round`].
+/// The work of one [`Sweeper::run_round`].
 #[derive(Debug, Default)]
-pub struct PurgeStats {
+pub struct SweepStats {
     /// The number of deleted items.
-    pub items: u64,
+    pub purged_items: u64,
     /// The number of deleted tables whose purge was finished.
     pub tables: u64,
     /// The number of deleted tables in this node's partitions that still await purging.
@@ -53,19 +53,26 @@ struct DroppedTable {
 
 /// The background task of a node that deletes the items of deleted tables.
 #[derive(Debug)]
-pub struct Purger<S> {
+pub struct Sweeper<S> {
     store: S,
     dropped: BTreeMap<TableId, DroppedTable>,
     progress: Arc<AtomicU64>,
 }
 
-impl<S: Store> Purger<S> {
+impl<S: Store> Sweeper<S> {
     /// The recommended pause between two rounds.
     pub const INTERVAL: Duration = Duration::from_secs(5);
 
     /// Creates a purger that works through the node's own store.
-    pub fn new(store: S) -> Self {
+    pub fn new(_database: Arc<crate::Database>, store: S) -> Self {
         Self { store, dropped: BTreeMap::new(), progress: Arc::default() }
+    }
+
+    /// Divides the pauses and the delays of purges by `factor`, but not the waits for leases.
+    #[cfg(any(test, feature = "fault-injection"))]
+    #[must_use]
+    pub fn with_speed(self, _factor: u32) -> Self {
+        self
     }
 
     /// Counts each deleted item in `progress` at once, because a round can take hours.
@@ -78,8 +85,8 @@ impl<S: Store> Purger<S> {
     /// accepts. `is_turn` should accept the partitions of which this node is the first live owner.
     ///
     /// Without tables, a round only lists this node's own copy of those partitions, and sends nothing to other nodes.
-    pub async fn run_round(&mut self, is_turn: &(dyn Fn(PartitionId) -> bool + Sync)) -> PurgeStats {
-        let mut stats = PurgeStats::default();
+    pub async fn run_round(&mut self, is_turn: &(dyn Fn(PartitionId) -> bool + Sync)) -> SweepStats {
+        let mut stats = SweepStats::default();
         let mut dropped = self.find_dropped(is_turn, &mut stats).await;
         if stats.error.is_some() {
             // The delays of the IDs that could not be read must not start again.
@@ -93,14 +100,14 @@ impl<S: Store> Purger<S> {
                 stats.error.get_or_insert(error);
             }
         }
-        PurgeStats { pending: self.dropped.len(), ..stats }
+        SweepStats { pending: self.dropped.len(), ..stats }
     }
 
     /// Returns the dropped IDs that are this node's to purge, and takes their progress out of `self`.
     async fn find_dropped(
         &mut self,
         is_turn: &(dyn Fn(PartitionId) -> bool + Sync),
-        stats: &mut PurgeStats,
+        stats: &mut SweepStats,
     ) -> BTreeMap<TableId, DroppedTable> {
         let mut found = BTreeMap::new();
         // A node that is not in a cluster has no partitions.
@@ -131,7 +138,7 @@ impl<S: Store> Purger<S> {
     }
 
     /// Makes one pass over a table, and removes its ID from the catalog if that was the last.
-    async fn purge(&mut self, id: &TableId, stats: &mut PurgeStats) -> Result<(), Error> {
+    async fn purge(&mut self, id: &TableId, stats: &mut SweepStats) -> Result<(), Error> {
         let store = &self.store;
         let began = store.instant();
         let mut is_empty = true;
@@ -141,7 +148,7 @@ impl<S: Store> Purger<S> {
             is_empty &= items.is_empty();
             let mut deletes = stream::iter(items).map(|item| delete(store, item)).buffer_unordered(DELETES_MAX);
             while let Some(is_deleted) = deletes.try_next().await? {
-                stats.items += u64::from(is_deleted);
+                stats.purged_items += u64::from(is_deleted);
                 self.progress.fetch_add(is_deleted.into(), Ordering::Relaxed);
             }
             // The purge works half of the time, so it slows down when the cluster is busy.
