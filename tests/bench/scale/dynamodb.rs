@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
@@ -15,11 +15,11 @@ use ring::digest::{SHA256, digest};
 use ring::hmac;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, default_nodes};
+use crate::cluster::{Cluster, default_nodes, wait_for};
 use crate::http::HttpConnection;
 use crate::load::{Keys, closed_loop, fill, scatter, value};
 use crate::requests::report_cpu;
-use crate::{KIB, Options, ROUNDS, report};
+use crate::{KIB, Options, ROUNDS, report, report_at_least};
 
 const NODES: usize = 3;
 const IN_FLIGHT: usize = 48;
@@ -27,6 +27,9 @@ const ITEMS_PER_WORKER: u64 = 400;
 /// The number of items that a query, a range or a scan returns.
 const PAGE_ITEMS: u64 = 10;
 const COUNTER_WRITERS: usize = 16;
+const TRANSACTION_ITEMS: u64 = 4;
+/// The number of items that have expired when TTL is enabled. As many others have not.
+const EXPIRED_ITEMS: u64 = 24_000;
 
 /// A connection to a node's DynamoDB listener, which signs its requests.
 struct SigningConnection {
@@ -59,24 +62,32 @@ impl SigningConnection {
         Ok(self.http.send("POST", "/", &headers, body.as_bytes()).await?.body)
     }
 
-    async fn create_table(&mut self, name: &str) -> Result<()> {
-        let request = json!({
+    /// Creates a table. `features` has further parameters of the request.
+    async fn create_table(&mut self, name: &str, mut features: Value) -> Result<()> {
+        let mut request = json!({
             "TableName": name,
             "BillingMode": "PAY_PER_REQUEST",
             "KeySchema": [{"AttributeName": "pk", "KeyType": "HASH"}, {"AttributeName": "sk", "KeyType": "RANGE"}],
             "AttributeDefinitions":
                 [{"AttributeName": "pk", "AttributeType": "S"}, {"AttributeName": "sk", "AttributeType": "N"}],
         });
+        for (name, value) in features.as_object_mut().into_iter().flatten() {
+            request[name] = value.take();
+        }
         self.call("CreateTable", &request).await.map(drop)
     }
 
-    /// Writes an item whose attributes depend on `seed`. A put of the stored attributes would write nothing.
-    async fn put(&mut self, table: &str, mut item: Value, seed: u64) -> Result<()> {
-        for (index, bytes) in value(seed, 480).chunks(48).enumerate() {
-            item[format!("field{index}")] = json!({"S": hex(bytes)});
-        }
-        self.call("PutItem", &json!({"TableName": table, "Item": item})).await.map(drop)
+    async fn put(&mut self, table: &str, key: Value, seed: u64) -> Result<()> {
+        self.call("PutItem", &put_request(table, key, seed)).await.map(drop)
     }
+}
+
+/// Returns the put of an item whose attributes depend on `seed`. A put of the stored attributes would write nothing.
+fn put_request(table: &str, mut item: Value, seed: u64) -> Value {
+    for (index, bytes) in value(seed, 480).chunks(48).enumerate() {
+        item[format!("field{index}")] = json!({"S": hex(bytes)});
+    }
+    json!({"TableName": table, "Item": item})
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -106,6 +117,24 @@ impl Worker {
     fn partition_key(&self, number: u64) -> String {
         format!("{}-{}", self.index, number / PAGE_ITEMS)
     }
+
+    /// Returns the key of item `number` with the key of the index, which groups the same items as the table's.
+    fn indexed_key(&self, number: u64) -> Value {
+        let mut key = self.key(number);
+        key["owner"] = key["pk"].clone();
+        key
+    }
+
+    /// Gets the native item `number`, and replaces it `writes` times by compare-and-set.
+    async fn get_and_replace(&mut self, number: u64, writes: u64, seed: u64) -> Result<()> {
+        let path = self.path(number);
+        let mut response = self.native.send("GET", &path, "", &[]).await?;
+        for _ in 0..writes {
+            let condition = format!("if-match: {}\r\n", response.header("etag")?);
+            response = self.native.send("PUT", &path, &condition, &value(seed, KIB)).await?;
+        }
+        Ok(())
+    }
 }
 
 async fn start(options: &Options) -> Result<(Cluster, Vec<Worker>)> {
@@ -123,10 +152,11 @@ async fn start(options: &Options) -> Result<(Cluster, Vec<Worker>)> {
 
 pub(crate) async fn figures(options: &Options) -> Result<()> {
     let (cluster, mut workers) = start(options).await?;
-    workers[0].dynamodb.create_table("items").await?;
+    workers[0].dynamodb.create_table("items", Value::Null).await?;
     request_costs(options, &cluster, &mut workers).await?;
     shared_counter(options, &cluster, &mut workers[..COUNTER_WRITERS]).await?;
     drop(cluster);
+    expiry_rate(options).await?;
     scan_cost(options).await
 }
 
@@ -167,17 +197,133 @@ async fn request_costs(options: &Options, cluster: &Cluster, workers: &mut [Work
     };
     comparison.run("CPU of Query / range, 10 items", 2.0, query, range).await?;
 
-    let get_and_cas = async |worker: &mut Worker, number| {
-        let path = worker.path(number);
-        let condition = format!("if-match: {}\r\n", worker.native.send("GET", &path, "", &[]).await?.header("etag")?);
-        worker.native.send("PUT", &path, &condition, &value(seed(), KIB)).await.map(drop)
-    };
+    let get_and_cas = async |worker: &mut Worker, number| worker.get_and_replace(number, 1, seed()).await;
     let put_item = async |worker: &mut Worker, number| worker.dynamodb.put("items", worker.key(number), seed()).await;
     comparison.run("CPU of PutItem / (get + compare-and-set)", 1.25, put_item, &get_and_cas).await?;
     let update_item = async |worker: &mut Worker, number| {
         worker.dynamodb.call("UpdateItem", &increment(&worker.key(number))).await.map(drop)
     };
-    comparison.run("CPU of UpdateItem / (get + compare-and-set)", 1.25, update_item, &get_and_cas).await
+    comparison.run("CPU of UpdateItem / (get + compare-and-set)", 1.25, update_item, &get_and_cas).await?;
+
+    transaction_cost(&mut comparison, &seed).await?;
+    index_costs(&mut comparison, &seed).await?;
+    // The sweeper's passes over this table would add to the other figures.
+    stream_cost(&mut comparison, &seed).await
+}
+
+async fn transaction_cost(comparison: &mut Comparison<'_>, seed: &impl Fn() -> u64) -> Result<()> {
+    let count = comparison.count;
+    let numbers = |first: u64| (first..first + TRANSACTION_ITEMS).map(move |number| number % count);
+    let transaction = async |worker: &mut Worker, first| {
+        let put = |number| json!({"Put": put_request("items", worker.key(number), seed())});
+        let puts: Vec<_> = numbers(first).map(put).collect();
+        let request = json!({"TransactItems": puts, "ClientRequestToken": seed().to_string()});
+        worker.dynamodb.call("TransactWriteItems", &request).await.map(drop)
+    };
+    let native = async |worker: &mut Worker, first| {
+        for number in numbers(first) {
+            worker.get_and_replace(number, 2, seed()).await?;
+        }
+        let record = format!("/v1/kv/records.cas/{}", seed());
+        for _ in 0..3 {
+            worker.native.request("PUT", &record, &value(seed(), 128)).await?;
+        }
+        worker.native.request("DELETE", &record, &[]).await.map(drop)
+    };
+    comparison.run("CPU of a transaction of 4 puts / (4 gets + 12 writes)", 1.25, transaction, native).await
+}
+
+async fn index_costs(comparison: &mut Comparison<'_>, seed: &impl Fn() -> u64) -> Result<()> {
+    let attribute = |name, kind| json!({"AttributeName": name, "AttributeType": kind});
+    let index = json!({
+        "AttributeDefinitions": [attribute("pk", "S"), attribute("sk", "N"), attribute("owner", "S")],
+        "GlobalSecondaryIndexes": [{
+            "IndexName": "by-owner",
+            "KeySchema": [{"AttributeName": "owner", "KeyType": "HASH"}],
+            "Projection": {"ProjectionType": "ALL"},
+        }],
+    });
+    let indexed_put =
+        async |worker: &mut Worker, number| worker.dynamodb.put("indexed", worker.indexed_key(number), seed()).await;
+    comparison.load("indexed", index, &indexed_put).await?;
+
+    let query = async |worker: &mut Worker, number| {
+        let request = json!({
+            "TableName": "indexed",
+            "IndexName": "by-owner",
+            "KeyConditionExpression": "#owner = :owner",
+            "ExpressionAttributeNames": {"#owner": "owner"},
+            "ExpressionAttributeValues": {":owner": {"S": worker.partition_key(number)}},
+        });
+        require_items(&worker.dynamodb.call("Query", &request).await?, PAGE_ITEMS)
+    };
+    let range_and_gets = async |worker: &mut Worker, number: u64| {
+        worker.native.request("GET", &format!("/v1/range/items.cas/{}", worker.partition_key(number)), &[]).await?;
+        for offset in 0..PAGE_ITEMS {
+            let path = worker.path(number - number % PAGE_ITEMS + offset);
+            require_items(&worker.native.request("GET", &path, &[]).await?, 1)?;
+        }
+        Ok(())
+    };
+    comparison.run("CPU of a Query of an index / (range + 10 gets)", 1.25, query, range_and_gets).await?;
+
+    let put = async |worker: &mut Worker, number| worker.dynamodb.put("items", worker.key(number), seed()).await;
+    comparison.run("CPU of PutItem, same index key / no index", 1.25, indexed_put, put).await?;
+    let moving_put = async |worker: &mut Worker, number| {
+        let mut item = worker.key(number);
+        item["owner"] = json!({"S": seed().to_string()});
+        worker.dynamodb.put("indexed", item, seed()).await
+    };
+    let native = async |worker: &mut Worker, number| {
+        worker.get_and_replace(number, 1, seed()).await?;
+        let entry = format!("/v1/kv/entries.cas/{}", seed());
+        worker.native.request("PUT", &entry, &value(seed(), 32)).await?;
+        worker.native.request("DELETE", &entry, &[]).await.map(drop)
+    };
+    comparison.run("CPU of PutItem, new index key / (get + 3 writes)", 1.25, moving_put, native).await
+}
+
+async fn stream_cost(comparison: &mut Comparison<'_>, seed: &impl Fn() -> u64) -> Result<()> {
+    let stream = json!({"StreamSpecification": {"StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES"}});
+    let put = async |table, worker: &mut Worker, number| worker.dynamodb.put(table, worker.key(number), seed()).await;
+    let streamed = async |worker: &mut Worker, number| put("streamed", worker, number).await;
+    comparison.load("streamed", stream, &streamed).await?;
+    let plain = async |worker: &mut Worker, number| put("items", worker, number).await;
+    comparison.run("CPU of PutItem, with a stream / without", 4.0, streamed, plain).await
+}
+
+/// Enables TTL on a table in which half of the items have expired, and measures the time until they are deleted.
+async fn expiry_rate(options: &Options) -> Result<()> {
+    let (cluster, mut workers) = start(options).await?;
+    let count = 2 * options.scaled(EXPIRED_ITEMS).div_ceil(IN_FLIGHT as u64);
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    let put = async |worker: &mut Worker, number: u64| {
+        let mut item = worker.key(number);
+        item["expires"] = json!({"N": if number.is_multiple_of(2) { now - 60 } else { now + 86_400 }.to_string()});
+        worker.dynamodb.put("sessions", item, number).await
+    };
+    Comparison { options, cluster: &cluster, workers: &mut workers, count }.load("sessions", Value::Null, &put).await?;
+
+    let ttl =
+        json!({"TableName": "sessions", "TimeToLiveSpecification": {"Enabled": true, "AttributeName": "expires"}});
+    let started = Instant::now();
+    workers[0].dynamodb.call("UpdateTimeToLive", &ttl).await?;
+    let expected = (count / 2 * IN_FLIGHT as u64) as f64;
+    wait_for("the expired items to be deleted", async || {
+        let counts = (0..NODES).map(|node| cluster.metric(node, "quorate_dynamodb_expired_items_total"));
+        let deleted: f64 = try_join_all(counts).await?.iter().sum();
+        ensure!(deleted >= expected, "{deleted} of {expected} are");
+        Ok(())
+    })
+    .await?;
+    let seconds = started.elapsed().as_secs_f64();
+    report_at_least(
+        "Expired items deleted per second",
+        expected / seconds,
+        1_000.0,
+        format!("{expected} in {seconds:.1} s"),
+    );
+    Ok(())
 }
 
 /// Fails unless a response is large enough for `count` items. Decoding it would take CPU time from the servers.
@@ -204,6 +350,24 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// Creates a table, and has each worker put its items.
+    async fn load(
+        &mut self,
+        table: &str,
+        features: Value,
+        put: &impl AsyncFn(&mut Worker, u64) -> Result<()>,
+    ) -> Result<()> {
+        self.workers[0].dynamodb.create_table(table, features).await?;
+        let count = self.count;
+        let loads = self.workers.iter_mut().map(async |worker| {
+            for number in 0..count {
+                put(worker, number).await?;
+            }
+            anyhow::Ok(())
+        });
+        try_join_all(loads).await.map(drop)
+    }
+
     /// Runs alternating rounds of two operations on random items, and reports the ratio of their CPU times.
     async fn run(
         &mut self,
@@ -260,7 +424,7 @@ async fn scan_cost(options: &Options) -> Result<()> {
     for (_, workers) in &mut clusters {
         workers.truncate(1);
         let worker = &mut workers[0];
-        worker.dynamodb.create_table("small").await?;
+        worker.dynamodb.create_table("small", Value::Null).await?;
         for number in 0..PAGE_ITEMS {
             worker.dynamodb.put("small", worker.key(number * PAGE_ITEMS), number).await?;
         }
