@@ -255,6 +255,9 @@ impl<S: Store> WriteBatch<S> {
         // The write has taken effect, so the rest must not depend on a quota.
         let mut table = self.table.for_node();
         table.renew(0).await?;
+        if item.envelope.pending.is_none() && table.definition().version == self.table.definition().version {
+            return Ok(());
+        }
         let stream = table.definition().open_stream().map(|stream| stream.id.as_u128());
         if stream.is_some() && stream != self.table.definition().open_stream().map(|stream| stream.id.as_u128()) {
             // A stream was enabled during the write. A consumer may have scanned the table before the write arrived.

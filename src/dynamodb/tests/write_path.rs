@@ -408,7 +408,8 @@ fn batch_waits_for_a_slow_catalog_only_a_few_times() {
     for (operation, tables, catalog_reads) in [
         ("BatchGetItem", json!({"things": {"Keys": absent}}), 2),
         ("BatchGetItem", in_each_table(json!({"Keys": [key("a")]})), 4),
-        ("BatchWriteItem", in_each_table(json!([{"PutRequest": {"Item": key("a")}}])), 2),
+        // The leases take two rounds. They have ended by then, and so are renewed before and after the writes.
+        ("BatchWriteItem", in_each_table(json!([{"PutRequest": {"Item": key("a")}}])), 4),
     ] {
         let started = cluster.elapsed();
         cluster.call(operation, json!({"RequestItems": tables})).unwrap();
