@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::key::KeyAttribute;
-use crate::tables::TableId;
+use crate::tables::{TableId, Throughput};
 
 /// A secondary index of a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +22,8 @@ pub struct IndexDefinition {
     pub sort: Vec<KeyAttribute>,
     /// The attributes that reads of the index show.
     pub projection: IndexProjection,
+    /// The throughput of a global index, which throttles nothing.
+    pub(crate) throughput: Throughput,
 }
 
 /// The kind of an index.

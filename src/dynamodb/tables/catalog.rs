@@ -25,7 +25,8 @@ use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 /// Maximum number of names that have a table or dropped IDs. It is the highest quota that AWS grants, and bounds the
 /// work of `ListTables`. Each of several concurrent creations can exceed it by one.
 pub(crate) const NAMES_MAX: usize = 10_000;
-/// Maximum number of dropped IDs of one name. A client that creates and deletes a table in a loop causes about 150.
+/// The number of dropped IDs of one name from which only `DeleteTable` can add more. A client that creates and deletes
+/// a table in a loop causes about 150, and as many for each index.
 pub(crate) const DROPPED_IDS_MAX: usize = 1_000;
 /// Maximum number of compare-and-sets for one change. Each one that fails means that another change was made.
 const WRITES_MAX: usize = 32;
@@ -38,7 +39,7 @@ const PAGE_KEYS: u16 = 256;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CatalogEntry {
     pub(crate) table: Option<TableDefinition>,
-    /// The IDs of the deleted tables of this name whose items may not be purged yet, oldest first.
+    /// The IDs of the deleted tables, indexes and streams of this name that may not be purged yet, oldest first.
     pub(crate) dropped: Vec<TableId>,
 }
 
@@ -51,7 +52,10 @@ impl CatalogEntry {
     pub(crate) fn from_reply(name: &TableName, reply: &GetReply) -> Result<Self, Error> {
         let entry: Self = reply.versions.last().map(|version| decode(&version.value)).transpose()?.unwrap_or_default();
         match &entry.table {
-            Some(table) if table.name.as_given() != name.as_str() || entry.dropped.contains(&table.id) => {
+            Some(table)
+                if table.name.as_given() != name.as_str()
+                    || table.storage_ids().any(|id| entry.dropped.contains(id)) =>
+            {
                 Err(Error::new(ErrorKind::InternalServerError, format!("the catalog item of table {name} is corrupt")))
             }
             _ => Ok(entry),
@@ -60,7 +64,7 @@ impl CatalogEntry {
 
     /// Deletes the table, and returns its definition.
     pub(super) fn drop_table(&mut self) -> Option<TableDefinition> {
-        self.table.take().inspect(|table| self.dropped.push(table.id.clone()))
+        self.table.take().inspect(|table| self.dropped.extend(table.storage_ids().rev().cloned()))
     }
 }
 
@@ -109,6 +113,11 @@ fn too_many_changes(name: &TableName) -> Error {
     Error::new(ErrorKind::Throttling, format!("Table {name} is being changed by too many requests; retry"))
 }
 
+fn too_many_dropped(name: &TableName) -> Error {
+    let message = format!("{DROPPED_IDS_MAX} deleted tables, indexes and streams of {name} are still being purged");
+    Error::new(ErrorKind::LimitExceeded, message + "; retry later")
+}
+
 /// A function that changes an entry, or refuses to. It runs again if another writer came first.
 pub(crate) type Edit<'a> = &'a mut (dyn FnMut(&mut CatalogEntry) -> Result<(), Error> + Send);
 
@@ -150,6 +159,8 @@ pub(crate) async fn alter<S: Store>(session: &Session<'_, S>, name: &TableName, 
 }
 
 /// Changes the definition of an active table like [`alter`], and returns the result.
+///
+/// Drops the IDs of the indexes and streams that `edit` removes.
 pub(crate) async fn alter_table<S: Store>(
     session: &Session<'_, S>,
     name: &TableName,
@@ -162,7 +173,13 @@ pub(crate) async fn alter_table<S: Store>(
             let message = format!("Attempt to change a resource which is still in use: Table is being created: {name}");
             return Err(Error::new(ErrorKind::ResourceInUse, message));
         }
+        let mut removed: Vec<_> = table.storage_ids().cloned().collect();
         edit(table)?;
+        removed.retain(|old| table.storage_ids().all(|id| id != old));
+        if !removed.is_empty() && entry.dropped.len() >= DROPPED_IDS_MAX {
+            return Err(too_many_dropped(name));
+        }
+        entry.dropped.append(&mut removed);
         altered = Some(table.clone());
         Ok(())
     })
@@ -184,8 +201,7 @@ pub(super) async fn create<S: Store>(
             return Err(Error::new(ErrorKind::ResourceInUse, format!("Table already exists: {name}")));
         }
         if entry.dropped.len() >= DROPPED_IDS_MAX {
-            let message = format!("{DROPPED_IDS_MAX} deleted tables named {name} are still being purged; retry later");
-            return Err(Error::new(ErrorKind::LimitExceeded, message));
+            return Err(too_many_dropped(&name));
         }
         if entry.dropped.is_empty() {
             if list_names(store, None).await?.len() >= NAMES_MAX {

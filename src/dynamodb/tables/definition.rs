@@ -1,7 +1,7 @@
 //! The definition of a table, and its stored form.
 
-use std::collections::BTreeMap;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, iter};
 
 use quorate_protocol::types::{self, WallTime};
 use serde::de::DeserializeOwned;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::TableName;
 use super::settings::Settings;
 use crate::indexes::IndexDefinition;
-use crate::key::KeySchema;
+use crate::key::{KeyAttribute, KeySchema};
 use crate::streams::StreamDefinition;
 use crate::{Error, ErrorKind};
 
@@ -107,7 +107,21 @@ impl TableDefinition {
         self.id.storage()
     }
 
-    /// Removes the tags, which are the only part of a definition that can be large.
+    /// Returns the IDs of the internal tables that hold the items, the entries of the indexes and the logs of the
+    /// streams, in this order.
+    pub fn storage_ids(&self) -> impl DoubleEndedIterator<Item = &TableId> {
+        let indexes = self.indexes.iter().map(|index| &index.id);
+        iter::once(&self.id).chain(indexes).chain(self.streams.iter().map(|stream| &stream.id))
+    }
+
+    /// Returns each attribute that is part of the primary key or of the key of an index, once.
+    pub(super) fn key_attributes(&self) -> impl Iterator<Item = &KeyAttribute> {
+        let of_indexes = self.indexes.iter().flat_map(|index| index.partition.iter().chain(&index.sort));
+        let mut seen = BTreeSet::new();
+        self.key_schema.attributes().chain(of_indexes).filter(move |&key| seen.insert(&key.name))
+    }
+
+    /// Removes the tags, which can be large.
     pub fn remove_tags(&mut self) {
         self.tags.clear();
     }

@@ -2,53 +2,30 @@
 //!
 //! A reply shows the transitional state that AWS would show, such as `CREATING`, but the change is complete by then.
 
-use std::iter;
+use std::{iter, slice};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::WallTime;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::catalog::{self, CatalogEntry, READS_MAX};
+use super::indexes::{self, IndexUpdate, IndexUpdates, NewGlobalIndex, NewLocalIndex};
+use super::key_schema::{self, AttributeDefinition, KeySchemaElement};
 use super::settings::{
     BillingMode, OnDemandThroughput, ProvisionedThroughput, SettingsChange, TableClass, WarmThroughput, epoch_seconds,
 };
 use super::tags::{Tag, parse_tags};
 use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::error::Violations;
-use crate::key::{KeyAttribute, KeySchema, KeyType};
+use crate::indexes::{IndexKind, IndexStatus};
 use crate::operations::Request;
 use crate::{Database, Error, Session, Store};
 
 /// Maximum and default number of names in a reply to `ListTables`, as at AWS.
 const PAGE_NAMES_MAX: i64 = 100;
-/// Maximum number of characters in the name of a key attribute, as at AWS.
-const KEY_NAME_LENGTH_MAX: usize = 255;
-/// Maximum number of elements of `AttributeDefinitions` or `KeySchema`. No table at AWS can use more attributes.
-const ATTRIBUTES_MAX: usize = 200;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-enum KeyRole {
-    Hash,
-    Range,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-struct AttributeDefinition {
-    attribute_name: String,
-    attribute_type: KeyType,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-struct KeySchemaElement {
-    attribute_name: String,
-    key_type: KeyRole,
-}
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
@@ -79,80 +56,11 @@ fn refuse_used(parameters: &[(&str, bool)]) -> Result<(), Error> {
     parameters.iter().find(|(_, is_used)| *is_used).map_or(Ok(()), |(name, _)| Err(Error::not_supported(name)))
 }
 
-/// Checks the constraints of AWS's model on `KeySchema` and `AttributeDefinitions`.
-fn check_constraints(keys: Option<&[KeySchemaElement]>, attributes: &[AttributeDefinition]) -> Result<(), Error> {
-    if keys.unwrap_or_default().len().max(attributes.len()) > ATTRIBUTES_MAX {
-        return Err(Error::invalid_parameter(format!("A table cannot define more than {ATTRIBUTES_MAX} attributes")));
-    }
-    let mut violations = Violations::default();
-    if let Some(keys) = keys {
-        let format = |key: &KeySchemaElement| {
-            let role = if key.key_type == KeyRole::Hash { "HASH" } else { "RANGE" };
-            format!("KeySchemaElement(attributeName={:.255}, keyType={role})", key.attribute_name)
-        };
-        let list = keys.iter().map(format).collect::<Vec<_>>().join(", ");
-        violations.check_length(format_args!("[{list}]"), "keySchema", keys.len(), 1..=2);
-        for (position, key) in (1..=2).zip(keys) {
-            let path = format!("keySchema.{position}.member.attributeName");
-            violations.check_text(&key.attribute_name, &path, 1..=KEY_NAME_LENGTH_MAX);
-        }
-    }
-    for (position, attribute) in (1..).zip(attributes) {
-        let path = format!("attributeDefinitions.{position}.member.attributeName");
-        violations.check_text(&attribute.attribute_name, &path, 1..=KEY_NAME_LENGTH_MAX);
-    }
-    violations.finish()
-}
-
-/// Joins one or two elements of `KeySchema` with their definitions.
-fn key_schema(keys: &[KeySchemaElement], attributes: &[AttributeDefinition]) -> Result<KeySchema, Error> {
-    let invalid = |detail| Err(Error::validation(format!("Invalid KeySchema: {detail}")));
-    if attributes.len() < keys.len() {
-        return invalid("Some index key attribute have no definition");
-    }
-    let define = |key: &KeySchemaElement| {
-        let found = attributes.iter().find(|it| it.attribute_name == key.attribute_name);
-        found.map(|it| KeyAttribute { name: it.attribute_name.clone(), kind: it.attribute_type }).ok_or_else(|| {
-            let used: Vec<_> = keys.iter().map(|it| it.attribute_name.as_str()).collect();
-            let defined: Vec<_> = attributes.iter().map(|it| it.attribute_name.as_str()).collect();
-            Error::invalid_parameter(format!(
-                "Some index key attributes are not defined in AttributeDefinitions. Keys: [{}], \
-                 AttributeDefinitions: [{}]",
-                used.join(", "),
-                defined.join(", ")
-            ))
-        })
-    };
-    let Some(partition) = keys.first().filter(|key| key.key_type == KeyRole::Hash) else {
-        return invalid("The first KeySchemaElement is not a HASH key type");
-    };
-    let sort = keys.get(1);
-    if sort.is_some_and(|sort| sort.attribute_name == partition.attribute_name) {
-        return Err(Error::validation(
-            "Both the Hash Key and the Range Key element in the KeySchema have the same name",
-        ));
-    }
-    if sort.is_some_and(|sort| sort.key_type != KeyRole::Range) {
-        return invalid("The second KeySchemaElement is not a RANGE key type");
-    }
-    let schema = KeySchema { partition: define(partition)?, sort: sort.map(define).transpose()? };
-    if attributes.len() > keys.len() {
-        return Err(Error::invalid_parameter(
-            "Number of attributes in KeySchema does not exactly match number of attributes defined in \
-             AttributeDefinitions",
-        ));
-    }
-    Ok(schema)
-}
-
 /// Returns the `TableDescription` of a table.
 fn describe(database: &Database, table: &TableDefinition, status: &str) -> Json {
-    let keys = || iter::once(&table.key_schema.partition).chain(&table.key_schema.sort);
-    let attributes: Vec<_> = keys().map(|key| json!({"AttributeName": key.name, "AttributeType": key.kind})).collect();
-    let schema: Vec<_> = keys()
-        .zip([KeyRole::Hash, KeyRole::Range])
-        .map(|(key, role)| json!({"AttributeName": key.name, "KeyType": role}))
-        .collect();
+    let attributes: Vec<_> =
+        table.key_attributes().map(|key| json!({"AttributeName": key.name, "AttributeType": key.kind})).collect();
+    let schema = key_schema::describe(slice::from_ref(&table.key_schema.partition), table.key_schema.sort.as_slice());
     let mut description = json!({
         "TableName": table.name,
         "TableArn": database.arn(&table.name),
@@ -166,6 +74,13 @@ fn describe(database: &Database, table: &TableDefinition, status: &str) -> Json 
         "TableSizeBytes": 0,
     });
     table.settings.describe(&mut description);
+    for index in &table.indexes {
+        indexes::describe(
+            index,
+            Some(status).filter(|status| matches!(*status, "CREATING" | "DELETING")),
+            &mut description,
+        );
+    }
     description
 }
 
@@ -197,8 +112,8 @@ pub(crate) struct CreateTable {
     stream_specification: Option<StreamSpecification>,
     #[serde(rename = "SSESpecification")]
     sse_specification: Option<SseSpecification>,
-    global_secondary_indexes: Option<IgnoredAny>,
-    local_secondary_indexes: Option<IgnoredAny>,
+    global_secondary_indexes: Option<Vec<NewGlobalIndex>>,
+    local_secondary_indexes: Option<Vec<NewLocalIndex>>,
     vector_indexes: Option<IgnoredAny>,
     resource_policy: Option<IgnoredAny>,
     global_table_source_arn: Option<IgnoredAny>,
@@ -206,11 +121,9 @@ pub(crate) struct CreateTable {
 }
 
 impl CreateTable {
-    fn into_definition(self, id: TableId, now: WallTime) -> Result<TableDefinition, Error> {
+    fn into_definition(self, new_id: &dyn Fn() -> TableId, now: WallTime) -> Result<TableDefinition, Error> {
         let name = required(self.table_name.as_ref())?.without_arn();
         refuse_used(&[
-            ("GlobalSecondaryIndexes", self.global_secondary_indexes.is_some()),
-            ("LocalSecondaryIndexes", self.local_secondary_indexes.is_some()),
             ("VectorIndexes", self.vector_indexes.is_some()),
             ("An enabled StreamSpecification", self.stream_specification.as_ref().is_some_and(|it| it.stream_enabled)),
             ("An enabled SSESpecification", self.sse_specification.is_some_and(|it| it.is_enabled())),
@@ -228,18 +141,18 @@ impl CreateTable {
         };
         let keys = self.key_schema.ok_or_else(|| Error::missing("keySchema"))?;
         let attributes = self.attribute_definitions.ok_or_else(|| Error::missing("attributeDefinitions"))?;
-        check_constraints(Some(&keys), &attributes)?;
+        key_schema::check_constraints(Some(&keys), &attributes)?;
         let settings = change.create(now)?;
-        let key_schema = key_schema(&keys, &attributes)?;
+        let key_schema = key_schema::parse(&keys, &attributes)?;
         if self.stream_specification.is_some_and(|stream| stream.stream_view_type.is_some()) {
             return Err(Error::invalid_parameter(
                 "Table is being created with a stream disabled, UpdateViewType should not be specified",
             ));
         }
         let tags = parse_tags(self.tags.unwrap_or_default())?;
-        Ok(TableDefinition {
+        let mut table = TableDefinition {
             name,
-            id,
+            id: new_id(),
             version: 1,
             status: TableStatus::Active,
             created_at: now,
@@ -250,7 +163,10 @@ impl CreateTable {
             settings,
             tags,
             restored_from: None,
-        })
+        };
+        indexes::create(&mut table, self.local_secondary_indexes, self.global_secondary_indexes, &attributes, new_id)?;
+        key_schema::check_all_used(&table, &attributes)?;
+        Ok(table)
     }
 }
 
@@ -264,7 +180,7 @@ impl Request for CreateTable {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let Session { database, store, .. } = session;
-        let table = self.into_definition(TableId::new(store.random_id()), store.now())?;
+        let table = self.into_definition(&|| TableId::new(store.random_id()), store.now())?;
         let table = catalog::create(store, table, &|bug| database.has_bug(bug)).await?;
         Ok(json!({"TableDescription": describe(database, &table, "CREATING")}))
     }
@@ -287,6 +203,12 @@ impl Request for DescribeTable {
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let table = session.read_table(required(self.table_name.as_ref())?).await?;
         let status = match table.status {
+            // A local index has no status of its own. It is backfilled only after a restore.
+            TableStatus::Active
+                if table.indexes.iter().any(|it| it.kind == IndexKind::Local && it.status == IndexStatus::Creating) =>
+            {
+                "UPDATING"
+            }
             TableStatus::Active => "ACTIVE",
             TableStatus::Restoring => "CREATING",
         };
@@ -351,7 +273,7 @@ pub(crate) struct UpdateTable {
     stream_specification: Option<StreamSpecification>,
     #[serde(rename = "SSESpecification")]
     sse_specification: Option<SseSpecification>,
-    global_secondary_index_updates: Option<Vec<IgnoredAny>>,
+    global_secondary_index_updates: Option<Vec<IndexUpdate>>,
     vector_index_updates: Option<IgnoredAny>,
     replica_updates: Option<IgnoredAny>,
     multi_region_consistency: Option<IgnoredAny>,
@@ -361,9 +283,8 @@ pub(crate) struct UpdateTable {
 }
 
 impl UpdateTable {
-    fn into_change(self) -> Result<SettingsChange, Error> {
+    fn into_change(self, index_id: &TableId) -> Result<(SettingsChange, IndexUpdates), Error> {
         refuse_used(&[
-            ("GlobalSecondaryIndexUpdates", self.global_secondary_index_updates.is_some_and(|it| !it.is_empty())),
             ("VectorIndexUpdates", self.vector_index_updates.is_some()),
             ("An enabled StreamSpecification", self.stream_specification.as_ref().is_some_and(|it| it.stream_enabled)),
             ("An enabled SSESpecification", self.sse_specification.as_ref().is_some_and(SseSpecification::is_enabled)),
@@ -381,9 +302,13 @@ impl UpdateTable {
             class: self.table_class,
             deletion_protection: self.deletion_protection_enabled,
         };
-        check_constraints(None, &self.attribute_definitions.unwrap_or_default())?;
+        let attributes = self.attribute_definitions.unwrap_or_default();
+        key_schema::check_constraints(None, &attributes)?;
         change.validate()?;
+        let index_updates =
+            IndexUpdates::parse(self.global_secondary_index_updates.unwrap_or_default(), &attributes, index_id)?;
         if change == SettingsChange::default()
+            && index_updates.is_empty()
             && self.sse_specification.is_none()
             && self.stream_specification.is_none()
         {
@@ -392,7 +317,7 @@ impl UpdateTable {
                  or SSESpecification or ReplicaUpdates is required",
             ));
         }
-        Ok(change)
+        Ok((change, index_updates))
     }
 }
 
@@ -407,14 +332,17 @@ impl Request for UpdateTable {
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let name = required(self.table_name.as_ref())?.clone();
         let disables_stream = self.stream_specification.is_some();
-        let change = self.into_change()?;
+        let (change, index_updates) = self.into_change(&TableId::new(session.store.random_id()))?;
         let now = session.store.now();
         let update = |table: &mut TableDefinition| match disables_stream {
             true => Err(Error::validation(format!("Table already has no stream: TableName: {name}"))),
-            false => change.update(&mut table.settings, now),
+            false => {
+                change.update(&mut table.settings, now)?;
+                index_updates.apply(table)
+            }
         };
         let table = catalog::alter_table(session, &name, &update).await?;
-        let status = if change.is_gradual() { "UPDATING" } else { "ACTIVE" };
+        let status = if change.is_gradual() || !index_updates.is_empty() { "UPDATING" } else { "ACTIVE" };
         Ok(json!({"TableDescription": describe(session.database, &table, status)}))
     }
 }

@@ -8,12 +8,16 @@
 //! | `lease` | The cache through which reads and writes of items get a definition |
 //! | `restore` | The access to the catalog that backups need |
 //! | `lifecycle` | The operations that create, describe, list, update and delete tables |
+//! | `key_schema` | The parameters `KeySchema` and `AttributeDefinitions` |
+//! | `indexes` | The parameters that create, change and delete secondary indexes, and their descriptions |
 //! | `settings` | Billing mode, throughput and table class, which are stored but throttle nothing |
 //! | `tags` | The operations on tags |
 //! | `stubs` | The operations that report a feature as disabled |
 
 pub(crate) mod catalog;
 mod definition;
+mod indexes;
+mod key_schema;
 mod lease;
 mod lifecycle;
 mod name;
@@ -31,6 +35,7 @@ pub(crate) use lease::{LeaseCache, LeasedTable};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
 pub use restore::{abort_restore, begin_restore, finish_restore, list_definitions, read_definition};
+pub(crate) use settings::Throughput;
 pub(crate) use stubs::{
     DescribeContinuousBackups, DescribeEndpoints, DescribeKinesisStreamingDestination, DescribeLimits,
     DescribeTimeToLive, UpdateContinuousBackups, UpdateTimeToLive,

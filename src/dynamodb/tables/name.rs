@@ -69,17 +69,20 @@ impl TableName {
 
     /// Parses a name that is not an ARN. Errors call the parameter `path`.
     pub(super) fn from_name(name: String, path: &str) -> Result<Self, Error> {
-        if !is_valid(&name) {
-            let mut violations = Violations::default();
-            if !name.bytes().all(is_name_byte) {
-                violations.add(&name, path, "satisfy regular expression pattern: [a-zA-Z0-9_.-]+");
-            }
-            // AWS first checks the minimum that also applies to an ARN, so an empty name gets the bound 1.
-            violations.check_text(&name, path, if name.is_empty() { 1 } else { 3 }..=NAME_BYTES_MAX);
-            violations.finish()?;
-        }
+        let mut violations = Violations::default();
+        check_name(&mut violations, &name, path);
+        violations.finish()?;
         Ok(Self { given: name, start: 0 })
     }
+}
+
+/// Checks the name of a table or an index.
+pub(crate) fn check_name(violations: &mut Violations, name: &str, path: &str) {
+    if !name.bytes().all(is_name_byte) {
+        violations.add(name, path, "satisfy regular expression pattern: [a-zA-Z0-9_.-]+");
+    }
+    // AWS first checks the minimum that also applies to an ARN, so an empty name gets the bound 1.
+    violations.check_text(name, path, if name.is_empty() { 1 } else { 3 }..=NAME_BYTES_MAX);
 }
 
 fn is_valid(name: &str) -> bool {

@@ -4,6 +4,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::catalog::{self, CatalogEntry, READS_MAX};
 use super::{TableDefinition, TableId, TableName, TableStatus};
+use crate::indexes::{IndexDefinition, IndexStatus};
 use crate::{Error, ErrorKind, Store};
 
 /// Returns the definitions of all tables, including those that are being restored, in the order of their names.
@@ -21,6 +22,8 @@ pub async fn read_definition<S: Store>(store: &S, name: &TableName) -> Result<Op
 
 /// Creates an empty table like `saved`, with a new ID and the status [`TableStatus::Restoring`].
 ///
+/// Its indexes are backfilled once it is active. As at AWS, it has no stream and no TTL.
+///
 /// The caller writes the items to its [storage](TableDefinition::storage), and then calls [`finish_restore`] or
 /// [`abort_restore`]. Fails with [`ErrorKind::ResourceInUse`] if a table has this name.
 pub async fn begin_restore<S: Store>(
@@ -29,12 +32,18 @@ pub async fn begin_restore<S: Store>(
     name: &TableName,
     origin: &str,
 ) -> Result<TableDefinition, Error> {
+    let new_id = || TableId::new(store.random_id());
+    let rebuilt =
+        |index: &IndexDefinition| IndexDefinition { id: new_id(), status: IndexStatus::Creating, ..index.clone() };
     let table = TableDefinition {
         name: name.without_arn(),
-        id: TableId::new(store.random_id()),
+        id: new_id(),
         version: 1,
         status: TableStatus::Restoring,
         created_at: store.now(),
+        indexes: saved.indexes.iter().map(rebuilt).collect(),
+        streams: Vec::new(),
+        ttl_attribute: None,
         restored_from: Some(origin.to_owned()),
         ..saved.clone()
     };

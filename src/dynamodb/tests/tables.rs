@@ -192,8 +192,6 @@ fn invalid_or_unsupported_definition_creates_nothing() {
         (json!({"StreamSpecification": {"StreamEnabled": true}}), "StreamSpecification is not supported"),
         (json!({"SSESpecification": {"Enabled": true}}), "SSESpecification is not supported"),
         (json!({"SSESpecification": {"KMSMasterKeyId": "k"}}), "SSESpecification is not supported"),
-        (json!({"GlobalSecondaryIndexes": [{"IndexName": "i"}]}), "GlobalSecondaryIndexes is not supported"),
-        (json!({"LocalSecondaryIndexes": [{}]}), "LocalSecondaryIndexes is not supported"),
         (json!({"ResourcePolicy": "{}"}), "ResourcePolicy is not supported"),
     ];
     for (changes, message) in cases {
@@ -214,7 +212,7 @@ fn updates_move_between_billing_modes_and_refused_ones_change_nothing() {
         (json!({"BillingMode": "PROVISIONED"}), Err("ProvisionedThroughput must be specified")),
         (json!({"StreamSpecification": {"StreamEnabled": false}}), Err("has no stream")),
         (json!({"ReplicaUpdates": [{}]}), Err("ReplicaUpdates is not supported")),
-        (json!({"GlobalSecondaryIndexUpdates": [{}]}), Err("GlobalSecondaryIndexUpdates is not supported")),
+        (json!({"GlobalSecondaryIndexUpdates": [{}]}), Err("One of GlobalSecondaryIndexUpdate.Update")),
         (json!({"BillingMode": "PAY_PER_REQUEST"}), Ok(("/TableStatus", json!("ACTIVE")))),
         (maximum(9), Ok(("/OnDemandThroughput/MaxReadRequestUnits", json!(9)))),
         (maximum(-1), Ok(("/OnDemandThroughput", Json::Null))),
