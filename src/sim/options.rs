@@ -653,6 +653,7 @@ impl SimOptions {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
         self.load.response_loss = 0;
+        self.load.dynamodb.disable_faults();
         let network = &mut self.network;
         (network.loss, network.duplicate, network.reorder) = (0, 0, 0);
         (network.stream_full, network.garbage, network.tail, network.straggle) = (0, 0, 0, 0);

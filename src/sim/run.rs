@@ -68,7 +68,7 @@ impl Simulation {
             object_workload: ObjectWorkload::new(options.seed),
             register_workload: RegisterWorkload::new(&options),
             model_workload: ModelWorkload::new(options.seed),
-            dynamodb_workload: DynamoDbWorkload::new(options.seed),
+            dynamodb_workload: DynamoDbWorkload::new(options.seed, &options.load.dynamodb),
             probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),

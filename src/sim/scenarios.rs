@@ -13,6 +13,7 @@ use quorate_shard::InjectedBug;
 use crate::bugs::SimBug;
 use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
+use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, add_clients};
 use crate::workload::{dynamodb, registers};
@@ -109,17 +110,18 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
 fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
     options.disable_faults();
     with_faults(options, &[Fault::Partition], Durability::Os);
-    dynamodb::options::add_clients(options);
+    dynamodb::options::add_clients(options, DynamoDbScenario::Items);
+    options.load.dynamodb.disable_faults();
     options.network.latency_us_min = 100;
     options.network.latency_us_max = 1_000;
     options.disk.sync_us_max = 300;
     options.nemesis.duration_ms_max = 500;
     let load = &mut options.load;
-    load.dynamodb.item_clients = 8;
+    load.dynamodb.clients = 8;
     load.dynamodb.table_clients = 0;
     match bug {
         DynamoDbBug::SkipLeaseWait | DynamoDbBug::KeepLease | DynamoDbBug::ReuseTableId => {
-            load.dynamodb.item_clients = 0;
+            load.dynamodb.clients = 4;
             load.dynamodb.table_clients = 4;
         }
         // A front end stops before it has learned the outcome of a write that is still on its way.
@@ -141,6 +143,7 @@ fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
             load.response_loss = 20_000;
             load.attempts_max = 1;
         }
+        _ => {}
     }
 }
 

@@ -1,434 +1,147 @@
-//! The requests of a simulated user of the DynamoDB API, and their records for the checkers.
+//! A simulated user of the DynamoDB API. Scenarios write their clients as async functions around a [`Client`].
 //!
-//! All tables have the partition key `p` and the sort key `s`, which is the number of the item. An item's only other
-//! attribute is the number `n`.
+//! The tables of [`create_table`] have the partition key `p` and the sort key `s`, which is the number of the item.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell, RefMut};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use quorate_dynamodb::{ErrorKind, Operation};
+use futures_util::FutureExt as _;
+use quorate_dynamodb::{ErrorKind, Operation, Session};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::types::Instant;
 use serde_json::{Value, json};
 
-use super::frontend::Connection;
-use crate::checkers::dynamodb::{Effect, Found, ItemCall, ItemHistory, NEVER, Period, State, TableCall, TableHistory};
-use crate::checkers::violation::Checker;
+use super::frontend::{Administrator, Connection, Job};
+use super::options::DynamoDbOptions;
+use crate::checkers::dynamodb::NEVER;
+use crate::checkers::violation::{Checker, Violation};
 use crate::event::MS;
 use crate::report::DynamoDbStats;
 use crate::rng::SimRng;
 use crate::workload::item_store::SimItemStore;
 
-/// The table that is never deleted.
-const STABLE_TABLE: &str = "stable";
-/// The number of items for which the clients compete. The first one is a counter, which is only added to.
-const ACTIVE_ITEMS: usize = 3;
 /// The number of partition keys of a table.
-const PARTITION_KEYS: usize = 2;
+pub(super) const PARTITION_KEYS: usize = 2;
 /// The interval between the bursts in which the clients compete.
 const BURST_NS: u64 = 400 * MS;
 /// The time after which a patient client gives up. It outlasts the time limit of a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of failures to read a table after which the final audit reports a violation.
-const AUDIT_FAILURES_MAX: u32 = 8;
 
 /// The state that all clients share with their workload.
 #[derive(Default)]
-pub(super) struct Records {
+pub(super) struct Shared {
     /// The connections that have yet to reach a node.
     pub(super) connections: Vec<Rc<Connection>>,
-    /// The items of [`STABLE_TABLE`], by number.
-    pub(super) items: Vec<ItemHistory>,
-    /// The other table names, by number. The last one is in use.
-    pub(super) tables: Vec<TableHistory>,
-    pub(super) violation: Option<(Checker, String)>,
+    pub(super) violation: Option<Violation>,
     pub(super) stats: DynamoDbStats,
-    /// The item in each of the [`ACTIVE_ITEMS`] places.
-    active: BTreeMap<usize, usize>,
-    /// The state of each item as a client has last seen it, for use in conditions.
-    last_seen: BTreeMap<usize, State>,
-    /// Whether a response has shown that [`STABLE_TABLE`] exists.
-    is_created: bool,
-    last_value: u64,
 }
 
 /// The result of a request, as its client sees it.
-enum Reply {
+#[derive(Debug)]
+pub(super) enum Reply {
     Success(Value),
-    /// The request had no effect. A failed condition comes with the state of the item.
-    Refused(ErrorKind, State),
+    /// The request has failed with a status other than 500. Holds the body of the error.
+    Refused(ErrorKind, Value),
     /// The request has failed with a 500, or its node has stopped. Holds that time, or [`NEVER`] if the client left.
     Unknown(u64),
 }
-
-/// The items that a listing has shown, by number.
-type Listing = BTreeMap<usize, State>;
 
 /// One simulated user.
 pub(super) struct Client {
     pub(super) rng: SimRng,
     pub(super) clock: SimItemStore,
-    pub(super) records: Rc<RefCell<Records>>,
-    pub(super) impatience: u32,
+    pub(super) shared: Rc<RefCell<Shared>>,
+    pub(super) options: DynamoDbOptions,
 }
 
 impl Client {
-    /// Reads and writes the items of [`STABLE_TABLE`] forever.
-    pub(super) async fn use_items(mut self) {
-        while !self.records.borrow().is_created {
-            let reply = self.send(Operation::CreateTable, create_table(STABLE_TABLE)).await;
-            self.records.borrow_mut().is_created |=
-                matches!(reply, Reply::Success(_) | Reply::Refused(ErrorKind::ResourceInUse, _));
-            self.pause().await;
-        }
-        loop {
-            match self.rng.below(16) {
-                0 => _ = self.list_items().await,
-                1 => self.batch_get().await,
-                2 => self.batch_write().await,
-                3..6 => self.get().await,
-                _ => self.write().await,
-            }
-            self.pause().await;
-        }
-    }
-
-    /// Creates, fills, lists and deletes tables forever.
-    pub(super) async fn use_tables(mut self) {
-        loop {
-            let table = {
-                let tables = &mut self.records.borrow_mut().tables;
-                if tables.last().is_none_or(TableHistory::is_full) {
-                    tables.push(TableHistory::default());
-                }
-                tables.len() - 1
-            };
-            match self.rng.below(16) {
-                0 => self.change_table(table, Operation::DeleteTable).await,
-                1..5 => self.change_table(table, Operation::CreateTable).await,
-                5..10 => _ = self.list_table(table).await,
-                _ => self.put_new_item(table).await,
-            }
-            self.pause().await;
-        }
-    }
-
-    /// Lists every table.
-    pub(super) async fn audit(mut self) {
-        let tables = self.records.borrow().tables.len();
-        let stable = self.records.borrow().is_created.then_some(None);
-        for table in stable.into_iter().chain((0..tables).map(Some)) {
-            let mut failures = 0;
-            while !(if let Some(table) = table { self.list_table(table).await } else { self.list_items().await }) {
-                failures += 1;
-                if failures == AUDIT_FAILURES_MAX {
-                    return self.report(Checker::Termination, "cannot list a table although all faults are healed");
-                }
-                self.pause().await;
-            }
-        }
-    }
-
-    async fn get(&mut self) {
-        let place = self.rng.index(ACTIVE_ITEMS);
-        let item = self.active_item(place);
-        let began = self.now();
-        let request = json!({"TableName": STABLE_TABLE, "Key": key(item)});
-        if let Reply::Success(response) = self.send(Operation::GetItem, request).await {
-            self.record_read(item, began, state(&response["Item"]));
-        }
-    }
-
-    async fn batch_get(&mut self) {
-        let items: Vec<_> = (0..ACTIVE_ITEMS).map(|place| self.active_item(place)).collect();
-        let keys: Vec<_> = items.iter().copied().map(key).collect();
-        let began = self.now();
-        let request = json!({"RequestItems": {STABLE_TABLE: {"Keys": keys}}});
-        let Reply::Success(response) = self.send(Operation::BatchGetItem, request).await else { return };
-        let found: Listing = parse_items(&response["Responses"][STABLE_TABLE]).collect();
-        for item in items {
-            self.record_read(item, began, found.get(&item).copied().flatten());
-        }
-    }
-
-    /// Sends a `PutItem`, `UpdateItem` or `DeleteItem`, with or without a condition.
-    async fn write(&mut self) {
-        let place = self.rng.index(ACTIVE_ITEMS);
-        let item = self.active_item(place);
-        let effect = if place == 0 || self.rng.chance(300_000) {
-            Effect::Add(self.rng.between(1, 999))
-        } else {
-            self.new_state()
-        };
-        let (operation, mut request) = match effect {
-            Effect::Add(delta) => {
-                let values = json!({":delta": number(delta)});
-                let update =
-                    json!({"Key": key(item), "UpdateExpression": "ADD n :delta", "ExpressionAttributeValues": values});
-                (Operation::UpdateItem, update)
-            }
-            Effect::Set(Some(value)) => (Operation::PutItem, json!({"Item": image(item, value)})),
-            _ => (Operation::DeleteItem, json!({"Key": key(item)})),
-        };
-        request["TableName"] = STABLE_TABLE.into();
-        request["ReturnValues"] = "ALL_OLD".into();
-        request["ReturnValuesOnConditionCheckFailure"] = "ALL_OLD".into();
-        let last_seen = self.records.borrow().last_seen.get(&item).copied().flatten();
-        let expected = (place > 0 && self.rng.chance(500_000)).then_some(last_seen);
-        match expected {
-            Some(Some(value)) => {
-                request["ConditionExpression"] = "n = :expected".into();
-                request["ExpressionAttributeValues"][":expected"] = number(value);
-            }
-            Some(None) => request["ConditionExpression"] = "attribute_not_exists(p)".into(),
-            None => {}
-        }
-        let call = self.begin_write(item, expected.map_or(Found::Any, Found::Exactly), effect);
-        let reply = self.send(operation, request).await;
-        let found = match &reply {
-            Reply::Success(response) => Some((state(&response["Attributes"]), true)),
-            Reply::Refused(ErrorKind::ConditionalCheckFailed, found) => Some((*found, false)),
-            _ => None,
-        };
-        self.end_write(item, call, &reply);
-        let Some((found, is_applied)) = found else { return };
-        if expected.is_none_or(|expected| expected == found) != is_applied {
-            self.report(
-                Checker::DynamoDbItems,
-                &format!("item {item}: a write expects {expected:?} and finds {found:?}"),
-            );
-        }
-        let mut records = self.records.borrow_mut();
-        let call = &mut records.items[item].calls[call];
-        call.found = Found::Exactly(found);
-        let after = call.apply(found);
-        records.last_seen.insert(item, after);
-    }
-
-    async fn batch_write(&mut self) {
-        let mut calls = Vec::new();
-        let mut writes = Vec::new();
-        for place in 1..ACTIVE_ITEMS {
-            let item = self.active_item(place);
-            let effect = self.new_state();
-            calls.push((item, self.begin_write(item, Found::Any, effect)));
-            writes.push(match effect {
-                Effect::Set(Some(value)) => json!({"PutRequest": {"Item": image(item, value)}}),
-                _ => json!({"DeleteRequest": {"Key": key(item)}}),
-            });
-        }
-        let reply = self.send(Operation::BatchWriteItem, json!({"RequestItems": {STABLE_TABLE: writes}})).await;
-        for (item, call) in calls {
-            self.end_write(item, call, &reply);
-        }
-    }
-
-    /// Lists [`STABLE_TABLE`], which reads all of its items. Returns whether that has succeeded.
-    async fn list_items(&mut self) -> bool {
-        let began = self.now();
-        let Some(Some(listing)) = self.list(STABLE_TABLE).await else { return false };
-        let items = self.records.borrow().items.len();
-        (0..items).for_each(|item| self.record_read(item, began, listing.get(&item).copied().flatten()));
-        true
-    }
-
-    async fn list_table(&mut self, table: usize) -> bool {
-        let began = self.now();
-        let Some(listing) = self.list(&table_name(table)).await else { return false };
-        let call = TableCall::List(listing.map(|listing| listing.into_keys().collect()));
-        self.records.borrow_mut().tables[table].calls.push((Period { began, ended: self.now() }, call));
-        true
-    }
-
-    /// Reads a whole table with queries or with the segments of a scan. The inner `None` means that it was not found.
-    async fn list(&mut self, table: &str) -> Option<Option<Listing>> {
-        let (operation, parts) = match self.rng.chance(500_000) {
-            true => (Operation::Query, PARTITION_KEYS),
-            false => (Operation::Scan, self.rng.pick(&[1, 1, 3])),
-        };
-        let mut listing = Listing::new();
-        for part in 0..parts {
-            let mut request = match operation {
-                Operation::Scan => json!({"Segment": part, "TotalSegments": parts}),
-                _ => json!({
-                    "KeyConditionExpression": "p = :p",
-                    "ExpressionAttributeValues": {":p": key(part)["p"]},
-                    "ScanIndexForward": self.rng.chance(500_000),
-                }),
-            };
-            request["TableName"] = table.into();
-            loop {
-                request["Limit"] = self.rng.pick(&[1, 4, 100]).into();
-                let mut page = match self.send(operation, request.clone()).await {
-                    Reply::Success(page) => page,
-                    Reply::Refused(ErrorKind::ResourceNotFound, _) => return Some(None),
-                    _ => return None,
-                };
-                for (item, state) in parse_items(&page["Items"]) {
-                    if listing.insert(item, state).is_some() {
-                        self.report(Checker::DynamoDbItems, &format!("a listing of {table} shows item {item} twice"));
-                    }
-                }
-                request["ExclusiveStartKey"] = page["LastEvaluatedKey"].take();
-                if request["ExclusiveStartKey"].is_null() {
-                    break;
-                }
-            }
-        }
-        self.records.borrow_mut().stats.listings += 1;
-        Some(Some(listing))
-    }
-
-    async fn change_table(&mut self, table: usize, operation: Operation) {
-        let name = table_name(table);
-        let (request, call): (_, fn(_) -> _) = match operation {
-            Operation::CreateTable => (create_table(&name), TableCall::Create),
-            _ => (json!({"TableName": name}), TableCall::Delete),
-        };
-        let index = self.begin_table_call(table, call(None));
-        let reply = self.send(operation, request).await;
-        self.end_table_call(table, index, reply, |response| {
-            self.records.borrow_mut().stats.table_changes += 1;
-            call(Some(response["TableDescription"]["TableId"].as_str().expect("a table has an ID").to_owned()))
-        });
-    }
-
-    async fn put_new_item(&mut self, table: usize) {
-        let index = self.begin_table_call(table, TableCall::Put { is_acknowledged: false });
-        let reply =
-            self.send(Operation::PutItem, json!({"TableName": table_name(table), "Item": image(index, 0)})).await;
-        self.end_table_call(table, index, reply, |_| TableCall::Put { is_acknowledged: true });
-    }
-
-    fn begin_table_call(&self, table: usize, call: TableCall) -> usize {
-        let calls = &mut self.records.borrow_mut().tables[table].calls;
-        calls.push((Period { began: self.now(), ended: NEVER }, call));
-        calls.len() - 1
-    }
-
-    fn end_table_call(&self, table: usize, index: usize, reply: Reply, success: impl FnOnce(Value) -> TableCall) {
-        let (ended, result) = match reply {
-            Reply::Success(response) => (self.now(), Some(success(response))),
-            Reply::Refused(..) => (self.now(), Some(TableCall::Refused)),
-            Reply::Unknown(ended) => (ended, None),
-        };
-        let (period, call) = &mut self.records.borrow_mut().tables[table].calls[index];
-        period.ended = ended;
-        if let Some(result) = result {
-            *call = result;
-        }
-    }
-
-    /// Returns the item in `place`, and replaces it first if its history is full.
-    fn active_item(&self, place: usize) -> usize {
-        let records = &mut *self.records.borrow_mut();
-        if records.active.get(&place).is_none_or(|item| records.items[*item].is_full()) {
-            records.active.insert(place, records.items.len());
-            records.items.push(ItemHistory::default());
-        }
-        records.active[&place]
-    }
-
-    /// Returns a delete, or a put of a value that no other write can produce.
-    fn new_state(&mut self) -> Effect {
-        let mut records = self.records.borrow_mut();
-        records.last_value += 1_000_000;
-        Effect::Set(self.rng.chance(600_000).then_some(records.last_value))
-    }
-
-    /// Records a write whose outcome is not yet known, and returns the index of its call.
-    fn begin_write(&self, item: usize, found: Found, effect: Effect) -> usize {
-        let calls = &mut self.records.borrow_mut().items[item].calls;
-        calls.push(ItemCall {
-            period: Period { began: self.now(), ended: NEVER },
-            found,
-            effect,
-            is_acknowledged: false,
-        });
-        calls.len() - 1
-    }
-
-    fn end_write(&self, item: usize, call: usize, reply: &Reply) {
-        let records = &mut *self.records.borrow_mut();
-        let call = &mut records.items[item].calls[call];
-        call.period.ended = if let Reply::Unknown(ended) = reply { *ended } else { self.now() };
-        call.is_acknowledged = !matches!(reply, Reply::Unknown(_));
-        match reply {
-            Reply::Success(_) => records.stats.writes += 1,
-            Reply::Unknown(_) => records.stats.unknown_writes += 1,
-            Reply::Refused(..) => {
-                records.stats.refused_writes += 1;
-                call.found = Found::Any;
-                call.effect = Effect::None;
-            }
-        }
-    }
-
-    fn record_read(&self, item: usize, began: u64, state: State) {
-        let mut records = self.records.borrow_mut();
-        records.items[item].record_read(Period { began, ended: self.now() }, state);
-        records.last_seen.insert(item, state);
-    }
-
     /// Sends a request to a random node, and waits for the response.
-    async fn send(&mut self, operation: Operation, request: Value) -> Reply {
-        let timeout = match self.rng.chance(self.impatience) {
+    ///
+    /// Reports an error that is neither in `expected` nor one of the three that faults cause.
+    pub(super) async fn send(&mut self, operation: Operation, request: &Value, expected: &[ErrorKind]) -> Reply {
+        let body = request.to_string();
+        let job: Job = Box::new(move |database, store| {
+            async move {
+                let requester = &Administrator;
+                let session = Session { database: &database, store: store.clone(), node_store: &store, requester };
+                let response = session.call(operation, body.as_bytes()).await?;
+                Ok(serde_json::from_slice(&response).expect("a response is JSON"))
+            }
+            .boxed_local()
+        });
+        let reply = self.run(job).await;
+        if let Reply::Refused(kind, error) = &reply
+            && !expected.contains(kind)
+            && !matches!(kind, ErrorKind::Throttling | ErrorKind::ServiceUnavailable)
+        {
+            self.report(Checker::DynamoDbTables, format!("{operation:?} {request} fails with {error}"));
+        }
+        reply
+    }
+
+    /// Runs `job` on a random node, under the same faults as a request. Tools such as backups work in this way.
+    pub(super) async fn run(&mut self, job: Job) -> Reply {
+        let timeout = match self.rng.chance(self.options.impatience) {
             true => Duration::from_nanos(self.rng.between(1, 20 * MS)),
             false => TIMEOUT,
         };
-        let connection = Rc::new(Connection { operation, body: request.to_string().into(), response: Cell::new(None) });
-        self.records.borrow_mut().connections.push(connection.clone());
+        let connection = Rc::new(Connection { job: Cell::new(Some(job)), ..Connection::default() });
+        self.shared.borrow_mut().connections.push(connection.clone());
         let mut timer = pin!(self.clock.sleep(timeout));
         let response = poll_fn(|context| match connection.response.take() {
             Some(response) => Poll::Ready(Ok(response)),
+            None if connection.is_canceled.get() => Poll::Ready(Err(NEVER)),
             None if connection.is_closed() => Poll::Ready(Err(self.now())),
             None => timer.as_mut().poll(context).map(|()| Err(NEVER)),
         });
-        let error = match response.await {
-            Ok(Ok(body)) => return Reply::Success(serde_json::from_slice(&body).expect("a response is JSON")),
-            Ok(Err(error)) => error,
-            Err(ended) => return Reply::Unknown(ended),
-        };
-        let is_expected = match error.kind {
-            ErrorKind::InternalServerError => return Reply::Unknown(self.now()),
-            ErrorKind::ResourceNotFound => !request.to_string().contains(STABLE_TABLE),
-            ErrorKind::ResourceInUse | ErrorKind::LimitExceeded => operation == Operation::CreateTable,
-            kind => matches!(
-                kind,
-                ErrorKind::ConditionalCheckFailed | ErrorKind::Throttling | ErrorKind::ServiceUnavailable
-            ),
-        };
-        if !is_expected {
-            self.report(Checker::DynamoDbTables, &format!("{operation:?} {request} fails with {error:?}"));
+        match response.await {
+            Ok(Ok(body)) => Reply::Success(body),
+            Ok(Err(error)) if error.kind == ErrorKind::InternalServerError => Reply::Unknown(self.now()),
+            Ok(Err(error)) => {
+                Reply::Refused(error.kind, serde_json::from_slice(&error.to_json()).expect("an error is JSON"))
+            }
+            Err(ended) => Reply::Unknown(ended),
         }
-        Reply::Refused(error.kind, state(&json!(error.item)))
     }
 
-    /// Waits for the client's next request, in this burst or the next.
-    async fn pause(&mut self) {
+    /// Sends a `CreateTable` request until a response shows that the table exists.
+    pub(super) async fn ensure_table(&mut self, request: &Value) {
+        loop {
+            match self.send(Operation::CreateTable, request, &[ErrorKind::ResourceInUse]).await {
+                Reply::Success(_) | Reply::Refused(ErrorKind::ResourceInUse, _) => return,
+                _ => self.pause().await,
+            }
+        }
+    }
+
+    /// Waits for the client's next request, in this burst, in the next one, or after the lull.
+    pub(super) async fn pause(&mut self) {
         let start = if self.rng.chance(200_000) { self.now().next_multiple_of(BURST_NS) } else { self.now() };
+        let lull = self.options.lull_ms.start * MS..self.options.lull_ms.end * MS;
+        let start = if lull.contains(&start) { lull.end } else { start };
         self.clock.sleep_until(Instant::from_nanos(start + self.rng.between(1_000, 20 * MS))).await;
     }
 
-    fn now(&self) -> u64 {
+    /// Returns the virtual time in nanoseconds.
+    pub(super) fn now(&self) -> u64 {
         self.clock.instant().as_nanos()
     }
 
-    fn report(&self, checker: Checker, message: &str) {
-        self.records.borrow_mut().violation.get_or_insert_with(|| (checker, message.to_owned()));
+    pub(super) fn stats(&self) -> RefMut<'_, DynamoDbStats> {
+        RefMut::map(self.shared.borrow_mut(), |shared| &mut shared.stats)
+    }
+
+    /// Ends the run with a violation.
+    pub(super) fn report(&self, checker: Checker, message: impl Into<String>) {
+        self.shared.borrow_mut().violation.get_or_insert_with(|| Violation::new(checker, message.into()));
     }
 }
 
-fn table_name(table: usize) -> String {
-    format!("table-{table}")
-}
-
-fn create_table(name: &str) -> Value {
+pub(super) fn create_table(name: &str) -> Value {
     json!({
         "TableName": name,
         "BillingMode": "PAY_PER_REQUEST",
@@ -440,29 +153,14 @@ fn create_table(name: &str) -> Value {
     })
 }
 
-fn number(value: u64) -> Value {
-    json!({"N": value.to_string()})
-}
-
-fn key(item: usize) -> Value {
+pub(super) fn key(item: usize) -> Value {
     json!({"p": {"S": format!("key-{}", item % PARTITION_KEYS)}, "s": {"N": item.to_string()}})
 }
 
-fn image(item: usize, value: u64) -> Value {
-    let mut image = key(item);
-    image["n"] = number(value);
-    image
+pub(super) fn number(value: u64) -> Value {
+    json!({"N": value.to_string()})
 }
 
-/// Returns the state of an item in a response, which is null if the item is absent.
-fn state(item: &Value) -> State {
-    (!item.is_null()).then(|| parse_number(&item["n"]))
-}
-
-fn parse_items(items: &Value) -> impl Iterator<Item = (usize, State)> {
-    items.as_array().expect("a response lists its items").iter().map(|item| (parse_number(&item["s"]), state(item)))
-}
-
-fn parse_number<T: std::str::FromStr>(value: &Value) -> T {
+pub(super) fn parse_number<T: std::str::FromStr>(value: &Value) -> T {
     value["N"].as_str().and_then(|text| text.parse().ok()).expect("the clients write only integers")
 }

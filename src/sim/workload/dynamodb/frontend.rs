@@ -4,33 +4,39 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Wake as _, Waker};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use quorate_dynamodb::sweeper::Sweeper;
 use quorate_dynamodb::tables::TableName;
-use quorate_dynamodb::{Database, Error, Operation, Requester, Session};
+use quorate_dynamodb::{Database, Error, Requester};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::types::{Instant, PartitionId};
-use quorate_shard::Now;
+use quorate_protocol::view::View;
+use serde_json::Value;
 
-use super::client::Records;
+use super::Task;
+use super::client::Shared;
 use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
-use crate::node::owners_of;
+use crate::node::{SimNode, owners_of};
 use crate::rng::SimRng;
 use crate::workload::item_store::{SimItemStore, WakeFlag};
 
-/// The factor by which the clock of a purger runs fast. A purge takes a minute, which is longer than the load.
-const PURGER_SPEED: u64 = 10;
+/// The work that a client asks of a node.
+pub(super) type Job = Box<dyn FnOnce(Arc<Database>, SimItemStore) -> Call>;
+
+type Call = LocalBoxFuture<'static, Result<Value, Error>>;
 
 /// A request and its response. The client and the node each hold it until they close the connection.
+#[derive(Default)]
 pub(super) struct Connection {
-    pub(super) operation: Operation,
-    pub(super) body: Vec<u8>,
-    pub(super) response: Cell<Option<Result<Vec<u8>, Error>>>,
+    pub(super) job: Cell<Option<Job>>,
+    pub(super) response: Cell<Option<Result<Value, Error>>>,
+    /// Whether the connection broke while the node kept running.
+    pub(super) is_canceled: Cell<bool>,
 }
 
 impl Connection {
@@ -41,7 +47,7 @@ impl Connection {
 }
 
 /// A caller that has every grant.
-struct Administrator;
+pub(super) struct Administrator;
 
 impl Requester for Administrator {
     fn authorize(&self, _: &TableName, _: AccessLevel) -> Result<(), Error> {
@@ -60,68 +66,60 @@ impl Requester for Administrator {
 /// The state and the tasks of the API in one process. They end with that process.
 pub(super) struct Frontend {
     pub(super) incarnation: u32,
-    /// The stores of the requests and of the purger, each with the speed of its monotonic clock.
-    pub(super) stores: [(SimItemStore, u64); 2],
+    pub(super) store: SimItemStore,
     database: Arc<Database>,
+    /// The node's view of the cluster.
+    view: Rc<RefCell<Arc<View>>>,
     calls: Vec<(Rc<Connection>, Call)>,
-    tasks: Vec<LocalBoxFuture<'static, ()>>,
+    tasks: Vec<Task>,
     is_woken: Arc<WakeFlag>,
 }
 
-type Call = LocalBoxFuture<'static, Result<Vec<u8>, Error>>;
-
 impl Frontend {
-    pub(super) fn new(sim: &SimCluster, index: u16, rng: &mut SimRng, records: Rc<RefCell<Records>>) -> Self {
+    pub(super) fn new(sim: &SimCluster, index: u16, rng: &mut SimRng, shared: Rc<RefCell<Shared>>) -> Self {
         let node = &sim.nodes[usize::from(index)];
-        let layout = &node.view.layout;
         let database = Database::new("us-east-1", "000000000000");
         if let Some(SimBug::DynamoDb(bug)) = sim.options.bug {
             database.inject_bug(bug);
         }
-        let stores = [1, PURGER_SPEED].map(|speed| {
-            let store = SimItemStore::new(rng.next_u64(), sim.options.n);
-            store.state().scan_order = Some(ScanOrder::of(layout));
-            (store, speed)
-        });
-        // Two nodes purge each table, as they do while they disagree on which owners are up.
-        let is_turn = |partition: &PartitionId| owners_of(layout, *partition).iter().take(2).any(|it| *it == index);
-        let tasks = vec![
-            purge(database.clone(), stores[1].0.clone(), layout.partitions().filter(is_turn).collect(), records)
-                .boxed_local(),
-        ];
-        Self { incarnation: node.incarnation, stores, database, calls: Vec::new(), tasks, is_woken: WakeFlag::new() }
+        let store = SimItemStore::new(rng.next_u64(), sim.options.n);
+        store.state().scan_order = Some(ScanOrder::of(&node.view.layout));
+        let view = Rc::new(RefCell::new(node.view.clone()));
+        let interval = Duration::from_millis(sim.options.load.dynamodb.sweep_ms);
+        let sweeper = Sweeper::new(database.clone(), store.clone());
+        let tasks = vec![sweep(sweeper, store.clone(), interval, index, view.clone(), shared).boxed_local()];
+        let is_woken = WakeFlag::new();
+        Self { incarnation: node.incarnation, store, database, view, calls: Vec::new(), tasks, is_woken }
     }
 
     pub(super) fn accept(&mut self, connection: Rc<Connection>) {
-        let database = self.database.clone();
-        let store = self.stores[0].0.clone();
-        let operation = connection.operation;
-        let body = connection.body.clone();
-        let call = async move {
-            let session =
-                Session { database: &database, store: store.clone(), node_store: &store, requester: &Administrator };
-            session.call(operation, &body).await
-        };
-        self.calls.push((connection, call.boxed_local()));
+        let job = connection.job.take().expect("a connection is accepted once");
+        self.calls.push((connection, job(self.database.clone(), self.store.clone())));
         self.is_woken.wake_by_ref();
     }
 
-    /// Polls all tasks in a fixed order until none can continue.
-    pub(super) fn poll(&mut self, now: Now) {
-        for (store, speed) in &self.stores {
-            store.set_time(Instant::from_nanos(now.instant.as_nanos() * speed), now.wall_time);
+    /// Breaks a random connection, which cancels its request.
+    pub(super) fn cancel_request(&mut self, rng: &mut SimRng) {
+        if !self.calls.is_empty() {
+            self.calls.remove(rng.index(self.calls.len())).0.is_canceled.set(true);
         }
+    }
+
+    /// Polls all tasks in a fixed order until none can continue.
+    pub(super) fn poll(&mut self, node: &SimNode, now: u64) {
+        let clocks = node.clocks(now);
+        self.store.set_time(clocks.instant, clocks.wall_time);
+        self.view.borrow_mut().clone_from(&node.view);
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());
         let waker = Waker::from(self.is_woken.clone());
         let mut context = Context::from_waker(&waker);
         loop {
-            let spawned: Vec<_> =
-                self.stores.iter().flat_map(|(store, _)| std::mem::take(&mut store.state().spawned)).collect();
+            let spawned = std::mem::take(&mut self.store.state().spawned);
             if !self.is_woken.take() && spawned.is_empty() {
                 return;
             }
-            self.tasks.extend(spawned.into_iter().map(|task| -> LocalBoxFuture<'static, ()> { task }));
+            self.tasks.extend(spawned.into_iter().map(|task| -> Task { task }));
             self.tasks.retain_mut(|task| task.poll_unpin(&mut context).is_pending());
             self.calls.retain_mut(|(connection, call)| {
                 call.poll_unpin(&mut context).map(|response| connection.response.set(Some(response))).is_pending()
@@ -130,17 +128,21 @@ impl Frontend {
     }
 }
 
-/// Purges the deleted tables whose catalog items are in `partitions`, forever.
-async fn purge(
-    database: Arc<Database>,
+/// Runs the sweeper of the node `index` forever. Only the pauses between its rounds are shorter than in the server.
+async fn sweep(
+    mut sweeper: Sweeper<SimItemStore>,
     store: SimItemStore,
-    partitions: Vec<PartitionId>,
-    records: Rc<RefCell<Records>>,
+    interval: Duration,
+    index: u16,
+    view: Rc<RefCell<Arc<View>>>,
+    shared: Rc<RefCell<Shared>>,
 ) {
-    let mut purger = Sweeper::new(database, store.clone());
     loop {
-        store.sleep(Sweeper::<SimItemStore>::INTERVAL).await;
-        let stats = purger.run_round(&|partition| partitions.contains(&partition)).await;
-        records.borrow_mut().stats.purged_items += stats.purged_items;
+        store.sleep(interval).await;
+        let view = view.borrow().clone();
+        // Two nodes sweep each table, as they do while they disagree on which owners are up.
+        let is_turn = |partition| owners_of(&view.layout, partition).iter().take(2).any(|owner| *owner == index);
+        let stats = sweeper.run_round(&is_turn).await;
+        shared.borrow_mut().stats.purged_items += stats.purged_items;
     }
 }

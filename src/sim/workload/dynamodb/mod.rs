@@ -1,12 +1,14 @@
 //! The clients of the DynamoDB API, whose histories `checkers::dynamodb` tests.
 //!
-//! Several nodes run a [`Frontend`], each with its own cache of table definitions, its own queues and its own purger.
-//! It has the clocks of its node, and is paused and killed with it. Clients send JSON requests to random ones. After
-//! the faults have ended, every table must be readable.
+//! Every node runs a [`Frontend`], with its own cache of table definitions, its own queues and its own sweeper. It has
+//! the clocks of its node, and is paused and killed with it. Clients send JSON requests to random ones. A run has one
+//! [`Scenario`], which supplies the clients, an audit after the faults have ended, and the checks.
 
 mod client;
 mod frontend;
+mod items;
 pub(crate) mod options;
+mod requests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,30 +20,44 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use quorate_protocol::types::{Instant, WallTime};
 
-use self::client::{Client, Records};
+use self::client::{Client, Shared};
 use self::frontend::Frontend;
+use self::options::{DynamoDbOptions, DynamoDbScenario};
+use self::requests::StoreRequests;
 use super::item_store::{ItemRequest, ItemResponse, SimItemStore};
-use super::registers::attempts::{self, Sender};
 use crate::checkers::registers::is_within_tolerance;
-use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::network::CLIENT_LATENCY_NS_MAX;
 use crate::rng::SimRng;
 
-/// Maximum number of nodes that run the API. With more, their queues and caches would rarely be used twice.
-const FRONTENDS_MAX: usize = 4;
+/// Maximum number of nodes that get requests. With more, their queues and caches would rarely be used twice.
+const LISTENERS_MAX: usize = 4;
+
+type Task = LocalBoxFuture<'static, ()>;
+
+/// One kind of load, with the records that its clients keep for its checks.
+trait Scenario {
+    /// Returns the client with this index. It is dropped when the load ends, even in the middle of a request.
+    fn client(&self, index: u16, client: Client) -> Task;
+
+    /// Returns the client that runs after all faults have ended. The run goes on until it returns.
+    fn audit(&self, client: Client) -> Task;
+
+    /// Checks the records, after the audit or as soon as the run exceeds the fault tolerance.
+    fn check(&self, sim: &mut SimCluster);
+}
 
 /// The simulated clients of the DynamoDB API, and the nodes that serve them.
 pub(crate) struct DynamoDbWorkload {
     rng: SimRng,
     /// The store that the clients use as their clock.
     clock: SimItemStore,
-    clients: Vec<LocalBoxFuture<'static, ()>>,
-    records: Rc<RefCell<Records>>,
+    scenario: Box<dyn Scenario>,
+    clients: Vec<Task>,
+    shared: Rc<RefCell<Shared>>,
     frontends: BTreeMap<u16, Frontend>,
-    /// The store and the ID of each request that a front end has in flight.
-    in_flight: BTreeMap<u64, (SimItemStore, u64)>,
+    requests: StoreRequests,
     /// The times for which a step is scheduled.
     steps: BTreeSet<u64>,
     is_checked: bool,
@@ -54,36 +70,36 @@ impl fmt::Debug for DynamoDbWorkload {
 }
 
 impl DynamoDbWorkload {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, options: &DynamoDbOptions) -> Self {
         Self {
             rng: SimRng::new(seed, "DynamoDB clients"),
             clock: SimItemStore::new(seed, 0),
+            scenario: match options.scenario {
+                DynamoDbScenario::Items => Box::new(items::Items::default()),
+            },
             clients: Vec::new(),
-            records: Rc::default(),
+            shared: Rc::default(),
             frontends: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
+            requests: StoreRequests::new(seed, options.clone()),
             steps: BTreeSet::new(),
             is_checked: false,
         }
     }
 
     pub(crate) fn start(&mut self, sim: &mut SimCluster) {
-        let options = sim.options.load.dynamodb.clone();
-        for index in 0..options.item_clients + options.table_clients {
-            let client = self.new_client(options.impatience);
-            self.clients.push(match index < options.item_clients {
-                true => client.use_items().boxed_local(),
-                false => client.use_tables().boxed_local(),
-            });
+        for index in 0..self.requests.options.clients {
+            let client = self.new_client();
+            self.clients.push(self.scenario.client(index, client));
             self.schedule(sim, 50 * MS);
         }
     }
 
-    /// Starts the final audit, in which one client lists every table.
+    /// Starts the final audit.
     pub(crate) fn start_audit(&mut self, sim: &mut SimCluster) {
         if sim.options.load.dynamodb.duration_ms > 0 {
-            let client = self.new_client(0);
-            self.clients = vec![client.audit().boxed_local()];
+            self.requests.options.disable_faults();
+            let client = self.new_client();
+            self.clients = vec![self.scenario.audit(client)];
             self.schedule(sim, sim.now);
         }
     }
@@ -95,27 +111,15 @@ impl DynamoDbWorkload {
 
     /// Checks all histories, unless that was done when the run exceeded the fault tolerance.
     pub(crate) fn check_histories(&mut self, sim: &mut SimCluster) {
-        if std::mem::replace(&mut self.is_checked, true) {
-            return;
-        }
-        let records = self.records.borrow();
-        sim.stats.dynamodb.add(&records.stats);
-        if let Some((index, item)) = records.items.iter().enumerate().find(|(_, item)| !item.is_linearizable()) {
-            item.calls.iter().for_each(|call| sim.log(|| format!("{call:?}")));
-            sim.report_violation(Checker::DynamoDbItems, format!("the history of item {index} is not linearizable"));
-        }
-        for (index, table) in records.tables.iter().enumerate() {
-            if let (Err(problem), None) = (table.check(), &sim.violation) {
-                table.calls.iter().enumerate().for_each(|(index, call)| sim.log(|| format!("call {index}: {call:?}")));
-                sim.report_violation(Checker::DynamoDbTables, format!("table name {index}: {problem}"));
-            }
+        if !std::mem::replace(&mut self.is_checked, true) {
+            sim.stats.dynamodb.add(&self.shared.borrow().stats);
+            self.scenario.check(sim);
         }
     }
 
     /// Passes the result of a request to the front end that has sent it.
     pub(crate) fn handle_response(&mut self, sim: &mut SimCluster, request: u64, response: ItemResponse) {
-        let (store, id) = self.in_flight.remove(&request).expect("the request is in flight");
-        store.complete(id, response);
+        self.requests.handle_response(sim.now, request, response);
         self.step(sim);
     }
 
@@ -129,63 +133,74 @@ impl DynamoDbWorkload {
         if self.is_checked || !self.is_busy(sim) {
             self.clients.clear();
             self.frontends.clear();
-            return self.records.borrow_mut().connections.clear();
+            self.requests.clear();
+            return self.shared.borrow_mut().connections.clear();
         }
+        self.requests.advance(sim);
         self.run_frontends(sim);
+        while self.requests.advance(sim) {
+            self.run_frontends(sim);
+        }
+        if let Some(timer) = self.requests.next_timer() {
+            self.schedule(sim, timer);
+        }
         self.clock.set_time(Instant::from_nanos(sim.now), WallTime::default());
         let mut context = Context::from_waker(Waker::noop());
         self.clients.retain_mut(|client| client.poll_unpin(&mut context).is_pending());
         if let Some(timer) = self.clock.next_timer() {
             self.schedule(sim, timer.as_nanos());
         }
-        let connections = std::mem::take(&mut self.records.borrow_mut().connections);
+        let connections = std::mem::take(&mut self.shared.borrow_mut().connections);
         for connection in connections {
-            let chosen = self.rng.index(self.frontends.len().max(1));
+            let chosen = self.rng.index(self.frontends.len().clamp(1, LISTENERS_MAX));
             if let Some(frontend) = self.frontends.values_mut().nth(chosen) {
                 frontend.accept(connection);
             }
             self.schedule(sim, sim.now + CLIENT_LATENCY_NS_MAX);
         }
-        if let Some((checker, message)) = self.records.borrow_mut().violation.take() {
-            sim.report_violation(checker, message);
+        if let Some(violation) = self.shared.borrow_mut().violation.take() {
+            sim.report_violation(violation.checker, violation.message);
         }
     }
 
     fn run_frontends(&mut self, sim: &mut SimCluster) {
-        let members = (0..sim.options.nodes).filter(|index| !sim.nodes[usize::from(*index)].removed);
-        let members: Vec<_> = members.take(FRONTENDS_MAX).collect();
         self.frontends.retain(|index, frontend| {
             let node = &sim.nodes[usize::from(*index)];
-            members.contains(index) && node.running && node.incarnation == frontend.incarnation
+            !node.removed && node.running && node.incarnation == frontend.incarnation
         });
-        for index in members {
+        for index in 0..sim.options.nodes {
             let node = &sim.nodes[usize::from(index)];
+            if node.removed || !node.running {
+                continue;
+            }
             let resumes_at = node.paused_until.max(node.requests_held_until);
-            if node.running && sim.now < resumes_at {
+            if sim.now < resumes_at {
                 self.schedule(sim, resumes_at);
-            } else if node.running {
+            } else {
                 self.run_frontend(sim, index);
             }
         }
     }
 
     fn run_frontend(&mut self, sim: &mut SimCluster, index: u16) {
-        let start = || Frontend::new(sim, index, &mut self.rng, self.records.clone());
+        let start = || Frontend::new(sim, index, &mut self.rng, self.shared.clone());
         let frontend = self.frontends.entry(index).or_insert_with(start);
-        frontend.poll(sim.nodes[usize::from(index)].clocks(sim.now));
-        for (store, speed) in frontend.stores.clone() {
-            let waiting = std::mem::take(&mut store.state().waiting);
-            for (id, request) in waiting {
-                if matches!(request, ItemRequest::Update(..)) && self.rng.chance(sim.options.load.dynamodb.restarts) {
-                    self.frontends.remove(&index);
-                }
-                let number = sim.register_requests.started;
-                self.in_flight.insert(number, (store.clone(), id));
-                attempts::send(sim, Sender::DynamoDb(number), request.into_linearizable(), index);
+        frontend.poll(&sim.nodes[usize::from(index)], sim.now);
+        let store = frontend.store.clone();
+        let waiting = std::mem::take(&mut store.state().waiting);
+        for (id, request) in waiting {
+            let is_write = matches!(request, ItemRequest::Update(..));
+            self.requests.submit(sim.now, &store, id, index, request.into_linearizable());
+            if is_write && self.rng.chance(self.requests.options.restarts) {
+                self.frontends.remove(&index);
+                return self.schedule(sim, sim.now + MS);
             }
-            if let Some(timer) = store.next_timer() {
-                self.schedule(sim, timer.as_nanos().div_ceil(speed));
+            if self.rng.chance(self.requests.options.cancellations) {
+                frontend.cancel_request(&mut self.rng);
             }
+        }
+        if let Some(timer) = store.next_timer() {
+            self.schedule(sim, timer.as_nanos());
         }
     }
 
@@ -195,8 +210,8 @@ impl DynamoDbWorkload {
         }
     }
 
-    fn new_client(&mut self, impatience: u32) -> Client {
+    fn new_client(&mut self) -> Client {
         let rng = SimRng::new(self.rng.next_u64(), "DynamoDB client");
-        Client { rng, clock: self.clock.clone(), records: self.records.clone(), impatience }
+        Client { rng, clock: self.clock.clone(), shared: self.shared.clone(), options: self.requests.options.clone() }
     }
 }

@@ -1,23 +1,66 @@
 //! The options of the DynamoDB workload.
 
+use std::ops::Range;
+
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::workload::models::options::ModelOptions;
 use crate::workload::registers::options::RegisterOptions;
 
+/// The kind of load on the DynamoDB API.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DynamoDbScenario {
+    /// Single items, batches and listings, and tables that are deleted and created again.
+    #[default]
+    Items,
+}
+
+impl DynamoDbScenario {
+    /// All scenarios.
+    pub const ALL: &[Self] = &[Self::Items];
+}
+
 /// The parameters of the clients of the DynamoDB API. Probabilities are in parts per million.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DynamoDbOptions {
-    /// The number of clients of a table that is never deleted.
-    pub item_clients: u16,
-    /// The number of clients of a table that they delete and create again.
+    /// The kind of load.
+    pub scenario: DynamoDbScenario,
+    /// The number of clients.
+    pub clients: u16,
+    /// The number of those that delete and create tables, in [`DynamoDbScenario::Items`].
     pub table_clients: u16,
     /// The time at which the clients stop, in milliseconds.
     pub duration_ms: u64,
+    /// The times at which the clients start no request, so that the longer delays of the API can pass at little cost.
+    pub lull_ms: Range<u64>,
+    /// The pause between two rounds of a sweeper, in milliseconds.
+    pub sweep_ms: u64,
     /// The probability that a client closes its connection within milliseconds, which cancels its request.
     pub impatience: u32,
+    /// The probability that a front end cancels one of its requests just after it has sent a store request.
+    pub cancellations: u32,
     /// The probability that a front end restarts just after it has sent a write, so that nothing resolves that write.
     pub restarts: u32,
+    /// The probability that a store request stalls before it is sent, and again that its response does.
+    pub stalls: u32,
+    /// The longest stall, in milliseconds.
+    pub stall_ms_max: u64,
+    /// The probability that a store request fails before it is sent, and again that its response is lost.
+    pub failures: u32,
+    /// The probability that a range read is slow, and shows only some of the items that were created meanwhile.
+    pub torn_ranges: u32,
+}
+
+impl DynamoDbOptions {
+    /// Switches off the faults that hit single requests and front ends.
+    pub(crate) const fn disable_faults(&mut self) {
+        self.impatience = 0;
+        self.cancellations = 0;
+        self.restarts = 0;
+        self.stalls = 0;
+        self.failures = 0;
+        self.torn_ranges = 0;
+    }
 }
 
 /// Adds clients of the DynamoDB API to some seeds.
@@ -27,7 +70,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let has_no_overrides = *overrides == Overrides { trace: overrides.trace, ..Overrides::default() };
     // These residues include no older regression seed, so those runs are unchanged.
     if overrides.dynamodb || is_plain && has_no_overrides && matches!(options.seed % 29, 0 | 2 | 7 | 12 | 18) {
-        add_clients(options);
+        add_clients(options, SimRng::new(options.seed, "DynamoDB scenario").pick(DynamoDbScenario::ALL));
         // These faults end the histories.
         if overrides.faults.is_none() {
             options.nemesis.kinds.retain(|kind| !matches!(kind, Fault::CloneNode | Fault::AcceptLoss));
@@ -36,7 +79,7 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
 }
 
 /// Replaces the load of a run with clients of the DynamoDB API.
-pub(crate) fn add_clients(options: &mut SimOptions) {
+pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) {
     let mut rng = SimRng::new(options.seed, "DynamoDB options");
     options.remove_ordinary_clients();
     options.load.models = ModelOptions::default();
@@ -52,15 +95,35 @@ pub(crate) fn add_clients(options: &mut SimOptions) {
     // The API needs the newest format level.
     options.nemesis.kinds.retain(|kind| *kind != Fault::RollBack);
     options.load.dynamodb = DynamoDbOptions {
-        item_clients: rng.pick(&[3, 6, 8]),
-        table_clients: rng.pick(&[0, 3, 4]),
+        scenario,
+        clients: rng.pick(&[3, 6, 8]),
+        table_clients: 0,
         duration_ms: if options.nemesis.lull_ms > 0 {
             12_000
         } else {
             (40_000 / u64::from(options.nodes)).clamp(3_000, 10_000)
         },
+        lull_ms: 0..0,
+        sweep_ms: rng.pick(&[300, 1_000]),
         impatience: rng.pick(&[0, 0, 20_000]),
-        restarts: rng.pick(&[0, 0, 20_000]),
+        cancellations: rng.pick(&[0, 0, 5_000]),
+        restarts: rng.pick(&[0, 0, 0, 5_000, 20_000]),
+        stalls: rng.pick(&[0, 5_000, 30_000]),
+        stall_ms_max: rng.pick(&[100, 1_000, 8_000]),
+        failures: rng.pick(&[0, 0, 5_000, 30_000]),
+        torn_ranges: rng.pick(&[0, 300_000]),
     };
     options.load.registers = RegisterOptions { stalled: rng.pick(&[0, 20_000, 200_000]), ..RegisterOptions::default() };
+    let dynamodb = &mut options.load.dynamodb;
+    match scenario {
+        DynamoDbScenario::Items => {
+            dynamodb.table_clients = rng.pick(&[0, 3, 4]);
+            dynamodb.clients += dynamodb.table_clients;
+            // The purge of a deleted table begins after 12 seconds.
+            if dynamodb.table_clients > 0 && rng.chance(500_000) {
+                dynamodb.lull_ms = dynamodb.duration_ms / 2..dynamodb.duration_ms / 2 + 12_000;
+                dynamodb.duration_ms += 12_000;
+            }
+        }
+    }
 }
