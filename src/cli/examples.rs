@@ -273,6 +273,10 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ("quota remove", &[("quorate quota remove table:carts --admin alice", "Let the table grow without a limit")]),
     ("quota list", &[("quorate quota list --admin alice", "Show each quota and its usage")]),
     (
+        "dynamodb verify",
+        &[("quorate dynamodb verify Orders --admin alice", "Compare a DynamoDB table with its indexes")],
+    ),
+    (
         "compact",
         &[
             ("quorate compact --admin alice", "Free the space of deleted data on all nodes"),

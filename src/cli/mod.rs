@@ -36,6 +36,7 @@ mod compact;
 mod config;
 mod delete;
 mod dev;
+mod dynamodb;
 mod export;
 mod generate;
 mod get;
@@ -122,6 +123,7 @@ enum Command {
     Bench(bench::BenchArgs),
     Cluster(cluster::ClusterArgs),
     Table(tables::TableArgs),
+    Dynamodb(dynamodb::DynamoDbArgs),
     Compact(compact::CompactArgs),
     Audit(audit::AuditArgs),
     Backup(backup::BackupArgs),
@@ -191,6 +193,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Bench(args) => bench::run(&args, &connector),
         Command::Cluster(args) => cluster::run(args, &connector),
         Command::Table(args) => tables::run(args, &connector),
+        Command::Dynamodb(args) => dynamodb::run(args, &connector),
         Command::Compact(args) => compact::run(args, &connector),
         Command::Audit(args) => audit::run(args, &connector),
         Command::Backup(args) => backup::run(&args, &connector),

@@ -9,7 +9,7 @@
 //! 4. Verify the signature. From here on, the request counts toward the quotas of its principal (`memory`).
 //! 5. Run the operation, which checks the grants on its tables (`caller`).
 //!
-//! `purge` runs the background task, which deletes the items of deleted tables.
+//! `sweeper` runs the background task: backfills, TTL, checks and purges.
 //!
 //! # Limitations
 //!
@@ -17,12 +17,12 @@
 
 mod error;
 mod memory;
-mod purge;
 mod requester;
 mod service;
 mod signature;
 mod state;
 mod stats;
+mod sweeper;
 
 pub use state::DynamoDbShared;
 pub use stats::{DynamoDbStats, OperationStats};

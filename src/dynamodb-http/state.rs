@@ -1,6 +1,5 @@
 //! The state of the DynamoDB API in one node: its access to the shards, memory budget, caches and counters.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_config::server::DynamoDbConfig;
@@ -18,7 +17,6 @@ pub struct DynamoDbShared {
     pub(crate) shards: Arc<ShardClient>,
     pub(crate) database: Arc<Database>,
     pub(crate) memory: RequestBudget,
-    pub(crate) purged_items: Arc<AtomicU64>,
     stats: Mutex<DynamoDbStats>,
 }
 
@@ -32,18 +30,13 @@ impl DynamoDbShared {
             database: Database::new(region, account),
             memory: RequestBudget::new(BUDGET_BYTES, backend.counters().rejected().clone()),
             backend,
-            purged_items: Arc::default(),
             stats: Mutex::default(),
         })
     }
 
     /// Returns a snapshot of the counters.
     pub fn stats(&self) -> DynamoDbStats {
-        DynamoDbStats {
-            memory_bytes: self.memory.used() as u64,
-            purged_items: self.purged_items.load(Ordering::Relaxed),
-            ..self.lock_stats().clone()
-        }
+        DynamoDbStats { memory_bytes: self.memory.used() as u64, ..self.lock_stats().clone() }
     }
 
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, DynamoDbStats> {

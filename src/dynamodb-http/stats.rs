@@ -17,7 +17,7 @@ pub struct DynamoDbStats {
     pub purges_pending: u64,
     /// The number of items of deleted tables that this node has deleted.
     pub purged_items: u64,
-    /// The number of rounds in which a purge failed.
+    /// The number of slices of purges that failed.
     pub purge_failures: u64,
 }
 

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::tables::{self, TableName};
 use crate::value::decode_request;
-use crate::{Error, ErrorKind, Session, Store, items, queries};
+use crate::{Error, ErrorKind, Session, Store, items, queries, sweeper};
 
 /// The part of `X-Amz-Target` that precedes the name of an operation on tables or items.
 const TABLES_TARGET: &str = "DynamoDB_20120810";
@@ -123,6 +123,8 @@ operations! {
         items::UpdateItem,
         queries::Query,
         queries::Scan,
+        sweeper::DescribeTimeToLive,
+        sweeper::UpdateTimeToLive,
         tables::CreateTable,
         tables::DeleteTable,
         tables::DescribeContinuousBackups,
@@ -130,14 +132,12 @@ operations! {
         tables::DescribeKinesisStreamingDestination,
         tables::DescribeLimits,
         tables::DescribeTable,
-        tables::DescribeTimeToLive,
         tables::ListTables,
         tables::ListTagsOfResource,
         tables::TagResource,
         tables::UntagResource,
         tables::UpdateContinuousBackups,
         tables::UpdateTable,
-        tables::UpdateTimeToLive,
     }
     refused {
         // Transactions

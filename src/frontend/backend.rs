@@ -52,6 +52,10 @@ pub trait Backend: Debug + Send + Sync {
     /// Returns whether the other members' clocks are known to agree with the local one.
     fn is_clock_confirmed(&self) -> bool;
 
+    /// Returns a time that no single wrong clock can have advanced, or `None` until another member's clock is known. In
+    /// a cluster of one, it is the local time.
+    fn agreed_time(&self) -> Option<WallTime>;
+
     /// Reads the monotonic clock.
     fn instant(&self) -> Instant;
 

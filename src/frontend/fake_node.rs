@@ -383,6 +383,10 @@ impl Backend for FakeBackend {
         self.state.lock().unwrap().time.unwrap_or_else(wall_clock)
     }
 
+    fn agreed_time(&self) -> Option<WallTime> {
+        Some(self.now())
+    }
+
     fn is_clock_confirmed(&self) -> bool {
         self.state.lock().unwrap().time.is_none()
     }

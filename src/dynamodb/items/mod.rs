@@ -20,6 +20,7 @@ mod write;
 
 pub(crate) use batch::BatchWriteItem;
 pub(crate) use draft::{Action, ItemWrite, Written};
+pub(crate) use options::ReturnOptions;
 use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem};
 pub(crate) use settle::{Purpose, Replacement, StoredItem};

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `query` | `Query`, which is a range read in one key |
 //! | `scan` | `Scan` and its segments |
-//! | `walk` | [`TableWalk`], the iteration that `Scan` and table purges use |
+//! | `walk` | [`TableWalk`], the iteration that `Scan` and the sweeper use |
 //! | `page` | The parameters and the result that both operations share |
 
 mod page;

@@ -57,7 +57,7 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
 
     /// Lets a new walk start after `address`, whether or not that item exists.
     #[must_use]
-    pub(super) fn after(mut self, address: &Address, hash: KeyHash) -> Self {
+    pub(crate) fn after(mut self, address: &Address, hash: KeyHash) -> Self {
         let after = ItemKey::new(address, hash).as_bytes().clone();
         self.queue.next = Some(ListingStart { hash: hash.to_bits(), after });
         self
@@ -65,18 +65,18 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
 
     /// Avoids reading more than about `count` items ahead. The walk can still continue beyond them.
     #[must_use]
-    pub(super) const fn expecting(mut self, count: usize) -> Self {
+    pub(crate) const fn expecting(mut self, count: usize) -> Self {
         self.queue.wanted = count;
         self
     }
 
     /// Returns the last item that a batch has covered, which may be a deleted one.
-    pub(super) const fn position(&self) -> Option<&Address> {
+    pub(crate) const fn position(&self) -> Option<&Address> {
         self.queue.position.as_ref()
     }
 
     /// Returns whether the walk is known to have no more items.
-    pub(super) fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.queue.keys.is_empty() && self.queue.next.is_none()
     }
 

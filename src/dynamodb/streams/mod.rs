@@ -51,7 +51,7 @@ pub(crate) async fn publish<S: Store>(
 pub(crate) fn notice<S: Store>(table: &LeasedTable<S>, address: &Address, event: &Event) {}
 
 /// The state of a table's streams at the start of a pass of the sweeper.
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PassStart {}
 
 /// Returns whether the streams of `table` need repeated passes.

@@ -6,7 +6,7 @@
 //! - [`create`] waits *before* its write if the name had another table. Any client may find the new table as soon as it
 //!   is written, and must not reach the old one through another node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -248,27 +248,28 @@ pub(super) async fn list_names<S: Store>(
     let mut bytes = 0;
     while let Some(listed) = listings.try_next().await? {
         // The B-tree nodes of the set are at least half full, so each name takes at most two slots.
-        bytes += listed.iter().map(|name| 2 * size_of::<TableName>() + name.as_str().len()).sum::<usize>();
+        bytes += listed.keys().map(|name| 2 * size_of::<TableName>() + name.as_str().len()).sum::<usize>();
         quota.map_or(Ok(()), |quota| quota.reserve(bytes))?;
-        names.extend(listed);
+        names.extend(listed.into_keys());
     }
     Ok(names)
 }
 
-/// Returns the names in one partition that may have a table or dropped IDs.
+/// Returns the names in one partition that may have a table or dropped IDs, each with the hash of its record.
 pub(crate) async fn list_partition<S: Store>(
     store: &S,
     partition: PartitionId,
     copies: Copies,
-) -> Result<Vec<TableName>, Error> {
+) -> Result<BTreeMap<TableName, Option<u64>>, Error> {
     let table = Bytes::from(DYNAMODB_CATALOG_TABLE);
     let use_quorum = copies == Copies::Majority;
     let mut request = ScanRequest { partition, limit: PAGE_KEYS, table, after: Bytes::new(), use_quorum };
-    let mut names = Vec::new();
+    let mut names = BTreeMap::new();
     loop {
         let mut page = store.scan(request.clone()).await.map_err(|error| Error::from_store::<S>(&error))?;
         // A listed delete may never be chosen, but a delete is proposed only for an entry without a table.
-        names.extend(page.items.iter().filter(|item| item.live).filter_map(|item| parse_name(&item.key)));
+        let live = page.items.iter().filter(|item| item.live);
+        names.extend(live.filter_map(|item| Some((parse_name(&item.key)?, item.hash))));
         match page.items.pop() {
             Some(last) if page.more => request.after = last.key,
             _ => return Ok(names),
@@ -276,7 +277,7 @@ pub(crate) async fn list_partition<S: Store>(
     }
 }
 
-/// Returns the name whose catalog item has this storage key.
+/// Returns the name whose catalog item has this storage key. Items with a sort key are the sweeper's.
 fn parse_name(item_key: &[u8]) -> Option<TableName> {
     let (_, address) = ItemKey::parse(item_key)?;
     str::from_utf8(address.key()).ok().filter(|_| address.sort().is_empty())?.parse().ok()

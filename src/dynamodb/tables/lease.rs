@@ -21,7 +21,7 @@ use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store};
 /// The time for which a node may use a definition.
 const LEASE: Duration = Duration::from_millis(250);
 /// The time after a change by which all older leases have ended, even on a node whose clock runs a sixth slower.
-pub(super) const LEASE_WAIT: Duration = Duration::from_millis(300);
+pub(crate) const LEASE_WAIT: Duration = Duration::from_millis(300);
 /// The age from which the use of a lease starts a refresh in the background.
 const REFRESH_AGE: Duration = Duration::from_millis(150);
 /// The time limit of a refresh. A request may wait for two, which together stay within its own limit.

@@ -31,13 +31,13 @@ pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_addre
 pub use definition::{TableDefinition, TableId, TableStatus};
 #[cfg(test)]
 pub(crate) use lease::CACHE_MAX;
-pub(crate) use lease::{LeaseCache, LeasedTable};
+pub(crate) use lease::{LEASE_WAIT, LeaseCache, LeasedTable};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
 pub use restore::{abort_restore, begin_restore, finish_restore, list_definitions, read_definition};
 pub(crate) use settings::Throughput;
 pub(crate) use stubs::{
     DescribeContinuousBackups, DescribeEndpoints, DescribeKinesisStreamingDestination, DescribeLimits,
-    DescribeTimeToLive, UpdateContinuousBackups, UpdateTimeToLive,
+    UpdateContinuousBackups,
 };
 pub(crate) use tags::{ListTagsOfResource, TagResource, UntagResource};

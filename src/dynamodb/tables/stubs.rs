@@ -1,4 +1,4 @@
-//! The operations with fixed replies, which tools call even if they do not use the feature. TTL, continuous backups and
+//! The operations with fixed replies, which tools call even if they do not use the feature. Continuous backups and
 //! Kinesis destinations are reported as disabled.
 
 use std::iter;
@@ -73,62 +73,6 @@ impl Request for DescribeKinesisStreamingDestination {
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let table = session.read_table(&self.table_name).await?;
         Ok(json!({"TableName": table.name, "KinesisDataStreamDestinations": []}))
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-pub(crate) struct DescribeTimeToLive {
-    table_name: TableName,
-}
-
-impl Request for DescribeTimeToLive {
-    type Response = Json;
-    const LEVEL: AccessLevel = AccessLevel::Read;
-
-    fn tables(&self) -> impl Iterator<Item = &TableName> {
-        iter::once(&self.table_name)
-    }
-
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
-        session.read_table(&self.table_name).await?;
-        Ok(json!({"TimeToLiveDescription": {"TimeToLiveStatus": "DISABLED"}}))
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-pub(crate) struct UpdateTimeToLive {
-    table_name: TableName,
-    time_to_live_specification: TimeToLiveSpecification,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-struct TimeToLiveSpecification {
-    enabled: bool,
-    attribute_name: String,
-}
-
-impl Request for UpdateTimeToLive {
-    type Response = Json;
-    const LEVEL: AccessLevel = AccessLevel::Admin;
-
-    fn tables(&self) -> impl Iterator<Item = &TableName> {
-        iter::once(&self.table_name)
-    }
-
-    async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
-        let TimeToLiveSpecification { enabled, attribute_name } = self.time_to_live_specification;
-        let mut violations = Violations::default();
-        violations.check_text(&attribute_name, "timeToLiveSpecification.attributeName", 1..=255);
-        violations.finish()?;
-        session.read_table(&self.table_name).await?;
-        Err(if enabled {
-            Error::not_supported("An enabled TimeToLiveSpecification")
-        } else {
-            Error::validation("TimeToLive is already disabled")
-        })
     }
 }
 

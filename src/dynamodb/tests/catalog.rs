@@ -5,12 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use quorate_model::item_store::ItemStore as _;
-use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
+use quorate_protocol::types::Address;
 use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
-use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, TestStore, create_table_request};
-use crate::sweeper::Sweeper;
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestNode, create_table_request};
 use crate::tables::{
     CACHE_MAX, CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, TableDefinition, TableId, TableName, abort_restore,
     begin_restore, catalog_address, finish_restore, list_definitions,
@@ -319,66 +318,4 @@ fn restored_table_serves_requests_only_when_finished() {
     let active = cluster.run(used(&cluster.nodes[0])).unwrap();
     assert_eq!(active.id, restored.id);
     assert_eq!(cluster.run(list_definitions(store)).unwrap(), [saved, active]);
-}
-
-/// Runs rounds as a node does for `seconds`, and returns the number of deleted items.
-fn purge_for(cluster: &TestCluster, purger: &mut Sweeper<TestStore>, seconds: u64) -> u64 {
-    let end = cluster.elapsed() + Duration::from_secs(seconds);
-    let mut items = 0;
-    while cluster.elapsed() < end {
-        items += cluster.run(purger.run_round(&|_| true)).purged_items;
-        cluster.advance(Sweeper::<TestStore>::INTERVAL);
-    }
-    items
-}
-
-#[test]
-fn purge_deletes_late_writes_and_spares_the_new_table() {
-    let cluster = cluster_with_table();
-    let old = cluster.definition("things");
-    cluster.call("DeleteTable", things()).unwrap();
-    cluster.call("CreateTable", create_request()).unwrap();
-    let new = cluster.definition("things");
-    for key in 0..100 {
-        put_item(&cluster, &old, key);
-        put_item(&cluster, &new, key);
-    }
-    let purger = &mut Sweeper::new(cluster.nodes[1].database.clone(), cluster.nodes[1].store.clone());
-    assert_eq!(purge_for(&cluster, purger, 11), 0);
-    assert_eq!(purge_for(&cluster, purger, 40), 100);
-    put_item(&cluster, &old, 100);
-    assert_eq!(purge_for(&cluster, purger, 30), 1);
-    assert_eq!([&old, &new].map(|table| count_items(&cluster, table)), [0, 100]);
-    assert_eq!(entry(&cluster), CatalogEntry { table: Some(new), dropped: Vec::new() });
-}
-
-#[test]
-fn purge_outlasts_failures_and_a_new_purger_waits_again() {
-    let cluster = cluster_with_table();
-    let table = cluster.definition("things");
-    put_item(&cluster, &table, 1);
-    cluster.call("DeleteTable", things()).unwrap();
-    cluster.set_hook(|request| (request.table != DYNAMODB_CATALOG_TABLE).then_some(Fault::Fail(FailureCode::TimedOut)));
-    let purger = &mut Sweeper::new(cluster.nodes[0].database.clone(), cluster.nodes[0].store.clone());
-    purge_for(&cluster, purger, 100);
-    let stats = cluster.run(purger.run_round(&|_| true));
-    assert!(stats.error.is_some() && stats.pending == 1 && stats.tables == 0, "{stats:?}");
-
-    cluster.set_hook(|_| None);
-    let purger = &mut Sweeper::new(cluster.nodes[1].database.clone(), cluster.nodes[1].store.clone());
-    assert_eq!(purge_for(&cluster, purger, 55), 1);
-    assert_eq!(entry(&cluster).dropped, [table.id]);
-    // A round that cannot read the catalog does not restart the delay.
-    cluster.fail_next(RequestKind::Get, Fault::Fail(FailureCode::TimedOut));
-    purge_for(&cluster, purger, 15);
-    assert!(cluster.state().get(&catalog_address(&name("things"))).versions.is_empty());
-}
-
-#[test]
-fn purger_without_work_sends_nothing_to_other_nodes() {
-    let cluster = TestCluster::new();
-    let mut purger = Sweeper::new(cluster.nodes[0].database.clone(), cluster.nodes[0].store.clone());
-    cluster.run(purger.run_round(&|partition| partition.as_u16() < 5));
-    let kinds: Vec<_> = cluster.take_requests().iter().map(|request| request.kind).collect();
-    assert_eq!(kinds, [RequestKind::LocalScan; 5]);
 }

@@ -7,6 +7,7 @@ mod catalog;
 mod items;
 mod queries;
 mod store;
+mod sweeper;
 mod tables;
 mod write_path;
 

@@ -160,7 +160,7 @@ impl State {
             let bytes = read(item).versions.first().map(|version| u32::try_from(version.value.len()).unwrap());
             ScannedItem {
                 key,
-                hash: None,
+                hash: read(item).versions.first().map(|version| version.checksum),
                 bytes: bytes.unwrap_or(0),
                 live: bytes.is_some() && !self.are_owners_divided,
             }

@@ -296,6 +296,5 @@ fn features_are_reported_as_disabled_and_cannot_be_enabled() {
         assert_eq!(cluster.call(operation, request).unwrap().pointer(path), Some(&expected), "{operation}");
     }
     assert_invalid(&cluster, "UpdateContinuousBackups", &backups(true), "PointInTimeRecoveryEnabled is not supported");
-    assert_invalid(&cluster, "UpdateTimeToLive", &ttl(true), "TimeToLiveSpecification is not supported");
     assert_invalid(&cluster, "UpdateTimeToLive", &ttl(false), "TimeToLive is already disabled");
 }

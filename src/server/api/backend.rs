@@ -61,6 +61,11 @@ impl Backend for NodeShared {
         self.peer_clocks.confirm(self.clock.now())
     }
 
+    fn agreed_time(&self) -> Option<WallTime> {
+        let now = self.clock.now();
+        if self.view()?.others().next().is_none() { Some(now.wall_time) } else { self.peer_clocks.agreed_time(now) }
+    }
+
     fn instant(&self) -> Instant {
         self.clock.instant()
     }

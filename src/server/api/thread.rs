@@ -96,7 +96,7 @@ impl HttpThread {
             runtime.block_on(async {
                 threads.workers().least_loaded().runtime().spawn(crate::quota::run_measurements(shared.clone()));
                 threads.workers().least_loaded().runtime().spawn(crate::findings::run(shared.clone()));
-                threads.workers().least_loaded().runtime().spawn(dynamodb.run_purges(is_alive));
+                threads.workers().least_loaded().runtime().spawn(dynamodb.run_sweeper(is_alive));
                 tokio::spawn(async move { shared.process.run().await });
                 threads.workers().least_loaded().runtime().spawn(async move { s3.spawn_tasks() });
                 match serve(listeners).await {

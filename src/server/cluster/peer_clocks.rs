@@ -44,6 +44,14 @@ impl PeerClocks {
         self.bounds().confirms(now.instant, now.wall_time, HLC_AHEAD_MAX)
     }
 
+    /// Returns the median of all known clocks, or the earlier of two. At least two clocks have reached it, so one wrong
+    /// clock cannot advance it, not even within the tolerated skew. Returns `None` until another clock is known.
+    pub(crate) fn agreed_time(&self, now: Now) -> Option<WallTime> {
+        let bounds = Some(self.bounds()).filter(|bounds| *bounds != ClockBounds::NONE)?;
+        let ahead = bounds.disagreement(now.instant, now.wall_time).max(bounds.error(now.instant, now.wall_time));
+        Some(WallTime::from_millis(now.wall_time.as_millis().saturating_sub_signed(ahead)))
+    }
+
     /// Records the time at which a ping was sent to a member.
     pub(crate) fn record_ping(&self, node: NodeId, now: Instant) {
         self.lock().pings.insert(node, now);
@@ -109,6 +117,28 @@ mod tests {
         assert!(clocks.retain(|node| node == NodeId::new(1)).is_some());
         assert_eq!(clocks.record_pong(NodeId::new(2), wrong.wall_time, wrong.instant), None);
         assert!(clocks.confirm(right) && !clocks.confirm(wrong));
+    }
+
+    #[test]
+    fn one_wrong_clock_never_advances_the_agreed_time() {
+        let at = |second: u64| Now { instant: Instant::default(), wall_time: WallTime::from_millis(second * 1_000) };
+        for (own, others, agreed) in [
+            (11, &[][..], None),
+            (11, &[10], Some(10)),
+            (10, &[11], Some(10)),
+            (99_999, &[10, 10], Some(10)),
+            (10, &[10, 99_999], Some(10)),
+            (1, &[10, 10], Some(10)),
+            (1, &[10, 10, 10], Some(10)),
+            (11, &[10, 10, 10], Some(10)),
+        ] {
+            let clocks = PeerClocks::default();
+            for (node, second) in (1..).map(NodeId::new).zip(others) {
+                clocks.record_ping(node, Instant::default());
+                clocks.record_pong(node, at(*second).wall_time, Instant::default());
+            }
+            assert_eq!(clocks.agreed_time(at(own)), agreed.map(|second| at(second).wall_time), "{own} {others:?}");
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod applications;
 mod backup;
 mod bad_requests;
 mod clients;
+mod sweeper;
 
 use serde_json::{Value as Json, json};
 

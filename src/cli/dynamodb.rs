@@ -1,0 +1,133 @@
+//! `quorate dynamodb`: maintains the tables of the DynamoDB API.
+
+use std::fmt::Write as _;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use quorate_client::{Client, ClientOptions};
+use quorate_dynamodb::ErrorKind;
+use quorate_dynamodb::sweeper::{self, Counts, Findings, Verification};
+use quorate_dynamodb::tables::TableName;
+use quorate_protocol::types::{self, DYNAMODB_CATALOG_TABLE, plural};
+use serde_json::json;
+
+use super::cluster::MemberArgs;
+use super::connection::{Connector, block_on};
+use super::exit_code::CommandOutcome;
+use super::progress_bar::ProgressReporter;
+use super::{output, units};
+
+/// Maintain the tables of the DynamoDB API.
+#[derive(Debug, Args)]
+pub(crate) struct DynamoDbArgs {
+    #[command(subcommand)]
+    command: DynamoDbCommand,
+}
+
+/// The subcommands of `quorate dynamodb`.
+#[derive(Debug, Subcommand)]
+enum DynamoDbCommand {
+    Verify(VerifyArgs),
+}
+
+/// Compare a table with its indexes, repair them, and count their items.
+///
+/// Reads every item and every index entry, writes the entries that are missing, and deletes those that interrupted
+/// writes left behind. The nodes do the same once a day, but slowly. The table stays in use.
+///
+/// Requires an administrator certificate or an admin grant on dynamodb:*. The exit code is 1 if an entry was missing or
+/// an item cannot be decoded, 4 if the table does not exist, and 5 if some items could not be checked.
+#[derive(Debug, Args)]
+struct VerifyArgs {
+    /// Name of the DynamoDB table.
+    #[arg(value_name = "TABLE")]
+    name: TableName,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    member: MemberArgs,
+}
+
+/// Runs `quorate dynamodb`.
+pub(crate) fn run(args: DynamoDbArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
+    let DynamoDbCommand::Verify(VerifyArgs { name, json, member }) = args.command;
+    let (seeds, credentials, timeout) = member.resolve_any_role(connector)?;
+    let mut options = ClientOptions::new(seeds, credentials);
+    options.timeouts.request = timeout;
+    let result = block_on(async {
+        let client = Client::connect(options).await?;
+        // Without this check, a missing grant would show only at the first repair.
+        client.tables().check_admin(&types::TableName::new(DYNAMODB_CATALOG_TABLE.into())?).await?;
+        let mut reporter = ProgressReporter::new("checked", "percent", 100, 0);
+        let result =
+            sweeper::verify(&client.model_store(), &name, &mut |done| reporter.update(done, String::new)).await;
+        reporter.finish();
+        client.close().await;
+        Ok(result)
+    })?;
+    let verification = match result {
+        Err(error) if error.kind == ErrorKind::ResourceNotFound => {
+            output::print_stderr(&format!("error: DynamoDB table {name} does not exist, or is being restored"));
+            return Ok(CommandOutcome::NotFound);
+        }
+        Err(error) if error.kind == ErrorKind::ServiceUnavailable => {
+            output::print_stderr(&format!("error: failed to verify table {name}: {error}"));
+            return Ok(CommandOutcome::Unconfirmed);
+        }
+        result => result.with_context(|| format!("failed to verify table {name}"))?,
+    };
+    if json {
+        output::print_json(&to_json(&name, &verification))?;
+    } else {
+        output::print(to_text(&name, &verification).as_bytes())?;
+    }
+    if let Some(error) = &verification.error {
+        output::print_stderr(&format!("error: {}", output::render(error.message.as_bytes())));
+    }
+    Ok(match verification.findings {
+        Findings { missing_entries: 1.., .. } | Findings { undecodable_items: 1.., .. } => CommandOutcome::Failed,
+        Findings { unchecked: 1.., .. } => CommandOutcome::Unconfirmed,
+        _ => CommandOutcome::Success,
+    })
+}
+
+fn to_json(name: &TableName, verification: &Verification) -> serde_json::Value {
+    let Verification { table, indexes, findings, .. } = verification;
+    let indexes = indexes.iter().map(
+        |(name, counts)| json!({"name": name, "items": counts.map(|it| it.items), "bytes": counts.map(|it| it.bytes)}),
+    );
+    json!({
+        "table": name,
+        "items": table.items,
+        "bytes": table.bytes,
+        "indexes": indexes.collect::<Vec<_>>(),
+        "missing_entries": findings.missing_entries,
+        "dead_entries": findings.dead_entries,
+        "undecodable_items": findings.undecodable_items,
+        "unchecked": findings.unchecked,
+    })
+}
+
+fn to_text(name: &TableName, verification: &Verification) -> String {
+    let Verification { table, indexes, findings, .. } = verification;
+    let describe = |counts: Counts| format!("{}, {}", plural(counts.items, "item"), units::bytes(counts.bytes));
+    let mut text = format!("table {name}: {}\n", describe(*table));
+    for (name, counts) in indexes {
+        let contents = counts.map_or_else(|| "not checked, because it is being backfilled".to_owned(), describe);
+        writeln!(text, "index {name}: {contents}").expect("a string accepts all text");
+    }
+    let lines = [
+        ("missing index entries, now written", findings.missing_entries),
+        ("leftover index entries, now deleted", findings.dead_entries),
+        ("items that cannot be decoded", findings.undecodable_items),
+        ("items and entries that could not be checked", findings.unchecked),
+    ];
+    for (label, count) in lines.into_iter().filter(|(_, count)| *count > 0) {
+        writeln!(text, "{label}: {count}").expect("a string accepts all text");
+    }
+    if *findings == Findings::default() {
+        text.push_str("no problems found\n");
+    }
+    text
+}

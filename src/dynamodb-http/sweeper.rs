@@ -1,0 +1,49 @@
+//! The task that runs the node's [`Sweeper`], and logs and counts its work.
+
+use std::sync::Arc;
+
+use quorate_dynamodb::sweeper::Sweeper;
+use quorate_frontend::{NodeItemStore, RateLimitedLog, RetryPolicy, ShardClient};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::types::{NodeId, TableOwner};
+
+use crate::state::DynamoDbShared;
+
+impl DynamoDbShared {
+    /// Sweeps each table for which this node is the first live owner of the catalog item. Never returns. `is_alive`
+    /// returns whether another member is alive.
+    ///
+    /// A node without a listener runs this too, because the listeners may all be on nodes that do not own that item.
+    pub async fn run_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
+        let shards = ShardClient::new(self.backend.clone(), RetryPolicy::Persistent, TableOwner::DynamoDb);
+        let backend = self.backend.clone();
+        let mut sweeper = Sweeper::new(self.database.clone(), NodeItemStore::for_node(shards))
+            .with_clock(move || backend.agreed_time());
+        let failure_log = RateLimitedLog::default();
+        loop {
+            tokio::time::sleep(Sweeper::<NodeItemStore>::INTERVAL).await;
+            let Some(view) = self.backend.view().filter(|view| view.formats.enabled() >= FormatLevel::V2) else {
+                continue;
+            };
+            let is_turn = |partition| {
+                view.layout.owners(partition).find(|node| *node == view.me || is_alive(*node)) == Some(view.me)
+            };
+            let round = sweeper.run_round(&is_turn).await;
+            for table in &round.backfilled {
+                tracing::info!(%table, "backfilled the new indexes of a DynamoDB table");
+            }
+            if round.purged_tables > 0 {
+                tracing::info!(finished = round.purged_tables, "purged deleted DynamoDB tables, indexes or streams");
+            }
+            if let Some(error) = &round.error
+                && let Some(count) = failure_log.record()
+            {
+                tracing::warn!(%error, count, "a step of the DynamoDB sweeper failed; will retry");
+            }
+            let mut stats = self.lock_stats();
+            stats.purges_pending = round.purges_pending;
+            stats.purged_items += round.purged_items;
+            stats.purge_failures += round.purge_failures;
+        }
+    }
+}

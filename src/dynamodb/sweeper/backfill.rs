@@ -1,0 +1,115 @@
+//! The pass that gives every item its entries in new indexes.
+//!
+//! The pass begins once all leases without these indexes have ended. A write that is acknowledged later has therefore
+//! added its own entries, and the item of any other acknowledged write is listed by the pass.
+
+use std::time::Duration;
+
+use quorate_protocol::types::Address;
+use serde::{Deserialize, Serialize};
+
+use super::chunk::{Chunk, Cursor, visit};
+use super::schedule::Slice;
+use super::state::{BackfillProgress, StateAccess};
+use super::worker::Context;
+use crate::envelope::Pending;
+use crate::indexes::{self, IndexStatus};
+use crate::items::StoredItem;
+use crate::tables::catalog::{self, CatalogEntry};
+use crate::tables::{LEASE_WAIT, LeasedTable, TableDefinition, TableId};
+use crate::{Error, InjectedBug, Store};
+
+/// The time for which a slice waits for a transaction. One of a crashed node takes longer, and fails the slice.
+const TRANSACTION_WAIT: Duration = Duration::from_millis(250);
+/// The interval at which the progress is saved.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A backfill that has waited out the leases.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct BackfillPass {
+    /// The indexes that the pass fills. One that is added later needs a pass of its own.
+    indexes: Vec<TableId>,
+    cursor: Cursor,
+    items: u64,
+}
+
+impl BackfillPass {
+    pub(super) fn fills_any(&self, indexes: &[TableId]) -> bool {
+        self.indexes.iter().any(|id| indexes.contains(id))
+    }
+
+    pub(super) fn progress(&self) -> BackfillProgress {
+        BackfillProgress { items: self.items, percent: self.cursor.percent.min(100) }
+    }
+}
+
+/// Returns the IDs of the indexes that await their backfill.
+pub(super) fn unfilled_indexes(table: &TableDefinition) -> Vec<TableId> {
+    table.indexes.iter().filter(|index| index.status == IndexStatus::Creating).map(|index| index.id.clone()).collect()
+}
+
+/// The job that backfills the indexes of one table.
+#[derive(Debug, Default)]
+pub(super) struct Backfill {
+    state: StateAccess,
+    pass: Option<BackfillPass>,
+}
+
+impl Backfill {
+    /// Fills the indexes for the next chunk. After an error, the next slice repeats that chunk.
+    pub(super) async fn run<S: Store>(&mut self, cx: &Context<S>, mut table: LeasedTable<S>) -> Result<Slice, Error> {
+        let unfilled = unfilled_indexes(table.definition());
+        if unfilled.is_empty() {
+            return Ok(Slice::LAST);
+        }
+        if let Some(saved) = self.state.load_once(&table).await? {
+            self.pass = saved.backfill;
+        }
+        self.pass.take_if(|pass| !pass.fills_any(&unfilled));
+        if self.pass.is_none() && !table.has_bug(InjectedBug::NoWaitForLeases) {
+            cx.store.sleep(LEASE_WAIT).await;
+        }
+        let pass =
+            self.pass.get_or_insert_with(|| BackfillPass { indexes: unfilled, cursor: Cursor::default(), items: 0 });
+        let chunk = Chunk::read(&cx.store, &table.definition().id, &pass.cursor).await?;
+        table.renew(0).await?;
+        let mut visits = visit(&table, chunk.items, fill_item).await;
+        if let Some(error) = visits.failures.pop() {
+            return Err(error);
+        }
+        let items = visits.results.len() as u64;
+        let mut slice = Slice { warning: visits.undecodable.pop(), ..Slice::after(Duration::ZERO) };
+        if let Some(next) = chunk.next {
+            pass.cursor = next;
+            pass.items = pass.items.saturating_add(items);
+            if self.state.is_older(cx.scale(SAVE_INTERVAL), cx.store.instant()) {
+                slice.note(self.state.save(&mut table, &|state| state.backfill = Some(pass.clone())).await);
+            }
+        } else {
+            let mut activate = |entry: &mut CatalogEntry| {
+                let indexes = entry.table.iter_mut().flat_map(|table| &mut table.indexes);
+                indexes.filter(|it| pass.indexes.contains(&it.id)).for_each(|it| it.status = IndexStatus::Active);
+                Ok(())
+            };
+            catalog::update(&cx.store, &table.definition().name, &mut activate).await?;
+            self.pass = None;
+            slice.is_pass_complete = true;
+            // The changed catalog item starts the job again if another index has been added.
+            slice.pause = None;
+        }
+        cx.database.stats.backfilled_items.add(items);
+        Ok(slice)
+    }
+}
+
+async fn fill_item<S: Store>(mut table: LeasedTable<S>, address: Address, item: StoredItem) -> Result<(), Error> {
+    // An intent that was written under the new definition has all entries for either outcome. Waiting for it is
+    // needless, and would never end on an item that one transaction after another holds.
+    if let Some(Pending::Intent(intent)) = &item.envelope.pending
+        && intent.change.iter().chain([&item.envelope.content]).all(|it| indexes::is_complete(table.definition(), it))
+    {
+        return Ok(());
+    }
+    let deadline = table.store.instant().after(TRANSACTION_WAIT);
+    table.settle_by(&address, item, deadline).await.map(drop)
+}

@@ -1,0 +1,146 @@
+//! The repeated pass over a table that has a TTL or a stream.
+//!
+//! It settles each item, and deletes it through the write path if it has expired. A pass that has settled every item
+//! lets the table's streams be trimmed, because no envelope then holds an event that is older than the pass.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_model::registers::UpdateDeadlines;
+use quorate_protocol::types::{Address, WallTime};
+use serde::{Deserialize, Serialize};
+
+use super::chunk::{Chunk, Cursor, visit};
+use super::is_expired;
+use super::schedule::Slice;
+use super::state::{SavedState, StateAccess};
+use super::worker::Context;
+use crate::items::{Action, ItemWrite, Purpose, ReturnOptions, StoredItem, deadlines};
+use crate::streams::{self, PassStart};
+use crate::tables::{LeasedTable, TableDefinition};
+use crate::{Error, ErrorKind, Store};
+
+/// The least time between two passes.
+const PASS_PAUSE: Duration = Duration::from_secs(1);
+/// The interval at which the cursor is saved. A small table has many passes in that time.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of tries of a chunk after which the pass leaves its failing items behind.
+const TRIES_MAX: u32 = 3;
+/// The time for which an expiry waits for its turn. The next pass finds the item again.
+const EXPIRY_WAIT: Duration = Duration::from_secs(1);
+/// A slice counts as work rather than as reading if it deletes at least one in this many items.
+const PRODUCTIVE_SHARE: usize = 4;
+
+/// Returns whether a table needs repeated passes.
+pub(super) fn is_swept(table: &TableDefinition) -> bool {
+    table.ttl_attribute.is_some() || streams::needs_passes(table)
+}
+
+/// A pass that has begun.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct SweepPass {
+    /// The state of the streams before the first item was listed. It is dropped if an item cannot be settled.
+    streams: Option<PassStart>,
+    /// Whether the pass has left a failing item behind.
+    is_partial: bool,
+    cursor: Cursor,
+}
+
+/// The job that sweeps one table.
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    state: StateAccess,
+    pass: Option<SweepPass>,
+    /// The number of tries of the current chunk in which an item failed.
+    tries: u32,
+    /// The end of this job's latest complete pass.
+    swept_at: Option<WallTime>,
+}
+
+impl Sweep {
+    /// Sweeps the next chunk.
+    pub(super) async fn run<S: Store>(&mut self, cx: &Context<S>, mut table: LeasedTable<S>) -> Result<Slice, Error> {
+        if !is_swept(table.definition()) {
+            return Ok(Slice::LAST);
+        }
+        let began = cx.store.instant();
+        let mut slice = Slice::after(Duration::ZERO);
+        if let Some(saved) = self.state.load_once(&table).await? {
+            self.pass = saved.sweep;
+        }
+        if self.pass.is_none() && streams::needs_passes(table.definition()) {
+            // A failure of the streams does not stop the expiry.
+            let streams = slice.note(streams::begin_pass(&table).await);
+            self.pass = Some(SweepPass { is_partial: streams.is_none(), streams, cursor: Cursor::default() });
+        }
+        let pass = self.pass.get_or_insert_default();
+        let chunk = Chunk::read(&cx.store, &table.definition().id, &pass.cursor).await?;
+        table.renew(0).await?;
+        slice.reading = cx.store.instant().since(began);
+
+        let now = cx.agreed_time();
+        let mut visits = visit(&table, chunk.items, |table, address, item| sweep_item(table, address, item, now)).await;
+        let deleted = visits.results.iter().filter(|is_deleted| **is_deleted).count();
+        cx.database.stats.expired_items.add(deleted as u64);
+        slice.is_productive = deleted > 0 && deleted * PRODUCTIVE_SHARE >= visits.results.len();
+        slice.warning = slice.warning.or_else(|| visits.undecodable.pop());
+        if let Some(error) = visits.failures.pop() {
+            self.tries += 1;
+            if self.tries < TRIES_MAX {
+                return Err(error);
+            }
+            slice.warning = Some(error);
+            pass.streams = None;
+            pass.is_partial = true;
+        }
+        self.tries = 0;
+
+        let mut must_save = self.state.is_older(cx.scale(SAVE_INTERVAL), cx.store.instant());
+        if let Some(next) = chunk.next {
+            pass.cursor = next;
+        } else {
+            slice.is_pass_complete = !pass.is_partial && (now.is_some() || table.definition().ttl_attribute.is_none());
+            if let Some(start) = pass.streams.take() {
+                slice.is_pass_complete &= slice.note(streams::end_pass(&table, start).await).is_some();
+            }
+            self.pass = None;
+            slice.pause = Some(cx.scale(PASS_PAUSE));
+            must_save |= slice.is_pass_complete && self.swept_at.replace(cx.store.now()).is_none();
+        }
+        if must_save {
+            let edit = |state: &mut SavedState| {
+                state.sweep.clone_from(&self.pass);
+                state.swept_at = self.swept_at.or(state.swept_at);
+            };
+            slice.note(self.state.save(&mut table, &edit).await);
+        }
+        Ok(slice)
+    }
+}
+
+/// Settles an item, and deletes it if it has expired at `now`. Returns whether it was deleted.
+async fn sweep_item<S: Store>(
+    mut table: LeasedTable<S>,
+    address: Address,
+    item: StoredItem,
+    now: Option<WallTime>,
+) -> Result<bool, Error> {
+    let result = async {
+        let image = table.settle(&address, item, Purpose::Clean).await?.envelope.content.image;
+        let Some((image, now)) = image.zip(now).filter(|(image, now)| is_expired(table.definition(), image, *now))
+        else {
+            return Ok(false);
+        };
+        let action = Action::Expire { key: table.definition().key_schema.key_of(&image), now };
+        drop(image);
+        let write = Arc::new(ItemWrite { action, condition: None, options: ReturnOptions::default() });
+        let start = table.store.instant();
+        let deadlines = UpdateDeadlines { apply: start.after(EXPIRY_WAIT), ..deadlines(start) };
+        Box::pin(table.write_item(&address, &write, None, deadlines)).await.map(|written| written.is_change)
+    };
+    match result.await {
+        // An envelope with an intent has no event, so the streams need not wait for the transaction.
+        Err(Error { kind: ErrorKind::TransactionConflict, .. }) => Ok(false),
+        result => result,
+    }
+}
