@@ -10,6 +10,10 @@ use crate::support::cluster::{ClusterOptions, TestCluster};
 /// Lets Node.js find its packages from the current directory.
 const LINK_PACKAGES: &str = "ln -s \"${DYNAMODB_CLIENTS:?}/node_modules\"";
 
+fn run_javascript(script: &str) {
+    run_in_new_cluster(&format!("{LINK_PACKAGES} && node --input-type=module <\"$TESTS/applications/{script}\""));
+}
+
 #[test]
 #[ignore = "needs version 2 of the AWS CLI: make soak-dynamodb"]
 fn aws_cli_manages_a_table_and_pages_through_its_items() {
@@ -30,6 +34,42 @@ fn competing_opentofu_applies_run_one_after_the_other() {
 }
 
 #[test]
+#[ignore = "needs OpenTofu and its AWS provider: make soak-dynamodb"]
+fn opentofu_manages_a_table_with_indexes_ttl_and_a_stream() {
+    run_in_new_cluster("sh -ex \"$TESTS/applications/opentofu_table.sh\"");
+}
+
+#[test]
+#[ignore = "needs PynamoDB: make soak-dynamodb"]
+fn pynamodb_uses_indexes_transactions_and_ttl() {
+    run_in_new_cluster("python-data \"$TESTS/applications/pynamodb_models.py\"");
+}
+
+#[test]
+#[ignore = "needs Celery: make soak-dynamodb"]
+fn celery_stores_results_until_they_expire() {
+    run_in_new_cluster("python-data -B \"$TESTS/applications/celery_results.py\"");
+}
+
+#[test]
+#[ignore = "needs Dynamoose: make soak-dynamodb"]
+fn dynamoose_uses_indexes_transactions_and_ttl() {
+    run_javascript("dynamoose.mjs");
+}
+
+#[test]
+#[ignore = "needs rate-limiter-flexible: make soak-dynamodb"]
+fn rate_limiter_admits_exactly_its_points() {
+    run_javascript("rate_limiter.mjs");
+}
+
+#[test]
+#[ignore = "needs dynamodb-stream: make soak-dynamodb"]
+fn stream_consumer_replicates_a_table() {
+    run_javascript("stream_consumer.mjs");
+}
+
+#[test]
 #[ignore = "needs Powertools: make soak-dynamodb"]
 fn powertools_runs_an_idempotent_function_once() {
     run_in_new_cluster("python-data \"$TESTS/applications/powertools.py\"");
@@ -44,7 +84,7 @@ fn langgraph_resumes_from_its_checkpoints() {
 #[test]
 #[ignore = "needs ElectroDB: make soak-dynamodb"]
 fn electrodb_updates_and_queries_two_entities_in_one_table() {
-    run_in_new_cluster(&format!("{LINK_PACKAGES} && node --input-type=module <\"$TESTS/applications/electrodb.mjs\""));
+    run_javascript("electrodb.mjs");
 }
 
 #[test]

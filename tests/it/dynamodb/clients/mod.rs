@@ -17,11 +17,11 @@ pub(super) fn environment(client: &DynamoDbClient) -> String {
     format!(
         "unset $(env | grep -o '^AWS_[A-Z0-9_]*'); export TESTS='{}/tests/it/dynamodb' AWS_CONFIG_FILE=/dev/null \
          AWS_REGION=us-east-1 AWS_DEFAULT_REGION=us-east-1 AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} \
-         AWS_ENDPOINT_URL_DYNAMODB=http://{}; ",
+         AWS_ENDPOINT_URL_DYNAMODB=http://{address} AWS_ENDPOINT_URL_DYNAMODB_STREAMS=http://{address}; ",
         env!("CARGO_MANIFEST_DIR"),
         client.key_id,
         client.secret,
-        client.http.address,
+        address = client.http.address,
     )
 }
 
