@@ -1,11 +1,14 @@
-"""Uses registers and a counter through every node until the file `stop` exists, and prints a JSON line per request.
+"""Runs workloads through every node until the file `stop` exists, and prints a JSON line per request.
 
 Usage: python3 faults.py ENDPOINT..., with an access key in the environment. `faults.rs` checks the output.
 
-A register is an item with a `val` and a `rev`. Every write raises `rev`, which gives the checker its revisions. The
-SDK's retries are off: a retry after a lost reply is a second write, here as at AWS.
+A register is an item with a `val` and a `rev`. Every write raises `rev`, which gives the checker its revisions. A
+deleted item would lose its `rev`, so each register also has a slot: an item that is only replaced, deleted and read.
+`ledger.py` has the other workloads. The SDK's retries are off: a retry after a lost reply is a second write, here as at
+AWS.
 """
 
+import functools
 import itertools
 import json
 import os
@@ -20,12 +23,15 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import ClientError, ConnectionClosedError, ConnectTimeoutError, EndpointConnectionError
 from botocore.exceptions import ReadTimeoutError, ResponseStreamingError
+from ledger import Ledger, create_table, key, number
 
 TABLE = "faults"
 # The checker's search grows quickly with these two, so the clients then move to the next register.
 OPERATIONS_MAX, UNKNOWN_MAX = 150, 2
 # One client gives up on a paused node, and the other outlasts the server's own time limit.
 TIMEOUTS = [2, 20]
+# The longest pause after a request, where it is not 30 ms. The processes must keep up on two cores.
+PAUSES = {"add": 0.06, "transfer": 0.1, "audit": 0.2, "note": 0.2}
 CONDITIONS = {
     "none": None,
     "absent": "attribute_not_exists(val)",
@@ -38,17 +44,9 @@ values = itertools.count(1)
 current = {"register": 0, "operations": 0, "unknown": 0}
 
 
-def connect(endpoint, timeout):
+def connect(endpoint, timeout, service="dynamodb"):
     config = Config(retries={"total_max_attempts": 1}, connect_timeout=timeout, read_timeout=timeout)
-    return boto3.client("dynamodb", endpoint_url=endpoint, config=config)
-
-
-def key(name):
-    return {"pk": {"S": str(name)}}
-
-
-def number(value):
-    return {"N": str(value)}
+    return boto3.client(service, endpoint_url=endpoint, config=config)
 
 
 def perform(event, request):
@@ -64,6 +62,8 @@ def perform(event, request):
             "ThrottlingException": "not_applied",
             "ServiceUnavailable": "not_applied",
             "InternalServerError": "unknown",
+            "TransactionCanceledException": "conflict",
+            "TransactionInProgressException": "conflict",
         }[error.response["Error"]["Code"]]
     except (EndpointConnectionError, ConnectTimeoutError):
         reply = "not_connected"
@@ -73,7 +73,7 @@ def perform(event, request):
     event |= {name: int(value["N"]) for name, value in item.items() if name != "pk"}
     with lock:
         print(json.dumps(event), flush=True)
-    time.sleep(random.uniform(0, 0.03) if reply in ("ok", "condition_failed") else 0.2)
+    time.sleep(random.uniform(0, PAUSES.get(event["kind"], 0.03)) if reply in ("ok", "condition_failed") else 0.2)
     return event
 
 
@@ -105,6 +105,14 @@ def write(client, register, condition, seen, value):
     return client.update_item(Key=key(register), **request)["Attributes"]
 
 
+def swap(client, slot, value):
+    """Replaces the item, or deletes it if `value` is `None`. Returns the old item."""
+    request = {"TableName": TABLE, "ReturnValues": "ALL_OLD"}
+    if value:
+        return client.put_item(Item=key(slot) | {"val": number(value)}, **request).get("Attributes", {})
+    return client.delete_item(Key=key(slot), **request).get("Attributes", {})
+
+
 def use_registers(client, node):
     seen = 1
     while not pathlib.Path("stop").exists():
@@ -114,14 +122,21 @@ def use_registers(client, node):
             current["operations"] += 1
             register, value = current["register"], next(values) if random.randrange(4) else None
         event = {"node": node, "register": register}
-        if random.randrange(3) == 0:
-            event = perform(event | {"kind": "read"}, lambda: read(client, register))
-        else:
-            condition = random.choice(list(CONDITIONS))
-            event |= {"kind": "write", "condition": condition, "seen": seen, "put": value}
-            event = perform(event, lambda: write(client, register, condition, seen, value))
-            with lock:
-                current["unknown"] += event["reply"] in ("unknown", "lost") and register == current["register"]
+        match random.choice(["read", "read", "write", "write", "write", "write", "read_slot", "swap", "swap"]):
+            case "read":
+                event = perform(event | {"kind": "read"}, lambda: read(client, register))
+            case "write":
+                condition = random.choice(list(CONDITIONS))
+                event |= {"kind": "write", "condition": condition, "seen": seen, "put": value}
+                event = perform(event, lambda: write(client, register, condition, seen, value))
+            case "read_slot":
+                event = perform(event | {"kind": "read_slot"}, lambda: read(client, f"slot{register}"))
+            case "swap":
+                event |= {"kind": "swap", "put": random.choice([value, None])}
+                event = perform(event, lambda: swap(client, f"slot{register}", event["put"]))
+        with lock:
+            is_unknown = "put" in event and event["reply"] in ("unknown", "lost")
+            current["unknown"] += is_unknown and register == current["register"]
         seen = event["rev"] or seen
 
 
@@ -132,6 +147,11 @@ def use_counter(client, node):
         perform({"node": node, "kind": "add"}, lambda: client.update_item(**request)["Attributes"])
 
 
+def repeat(step):
+    while not pathlib.Path("stop").exists():
+        step()
+
+
 def abort(failure):
     traceback.print_exception(failure.exc_value)
     os._exit(1)
@@ -140,18 +160,22 @@ def abort(failure):
 threading.excepthook = abort
 endpoints = sys.argv[1:]
 first = connect(endpoints[0], max(TIMEOUTS))
-first.create_table(
-    TableName=TABLE,
-    KeySchema=[{"AttributeName": "pk", "KeyType": "HASH"}],
-    AttributeDefinitions=[{"AttributeName": "pk", "AttributeType": "S"}],
-    BillingMode="PAY_PER_REQUEST",
-)
+create_table(first, TABLE)
+impatient = [connect(endpoint, min(TIMEOUTS)) for endpoint in endpoints]
+streams = [connect(endpoint, min(TIMEOUTS), "dynamodbstreams") for endpoint in endpoints]
+first_streams = connect(endpoints[0], max(TIMEOUTS), "dynamodbstreams")
+ledger = Ledger(first, first_streams, perform)
 threads = [
     threading.Thread(target=workload, args=(connect(endpoint, timeout), node))
     for node, endpoint in enumerate(endpoints)
     for timeout in TIMEOUTS
     for workload in [use_registers, use_counter]
 ]
+steps = [lambda: ledger.follow(*random.choice([(client, node) for node, client in enumerate(streams)]))]
+for node, client in enumerate(impatient):
+    steps.append(functools.partial(ledger.transfer, impatient, node))
+    steps += [functools.partial(step, client, node) for step in [ledger.audit, ledger.change_note]]
+threads += [threading.Thread(target=repeat, args=(step,)) for step in steps]
 for thread in threads:
     thread.start()
 for thread in threads:
@@ -159,4 +183,6 @@ for thread in threads:
 # The final reads show whether a later fault has lost a write.
 for register in range(current["register"] + 1):
     assert perform({"kind": "read", "register": register}, lambda: read(first, register))["reply"] == "ok"
+    assert perform({"kind": "read_slot", "register": register}, lambda: read(first, f"slot{register}"))["reply"] == "ok"
 assert perform({"kind": "total"}, lambda: read(first, "counter"))["reply"] == "ok"
+ledger.check(first, first_streams)

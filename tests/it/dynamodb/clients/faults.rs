@@ -1,31 +1,60 @@
-//! Registers and a counter through boto3, while nodes are killed, paused and cut off.
+//! Registers, a counter, transactions, indexes, streams and a backup through boto3, while nodes are killed, paused, cut
+//! off and added.
 //!
 //! `faults.py` sends the requests and logs them. Each phase lasts until the log shows that the fault has struck, and
-//! that the clients of the other nodes make progress.
+//! that the clients of the other nodes make progress. This file checks the registers and the counter, and `ledger.py`
+//! the rest.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use quorate_history::register::{Change, Condition, Outcome, RegisterHistory, Write, check_counter};
 use serde::Deserialize;
+use serde_json::{Value as Json, json};
 
 use super::environment;
+use crate::rebalance::{change, progress};
+use crate::support::backup::Repository;
+use crate::support::dynamodb::DynamoDbClient;
 use crate::support::fault_proxy::ProxyPeer::Node;
 use crate::support::process::{Process, Signal};
 use crate::support::proxied_cluster::ProxiedCluster;
-use crate::wait_for;
+use crate::{wait_for, wait_for_slowly};
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 /// The number of successful requests of each kind, through each healthy node, that counts as progress.
-const PROGRESS: usize = 20;
+const PROGRESS: [(Kind, usize); 7] = [
+    (Kind::Read, 8),
+    (Kind::Write, 8),
+    (Kind::Swap, 8),
+    (Kind::Add, 20),
+    (Kind::Transfer, 3),
+    (Kind::Audit, 2),
+    (Kind::Note, 3),
+];
+/// The time after which the record of a pending transaction expires, which aborts the transaction.
+const PENDING_TTL: Duration = Duration::from_secs(5);
+/// The number of items in each transaction of [`kill_during_transactions`].
+const LOCKED_ITEMS: usize = 10;
+/// The number of kills within which one must leave a pending transaction. About every second one does.
+const KILLS_MAX: usize = 24;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
     Read,
     Write,
+    ReadSlot,
+    /// A put or delete of a slot, whose reply has the old item.
+    Swap,
     Add,
+    Transfer,
+    /// A `TransactGetItems` of all accounts of a bank.
+    Audit,
+    Note,
+    /// A `GetRecords`.
+    Poll,
     /// The last read of the counter.
     Total,
 }
@@ -35,6 +64,8 @@ enum Kind {
 enum Reply {
     Ok,
     ConditionFailed,
+    /// A transaction has met another one.
+    Conflict,
     /// Status 503, or throttling.
     NotApplied,
     /// Status 500.
@@ -61,6 +92,10 @@ struct Event {
 }
 
 impl Event {
+    fn is_unknown(&self) -> bool {
+        matches!(self.reply, Reply::Unknown | Reply::Lost)
+    }
+
     fn record(&self, history: &mut RegisterHistory) {
         if self.kind == Kind::Read && self.reply == Reply::Ok || self.reply == Reply::ConditionFailed {
             history.read(self.began..=self.ended, self.val, self.rev);
@@ -78,7 +113,7 @@ impl Event {
         match self.reply {
             Reply::Ok => history.decide(write, self.ended, Outcome::Applied, self.rev),
             Reply::ConditionFailed => history.decide(write, self.ended, Outcome::ConditionFailed, self.rev),
-            Reply::NotApplied | Reply::NotConnected => history.cancel(write, self.ended),
+            Reply::Conflict | Reply::NotApplied | Reply::NotConnected => history.cancel(write, self.ended),
             Reply::Unknown | Reply::Lost => history.abandon(write),
         }
     }
@@ -94,7 +129,12 @@ impl Workload {
     fn read_log(&mut self) {
         let log = self.script.log();
         let lines = log.split_inclusive('\n').skip(self.events.len()).filter(|line| line.ends_with('\n'));
-        self.events.extend(lines.map(|line| serde_json::from_str::<Event>(line).expect("the script has failed")));
+        for line in lines {
+            let rest = || log.split_once(line).unwrap_or_default().1;
+            let event =
+                serde_json::from_str(line).unwrap_or_else(|_| panic!("the script has failed: {line}{}", rest()));
+            self.events.push(event);
+        }
     }
 
     /// Waits for progress through the `healthy` nodes, and for the `symptom` through each of the others.
@@ -107,9 +147,9 @@ impl Workload {
             for node in MEMBERS {
                 let new = || self.events[start..].iter().filter(|event| event.node == Some(node));
                 let successes = |kind| new().filter(|event| event.kind == kind && event.reply == Reply::Ok).count();
-                let successes = [Kind::Read, Kind::Write, Kind::Add].map(successes);
-                if healthy.contains(&node) && successes.iter().any(|count| *count < PROGRESS) {
-                    return Err(format!("node {node} has completed {successes:?} reads, writes and additions"));
+                let lacking = PROGRESS.iter().find(|(kind, count)| successes(*kind) < *count);
+                if let Some((kind, _)) = lacking.filter(|_| healthy.contains(&node)) {
+                    return Err(format!("node {node} has completed {} requests of kind {kind:?}", successes(*kind)));
                 }
                 if !healthy.contains(&node) && !new().any(|event| event.reply == symptom) {
                     return Err(format!("no request to node {node} has ended with {symptom:?}"));
@@ -125,6 +165,27 @@ impl Workload {
     }
 }
 
+/// Searches for an order of the calls of one slot that respects real time and explains every reply. A swap of unknown
+/// outcome may come at any time after its start, or never.
+fn is_slot_linearizable(calls: &[&Event]) -> bool {
+    let mut stack = vec![((0..calls.len()).collect::<BTreeSet<_>>(), None)];
+    let mut visited = BTreeSet::new();
+    while let Some((left, value)) = stack.pop() {
+        let calls = || left.iter().map(|index| (index, calls[*index]));
+        let Some(deadline) = calls().filter(|(_, call)| !call.is_unknown()).map(|(_, call)| call.ended).min() else {
+            return true;
+        };
+        for (index, call) in calls().filter(|(_, it)| it.began <= deadline && (it.is_unknown() || it.val == value)) {
+            let mut next = (left.clone(), if call.kind == Kind::Swap { call.put } else { value });
+            next.0.remove(index);
+            if visited.insert(next.clone()) {
+                stack.push(next);
+            }
+        }
+    }
+    false
+}
+
 fn check(events: &[Event]) {
     let mut registers = BTreeMap::<usize, RegisterHistory>::new();
     for event in events {
@@ -135,9 +196,29 @@ fn check(events: &[Event]) {
     let check = |(index, history): (_, &RegisterHistory)| history.check().unwrap_or_else(|it| panic!("{index}: {it}"));
     let replies: usize = registers.iter().map(check).sum();
 
+    for register in registers.keys() {
+        let counts = |event: &&Event| match event.kind {
+            Kind::ReadSlot => event.reply == Reply::Ok,
+            Kind::Swap => event.reply == Reply::Ok || event.is_unknown(),
+            _ => false,
+        };
+        let calls: Vec<_> = events.iter().filter(|event| event.register == Some(*register)).filter(counts).collect();
+        assert!(is_slot_linearizable(&calls), "slot {register} is not linearizable: {calls:#?}");
+    }
+
+    let transfers = |is_counted: fn(&Event) -> bool| {
+        events.iter().filter(|event| event.kind == Kind::Transfer && is_counted(event)).count()
+    };
+    eprintln!(
+        "transfers: {} successes, {} conflicts and {} unknown outcomes",
+        transfers(|event| event.reply == Reply::Ok),
+        transfers(|event| event.reply == Reply::Conflict),
+        transfers(Event::is_unknown),
+    );
+
     let additions = || events.iter().filter(|event| event.kind == Kind::Add);
     let sums: Vec<_> = additions().filter_map(|event| event.val).collect();
-    let unknown = additions().filter(|event| matches!(event.reply, Reply::Unknown | Reply::Lost)).count();
+    let unknown = additions().filter(|event| event.is_unknown()).count();
     let total = events.iter().find(|event| event.kind == Kind::Total).and_then(|event| event.val);
     let total = total.expect("the counter was read at the end");
     check_counter(&sums, unknown, total).unwrap_or_else(|error| panic!("{error}"));
@@ -146,30 +227,101 @@ fn check(events: &[Event]) {
 }
 
 #[test]
-fn register_is_linearizable_and_counter_adds_up_under_faults() {
+fn slot_checker_finds_an_item_that_returns_after_its_delete() {
+    let call = |began: u64, kind: &str, put: Option<i64>, val: Option<i64>, reply: &str| -> Event {
+        let event = json!({
+            "kind": kind, "began": began, "ended": began + 1, "put": put, "val": val, "reply": reply, "rev": 0,
+        });
+        serde_json::from_value(event).unwrap()
+    };
+    let put = call(0, "swap", Some(7), None, "ok");
+    let read = call(4, "read_slot", None, Some(7), "ok");
+    assert!(!is_slot_linearizable(&[&put, &call(2, "swap", None, Some(7), "ok"), &read]));
+    assert!(is_slot_linearizable(&[&put, &call(2, "swap", None, None, "lost"), &read]));
+}
+
+fn create_index(client: &DynamoDbClient, table: &str) {
+    let index = json!({
+        "IndexName": "colors",
+        "KeySchema": [{ "AttributeName": "color", "KeyType": "HASH" }],
+        "Projection": { "ProjectionType": "ALL" },
+    });
+    let request = json!({
+        "TableName": table,
+        "AttributeDefinitions": [{ "AttributeName": "color", "AttributeType": "S" }],
+        "GlobalSecondaryIndexUpdates": [{ "Create": index }],
+    });
+    client.call("UpdateTable", request).expect("failed to create the index");
+}
+
+/// Kills `node` while `victim`, its client, runs one transaction after the other. If that leaves a pending transaction,
+/// returns the time from the kill until `survivor` has written each of its items.
+fn kill_during_transactions(
+    node: &mut Process,
+    victim: &DynamoDbClient,
+    survivor: &DynamoDbClient,
+) -> Option<Duration> {
+    let put = |id: usize| json!({ "TableName": "locked", "Item": { "id": { "S": id.to_string() } } });
+    let actions: Vec<Json> = (0..LOCKED_ITEMS).map(|id| json!({ "Put": put(id) })).collect();
+    let transact = |client: &DynamoDbClient| client.call("TransactWriteItems", json!({ "TransactItems": actions }));
+    wait_for("a transaction succeeds", || transact(victim).map_err(|error| error.message));
+    thread::scope(|scope| {
+        scope.spawn(|| while !transact(victim).is_err_and(|error| error.status == 0) {});
+        // The time of this request puts the kill at a random step of a transaction.
+        let _ = victim.call("Scan", json!({ "TableName": "locked" }));
+        node.kill();
+    });
+    let killed = Instant::now();
+    let is_pending = transact(survivor).is_err_and(|error| error.name == "TransactionCanceledException");
+    for id in 0..LOCKED_ITEMS {
+        wait_for("the item is writable", || survivor.call("PutItem", put(id)).map_err(|error| error.message));
+    }
+    is_pending.then(|| killed.elapsed())
+}
+
+/// Runs a `quorate backup` subcommand as the administrator.
+fn backup(cluster: &ProxiedCluster, repository: &Repository, line: &str) {
+    repository.command(line).env("QUORATE_PROFILE", cluster.path("admin.toml")).run().expect_code(0);
+}
+
+#[test]
+fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     let mut cluster = ProxiedCluster::prepare();
     cluster.enable_dynamodb();
     (0..MEMBERS.len()).for_each(|node| cluster.start_node(node));
     cluster.create_with_nodes(MEMBERS.len(), &["--partitions", "16"]).expect_code(0);
     cluster.wait_ready(&MEMBERS);
-    cluster.nodes.truncate(MEMBERS.len());
+    cluster.write_profile("admin.toml", "ops");
+    let spare_nodes = cluster.nodes.split_off(MEMBERS.len());
     let clients = cluster.dynamodb_clients("app", "admin dynamodb:*");
     let endpoints: Vec<_> = clients.iter().map(|client| format!("http://{}", client.http.address)).collect();
-    let line = format!("exec python-aws -W ignore \"$TESTS/clients/faults.py\" {}", endpoints.join(" "));
+    let line = format!("exec python-aws -B -W ignore \"$TESTS/clients/faults.py\" {}", endpoints.join(" "));
     let mut script = Process::new(["-c", &(environment(&clients[0]) + &line)], &cluster.path(""), &cluster.path("log"));
     script.set_program("sh");
     script.start();
     let mut load = Workload { script, events: Vec::new() };
     load.expect_progress("no fault");
 
-    // One of the nodes is the first owner of the counter.
-    for (node, others) in [(0, [1, 2]), (1, [0, 2]), (2, [0, 1])] {
-        cluster.nodes[node].kill();
+    // One of the nodes is the first owner of the counter, and one runs the backfill.
+    clients[0].create_table("locked");
+    create_index(&clients[0], "receipts");
+    let mut longest_block = None;
+    for kill in 0..KILLS_MAX {
+        let node = kill % MEMBERS.len();
+        let others = [1, 2].map(|offset| (node + offset) % MEMBERS.len());
+        let blocked = kill_during_transactions(&mut cluster.nodes[node], &clients[node], &clients[others[0]]);
+        longest_block = longest_block.max(blocked);
         load.expect("one node is dead", &others, Reply::NotConnected);
         cluster.start_node(node);
         load.expect_progress("the node is back");
         cluster.wait_ready(&MEMBERS);
+        if kill + 1 >= MEMBERS.len() && longest_block.is_some() {
+            break;
+        }
     }
+    let longest_block = longest_block.expect("no kill has left a pending transaction");
+    eprintln!("the transaction of a killed node has blocked its items for {longest_block:.1?}");
+    assert!(longest_block < 4 * PENDING_TTL);
 
     cluster.nodes[1].signal(Signal::STOP);
     load.expect("n2 is paused", &[0, 2], Reply::Lost);
@@ -187,14 +339,37 @@ fn register_is_linearizable_and_counter_adds_up_under_faults() {
     load.expect_progress("the network has healed");
     cluster.wait_ready(&MEMBERS);
 
+    let transfers = load.events.iter().filter(|event| event.kind == Kind::Transfer && event.reply == Reply::Ok);
+    let transfers = Json::from_iter(transfers.map(|event| event.put));
+    fs::write(cluster.path("before-backup.json"), transfers.to_string()).expect("failed to list the transfers");
+    let repository = Repository::local();
+    backup(&cluster, &repository, "create");
+
     cluster.nodes.iter_mut().for_each(Process::kill);
     load.expect("all nodes are dead", &[], Reply::NotConnected);
     (0..MEMBERS.len()).for_each(|node| cluster.start_node(node));
     cluster.wait_ready(&MEMBERS);
     load.expect_progress("all nodes are back");
 
+    cluster.nodes.extend(spare_nodes.into_iter().take(1));
+    cluster.start_node(3);
+    change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
+    create_index(&clients[1], "accounts");
+    for table in ["accounts", "receipts"] {
+        backup(&cluster, &repository, &format!("restore latest --dynamodb-table {table} --as restored-{table} --yes"));
+    }
+    wait_for_slowly("n4 has its partitions", || match progress(&cluster) {
+        now if now["done"] == true => Ok(()),
+        now => Err(now.to_string()),
+    });
+    load.expect_progress("n4 has joined");
+
     fs::write(cluster.path("stop"), "").expect("failed to stop the clients");
-    assert!(load.script.wait().success());
+    let status = load.script.wait();
     load.read_log();
+    assert!(status.success());
     check(&load.events);
+    for table in ["accounts", "receipts"] {
+        eprintln!("{}", cluster.command("admin.toml").args(["dynamodb", "verify", table]).run().expect_code(0).text());
+    }
 }
