@@ -1,4 +1,4 @@
-"""Checks that the server ignores no part of the DynamoDB API, using botocore's model of that API.
+"""Checks that the server ignores no part of the DynamoDB API, using botocore's models of it and of its streams.
 
 Usage: python3 audit.py, with an endpoint and an access key in the environment.
 
@@ -13,6 +13,7 @@ import json
 import os
 import pathlib
 import re
+import time
 
 import botocore.session
 from botocore.auth import SigV4Auth
@@ -20,6 +21,8 @@ from botocore.awsrequest import AWSRequest
 
 SESSION = botocore.session.get_session()
 MODEL = SESSION.get_service_model("dynamodb")
+MODELS = [MODEL, SESSION.get_service_model("dynamodbstreams")]
+OPERATIONS = {name: model.operation_model(name) for model in MODELS for name in model.operation_names}
 SIGNER = SigV4Auth(SESSION.get_credentials(), "dynamodb", "us-east-1")
 ENDPOINT = os.environ["AWS_ENDPOINT_URL_DYNAMODB"]
 connection = http.client.HTTPConnection(ENDPOINT.removeprefix("http://"))
@@ -61,7 +64,8 @@ def walk(path, shape, value):
 
 def send(operation, request):
     """Returns the body of the response. A boto3 client would add and reject parameters, and drop unknown members."""
-    headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": f"DynamoDB_20120810.{operation}"}
+    target = f"{OPERATIONS[operation].metadata['targetPrefix']}.{operation}"
+    headers = {"Content-Type": "application/x-amz-json-1.0", "X-Amz-Target": target}
     signed = AWSRequest("POST", ENDPOINT, headers, json.dumps(request))
     SIGNER.add_auth(signed)
     connection.request("POST", "/", signed.data, dict(signed.headers))
@@ -70,7 +74,7 @@ def send(operation, request):
     assert response.status == (400 if "__type" in body else 200), f"{operation} {request}: {response.status} {body}"
     if "__type" in body:
         return body | {"error": body["__type"].split("#")[1], "message": body.get("message", body.get("Message", ""))}
-    if shape := MODEL.operation_model(operation).output_shape:
+    if shape := OPERATIONS[operation].output_shape:
         list(walk(f"the response to {operation}", shape, body))
     return body
 
@@ -89,9 +93,17 @@ def case(operation, request, expected=None):
     found = send(operation, request)
     if not matches(found, {"error": ABSENT} | (expected or {})) or "not supported by" in found.get("message", ""):
         problems.append(f"{operation} {request}\n  gave {found}\n  instead of {expected}")
-    covered.update(walk(operation, MODEL.operation_model(operation).input_shape, request))
+    covered.update(walk(operation, OPERATIONS[operation].input_shape, request))
     valid_requests.setdefault(operation, request)
     return found
+
+
+def wait_for(operation, request, expected):
+    """Like `case`, for a result of background work."""
+    deadline = time.monotonic() + 120
+    while not matches(send(operation, request), expected) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    return case(operation, request, expected)
 
 
 def number(value):
@@ -143,16 +155,19 @@ def projected(sort_key):
     return {"pk": {"S": "p"}, "size": number(sort_key)}
 
 
+def provisioned(read, write):
+    return {"ProvisionedThroughput": {"ReadCapacityUnits": read, "WriteCapacityUnits": write}}
+
+
+def on_demand(read, write):
+    return {"OnDemandThroughput": {"MaxReadRequestUnits": read, "MaxWriteRequestUnits": write}}
+
+
+def warm(read, write):
+    return {"WarmThroughput": {"ReadUnitsPerSecond": read, "WriteUnitsPerSecond": write}}
+
+
 def check_tables():
-    def provisioned(read, write):
-        return {"ProvisionedThroughput": {"ReadCapacityUnits": read, "WriteCapacityUnits": write}}
-
-    def on_demand(read, write):
-        return {"OnDemandThroughput": {"MaxReadRequestUnits": read, "MaxWriteRequestUnits": write}}
-
-    def warm(read, write):
-        return {"WarmThroughput": {"ReadUnitsPerSecond": read, "WriteUnitsPerSecond": write}}
-
     def change(operation, table, request, description):
         case(operation, {"TableName": table} | request, {"TableDescription": {"TableName": table}})
         return case("DescribeTable", {"TableName": table}, {"Table": description | {"TableStatus": "ACTIVE"}})["Table"]
@@ -312,11 +327,179 @@ def check_queries():
     assert sorted(counts) == [0, 0, 3], counts
 
 
+def check_indexes():
+    def index(name, keys, projection):
+        schema = [{"AttributeName": name, "KeyType": kind} for name, kind in zip(keys.split(), ["HASH", "RANGE"])]
+        included = {"NonKeyAttributes": ["text"]} if projection == "INCLUDE" else {}
+        return {"IndexName": name, "KeySchema": schema, "Projection": {"ProjectionType": projection} | included}
+
+    def check_reads(table, name, projection):
+        """The order of `size` is the reverse of that of `sk`."""
+        omitted = {"ALL": [], "INCLUDE": ["more"], "KEYS_ONLY": ["more", "text"]}[projection]
+        found = [{name: value for name, value in one.items() if name not in omitted} for one in reversed(items)]
+        request = table | {"IndexName": name, "Select": "ALL_PROJECTED_ATTRIBUTES"}
+        case("Query", request | PARTITION, {"Items": found})
+        case("Scan", request, {"Items": found})
+
+    def describe(table, indexes):
+        indexes = [one | {"IndexStatus": "ACTIVE"} for one in indexes]
+        wait_for("DescribeTable", table, {"Table": {"GlobalSecondaryIndexes": indexes or ABSENT}})
+
+    def update(table, action, request, **parameters):
+        case("UpdateTable", table | {"GlobalSecondaryIndexUpdates": [{action: request}]} | parameters)
+
+    def create(table, request):
+        case("CreateTable", table | SCHEMA | request)
+        for one in items:
+            case("PutItem", table | {"Item": one})
+
+    items = [item(sort_key, size=number(-sort_key), more=number(0)) for sort_key in [1, 2]]
+    sizes = [{"AttributeName": "size", "AttributeType": "N"}]
+    definitions = {"AttributeDefinitions": SCHEMA["AttributeDefinitions"] + sizes}
+    projections = choices(MODEL.shape_for("ProjectionType"))
+    table = {"TableName": "indexed"}
+    local = [index(f"local-{kind}", "pk size", kind) for kind in projections]
+    shared = [index(f"global-{kind}", "pk size", kind) | on_demand(1, 2) | warm(13000, 5000) for kind in projections]
+    create(table, definitions | ON_DEMAND | {"LocalSecondaryIndexes": local, "GlobalSecondaryIndexes": shared})
+    case("DescribeTable", table, {"Table": {"LocalSecondaryIndexes": local, "GlobalSecondaryIndexes": shared}})
+    for one in local + shared:
+        check_reads(table, one["IndexName"], one["Projection"]["ProjectionType"])
+    changes = on_demand(3, 4) | warm(14000, 6000)
+    update(table, "Update", {"IndexName": shared[0]["IndexName"]} | changes)
+    describe(table, [shared[0] | changes, *shared[1:]])
+
+    # The backfills of these tables run at the same time.
+    added = {}
+    for kind in projections:
+        is_provisioned = kind == "ALL"
+        table = {"TableName": f"backfilled-{kind}"}
+        settings = provisioned(1, 2) if is_provisioned else on_demand(1, 2) | warm(13000, 5000)
+        added[kind] = table, index("added", "pk size", kind) | settings
+        create(table, provisioned(5, 5) if is_provisioned else ON_DEMAND)
+        update(table, "Create", added[kind][1], AttributeDefinitions=sizes)
+    for kind, (table, one) in added.items():
+        describe(table, [one])
+        check_reads(table, "added", kind)
+    table, one = added["ALL"]
+    update(table, "Update", {"IndexName": "added"} | provisioned(3, 4))
+    describe(table, [one | provisioned(3, 4)])
+    update(table, "Delete", {"IndexName": "added"})
+    describe(table, [])
+    table = {"TableName": "provisioned"}
+    create(table, definitions | provisioned(5, 5) | {"GlobalSecondaryIndexes": [one]})
+    describe(table, [one])
+
+
+def check_transactions():
+    def transact(action, expected=None, **parameters):
+        """Also writes `item(9)`, which shows whether the transaction was applied."""
+        send("PutItem", TABLE | {"Item": item(1)})
+        send("DeleteItem", TABLE | {"Key": key(9)})
+        actions = [action, {"Put": TABLE | {"Item": item(9)}}]
+        case("TransactWriteItems", {"TransactItems": actions} | parameters, expected)
+
+    def expect(*items):
+        gets = [{"Get": TABLE | {"Key": key(sort_key)}} for sort_key in [1, 9]]
+        case("TransactGetItems", {"TransactItems": gets}, {"Responses": [{"Item": one} for one in items]})
+
+    doubled = item(1, size=number(2))
+    for name, request, new in [
+        ("Put", {"Item": doubled}, doubled),
+        ("Update", {"Key": key(1), "UpdateExpression": "SET #n = #n + #n"}, doubled),
+        ("Delete", {"Key": key(1)}, ABSENT),
+        ("ConditionCheck", {"Key": key(1)}, item(1)),
+    ]:
+        for size, mode, old in [(1, "NONE", None), (2, "ALL_OLD", item(1)), (2, "NONE", ABSENT)]:
+            condition = {"ConditionExpression": "#n = :n", "ReturnValuesOnConditionCheckFailure": mode}
+            condition |= {"ExpressionAttributeNames": {"#n": "size"}, "ExpressionAttributeValues": {":n": number(size)}}
+            reasons = [{"Code": "ConditionalCheckFailed", "Item": old}, {"Code": "None"}]
+            canceled = {"error": "TransactionCanceledException", "CancellationReasons": reasons}
+            transact({name: TABLE | request | condition}, old and canceled)
+            expect(*([item(1), ABSENT] if old else [new, item(9)]))
+    # Only the first request with a token is applied.
+    for expected in [(doubled, item(9)), (item(1), ABSENT)]:
+        transact({"Put": TABLE | {"Item": doubled}}, ClientRequestToken="once")
+        expect(*expected)
+    mismatch = {"error": "IdempotentParameterMismatchException"}
+    transact({"Delete": TABLE | {"Key": key(1)}}, mismatch, ClientRequestToken="once")
+    get = {"Get": TABLE | {"Key": key(2)} | PROJECTION}
+    case("TransactGetItems", {"TransactItems": [get]}, {"Responses": [{"Item": projected(2)}]})
+
+
+def check_streams():
+    def specification(view):
+        return {"StreamSpecification": {"StreamEnabled": True, "StreamViewType": view}}
+
+    def read(shard, kind, expected=None, position=None, **limit):
+        iterator = case("GetShardIterator", shard | {"ShardIteratorType": kind} | (position or {}))
+        return case("GetRecords", iterator | limit, None if expected is None else {"Records": expected})["Records"]
+
+    def check_view(table, description, view):
+        """Returns the stream, its shards, the shard that has changed, and its records."""
+        stream = {"StreamArn": description["TableDescription"]["LatestStreamArn"]}
+        for one in [old, new]:
+            send("PutItem", table | {"Item": one})
+        send("DeleteItem", table | {"Key": key(1)})
+        expected = table | {"StreamViewType": view, "StreamStatus": "ENABLED", "KeySchema": SCHEMA["KeySchema"]}
+        shards = case("DescribeStream", stream, {"StreamDescription": expected})["StreamDescription"]["Shards"]
+        shards = [stream | {"ShardId": shard["ShardId"]} for shard in shards]
+        shard = next(shard for shard in shards if read(shard, "TRIM_HORIZON"))
+        expected = []
+        for name, before, after in [("INSERT", ABSENT, old), ("MODIFY", old, new), ("REMOVE", new, ABSENT)]:
+            images = {"OldImage": before if "OLD" in view else ABSENT, "NewImage": after if "NEW" in view else ABSENT}
+            expected.append({"eventName": name, "dynamodb": {"Keys": key(1), "StreamViewType": view} | images})
+        return stream, shards, shard, read(shard, "TRIM_HORIZON", expected)
+
+    old, new = item(1), item(1, size=number(2))
+    views = choices(MODEL.shape_for("StreamViewType"))
+    for view, next_view in zip(views, views[1:] + views[:1]):
+        table = {"TableName": f"streamed-{view}"}
+        check_view(table, case("CreateTable", table | SCHEMA | ON_DEMAND | specification(view)), view)
+        case("UpdateTable", table | {"StreamSpecification": {"StreamEnabled": False}})
+        description = case("UpdateTable", table | specification(next_view))
+        stream, shards, shard, records = check_view(table, description, next_view)
+
+    second = {"SequenceNumber": records[1]["dynamodb"]["SequenceNumber"]}
+    read(shard, "AT_SEQUENCE_NUMBER", records[1:], second)
+    read(shard, "AFTER_SEQUENCE_NUMBER", records[2:], second)
+    read(shard, "LATEST", [])
+    read(shard, "TRIM_HORIZON", records[:2], Limit=2)
+
+    ids = [{"ShardId": shard["ShardId"]} for shard in shards]
+    for request, expected in [
+        ({"Limit": 2}, {"Shards": ids[:2], "LastEvaluatedShardId": ids[1]["ShardId"]}),
+        ({"ExclusiveStartShardId": ids[1]["ShardId"]}, {"Shards": ids[2:], "LastEvaluatedShardId": ABSENT}),
+        # Shards are never split.
+        ({"ShardFilter": {"Type": "CHILD_SHARDS"} | ids[0]}, {"Shards": []}),
+    ]:
+        case("DescribeStream", stream | request, {"StreamDescription": expected})
+    streams = case("ListStreams", {})["Streams"]
+    assert len(streams) == 2 * len(views), streams
+    case("ListStreams", table, {"Streams": [table, table]})
+    case("ListStreams", {"Limit": 1}, {"Streams": streams[:1], "LastEvaluatedStreamArn": streams[0]["StreamArn"]})
+    case("ListStreams", {"ExclusiveStartStreamArn": streams[0]["StreamArn"]}, {"Streams": streams[1:]})
+
+
+def check_expiry():
+    def switch(is_enabled, description):
+        specification = {"TimeToLiveSpecification": {"Enabled": is_enabled, "AttributeName": "expires"}}
+        case("UpdateTimeToLive", TABLE | specification, specification)
+        case("DescribeTimeToLive", TABLE, {"TimeToLiveDescription": description})
+
+    case("PutItem", TABLE | {"Item": item(9, expires=number(int(time.time()) - 600))})
+    switch(True, {"TimeToLiveStatus": "ENABLED", "AttributeName": "expires"})
+    wait_for("GetItem", TABLE | {"Key": key(9)}, {"Item": ABSENT})
+    switch(False, {"TimeToLiveStatus": "DISABLED"})
+
+
 def check_capacity():
     reads = {"GetItem": TABLE | {"Key": key(2)}, "Query": TABLE | PARTITION, "Scan": TABLE}
     writes = {name: valid_requests[name] for name in ["DeleteItem", "PutItem", "UpdateItem"]}
     writes["BatchWriteItem"] = {"RequestItems": {"audit": [{"PutRequest": {"Item": item(1)}}]}}
     requests = [(operation, request, 1) for operation, request in writes.items()]
+    writes["TransactWriteItems"] = {"TransactItems": [{"Put": TABLE | {"Item": item(1)}}]}
+    requests.append(("TransactWriteItems", writes["TransactWriteItems"], 2))
+    requests.append(("TransactGetItems", {"TransactItems": [{"Get": reads["GetItem"]}]}, 2))
     for is_consistent, units in [(True, 1), (False, 0.5)]:
         consistency = {"ConsistentRead": is_consistent}
         requests += [(operation, request | consistency, units) for operation, request in reads.items()]
@@ -325,13 +508,17 @@ def check_capacity():
         total = {"CapacityUnits": units}
         for mode, table in [("TOTAL", ABSENT), ("INDEXES", total)]:
             consumed = TABLE | total | {"Table": table}
-            expected = {"ConsumedCapacity": [consumed] if operation.startswith("Batch") else consumed}
+            expected = {"ConsumedCapacity": [consumed] if operation.startswith(("Batch", "Transact")) else consumed}
             case(operation, request | {"ReturnConsumedCapacity": mode}, expected)
         case(operation, request | {"ReturnConsumedCapacity": "NONE"}, {"ConsumedCapacity": ABSENT})
     # Only tables with a local index have item collections.
+    collection = {"ItemCollectionKey": {"pk": {"S": "p"}}}
     for operation, request in writes.items():
-        for mode in ["SIZE", "NONE"]:
-            assert not case(operation, request | {"ReturnItemCollectionMetrics": mode}).get("ItemCollectionMetrics")
+        assert not case(operation, request | {"ReturnItemCollectionMetrics": "SIZE"}).get("ItemCollectionMetrics")
+        request = json.loads(json.dumps(request).replace('"audit"', '"indexed"'))
+        metrics = collection if operation.endswith("Item") and "Batch" not in operation else {"indexed": [collection]}
+        for mode, expected in [("SIZE", metrics), ("NONE", ABSENT)]:
+            case(operation, request | {"ReturnItemCollectionMetrics": mode}, {"ItemCollectionMetrics": expected})
 
 
 def minimal(shape):
@@ -376,8 +563,10 @@ def expect_refusal(operation, path, request):
 
 def check_refusals():
     def state():
-        reads = ["ListTables", "DescribeTable", "ListTagsOfResource", "Scan"]
-        return [send(operation, valid_requests[operation]) for operation in reads]
+        reads = ["ListTables", "DescribeTable", "DescribeTimeToLive", "ListTagsOfResource", "Scan"]
+        responses = json.dumps([send(operation, valid_requests[operation]) for operation in reads])
+        # The sweeper updates these at any time.
+        return re.sub(r'"(ItemCount|TableSizeBytes)": \d+', "", responses)
 
     manual = (pathlib.Path(__file__).parents[4] / "src/docs/dynamodb.md").read_text()
     table = manual.split("\n## Operations\n")[1].split("\n#")[0]
@@ -388,8 +577,8 @@ def check_refusals():
     valid_requests["UpdateTable"] = TABLE | {"DeletionProtectionEnabled": True}
     valid_requests["DeleteTable"] = TABLE
     before, refused = state(), 0
-    for operation in MODEL.operation_names:
-        shape = MODEL.operation_model(operation).input_shape
+    for operation in OPERATIONS:
+        shape = OPERATIONS[operation].input_shape
         is_supported = operation in supported
         requests = (
             variants(operation, shape, valid_requests[operation]) if is_supported else [(operation, minimal(shape))]
@@ -403,7 +592,8 @@ def check_refusals():
     print(f"{len(supported)} operations and {len(covered)} parameters are honored; {refused} requests were refused")
 
 
-for check in [check_tables, check_items, check_queries, check_capacity, check_refusals]:
+checks = [check_tables, check_items, check_queries, check_expiry, check_indexes, check_transactions, check_streams]
+for check in [*checks, check_capacity, check_refusals]:
     try:
         check()
     except Exception as error:

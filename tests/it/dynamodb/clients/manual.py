@@ -13,7 +13,7 @@ SECTIONS = ["Quick start", "Clients", "Errors and retries"]
 # The command that reads a code block of each language.
 COMMANDS = {"sh": ". /dev/stdin", "python": "python-aws", "js": "node --input-type=module"}
 # The examples must configure the endpoint themselves.
-SETUP = 'unset AWS_ENDPOINT_URL_DYNAMODB AWS_REGION AWS_DEFAULT_REGION; aws() { python-aws -m awscli "$@"; }\n'
+SETUP = 'unset ${!AWS_ENDPOINT_URL*} AWS_REGION AWS_DEFAULT_REGION; aws() { python-aws -m awscli "$@"; }\n'
 
 manual = (pathlib.Path(__file__).parents[4] / "src/docs/dynamodb.md").read_text()
 manual = manual.replace("http://127.0.0.1:7401", os.environ["AWS_ENDPOINT_URL_DYNAMODB"])

@@ -18,23 +18,11 @@ import pytest
 from botocore.exceptions import ClientError
 from moto.core.models import MockAWS
 
-# Modules whose tests need S3, STS or moto's own server.
+# Modules that are not run. Exports, imports and resource policies are refused, as `audit.py` shows, and their tests
+# need S3 or STS. The last module tests moto's own server.
 OTHER_SERVICES = ["dynamodb_export_table", "dynamodb_import_table", "dynamodb_resource_policy", "server"]
-# Maps the name that the server refuses to patterns for the tests that need it. The first match counts.
-REFUSED = {
-    "GlobalSecondaryIndexes": """
-        test_dynamodb_multi_attribute_gsi.py::* test_query_gsi_* test_scan_gsi_* test_scan_by_global_index
-        test_gsi_projection_type_keys_only test_gsi_verify_negative_number_order
-        test_create_table__specify_non_key_column test_query_table_with_wrong_attrs_used_in_key_condition_expression
-        test_all_attributes_rejected_for_* test_all_projected_attributes_rejected_for_table
-        test_*_rejected_for_non_specific_select test_execute_statement_on_gsi*""",
-    "LocalSecondaryIndexes": """
-        test_lsi_projection_type_keys_only test_query_lsi_pagination* test_execute_statement_on_lsi""",
-    "TransactWriteItems": """
-        test_transact_write_item* test_transaction_with_empty_key test_batch_write_single_set
-        test_batch_write_using_arn""",
-    "ExecuteStatement": "test_dynamodb_statements.py::*",
-}
+# Maps the name that the server refuses to patterns for the tests that need it.
+REFUSED = {"ExecuteStatement": "test_dynamodb_statements.py::*"}
 # Tests that expect a scan to return the partition key "A" before "B". AWS promises no order, and here it depends on the
 # table's random ID. Each attempt creates a new table, so it has an even chance.
 ORDER_DEPENDENT = ["test_scan_with_alternating_hash_keys", "test_scan_with_numeric_range_key"]
