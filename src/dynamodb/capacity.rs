@@ -1,12 +1,15 @@
 //! Consumed capacity, by AWS's formulas. It is only reported, and throttles nothing.
 
+use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::{Add, AddAssign};
 
 use serde::{Deserialize, Serialize, Serializer, ser};
 use serde_json::value::RawValue;
 
-use crate::tables::TableName;
+use crate::indexes::{IndexDefinition, IndexKind};
+use crate::tables::{TableDefinition, TableName};
+use crate::value::Item;
 
 /// The bytes that one read unit and one write unit cover.
 const READ_UNIT_BYTES: usize = 4096;
@@ -37,7 +40,7 @@ impl From<Option<bool>> for ReadConsistency {
 }
 
 /// A number of capacity units, which is a multiple of one half.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Capacity {
     halves: usize,
 }
@@ -61,7 +64,12 @@ impl Capacity {
             ReturnConsumedCapacity::Total => None,
             ReturnConsumedCapacity::Indexes => Some(CapacityShare { capacity_units: self }),
         };
-        Some(ConsumedCapacity { table_name: table.clone(), capacity_units: self, table: share })
+        Some(ConsumedCapacity {
+            table_name: table.clone(),
+            capacity_units: self,
+            table: share,
+            indexes: IndexCapacity::default(),
+        })
     }
 }
 
@@ -101,10 +109,71 @@ pub(crate) struct ConsumedCapacity {
     capacity_units: Capacity,
     #[serde(skip_serializing_if = "Option::is_none")]
     table: Option<CapacityShare>,
+    #[serde(flatten)]
+    indexes: IndexCapacity,
 }
 
-/// The part of a [`ConsumedCapacity`] that the table itself accounts for.
-#[derive(Debug, Serialize)]
+impl ConsumedCapacity {
+    /// Adds the capacity of the table's indexes.
+    pub(crate) fn with_indexes(mut self, indexes: &IndexCapacity) -> Self {
+        self.capacity_units += indexes.total();
+        if self.table.is_some() {
+            self.indexes += indexes;
+        }
+        self
+    }
+}
+
+/// The capacity that a request has consumed in the indexes of one table.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct IndexCapacity {
+    #[serde(rename = "GlobalSecondaryIndexes", skip_serializing_if = "BTreeMap::is_empty")]
+    global: BTreeMap<String, CapacityShare>,
+    #[serde(rename = "LocalSecondaryIndexes", skip_serializing_if = "BTreeMap::is_empty")]
+    local: BTreeMap<String, CapacityShare>,
+}
+
+impl IndexCapacity {
+    /// Returns the capacity with which AWS would update its copies of an item in the indexes of `table`.
+    pub(crate) fn write(table: &TableDefinition, old: Option<&Item>, new: Option<&Item>) -> Self {
+        let schema = &table.key_schema;
+        let mut shares = Self::default();
+        for index in &table.indexes {
+            let write = |item| Capacity::write(index.shown_size(schema, item));
+            let capacity = match (old.filter(|old| index.lists(old)), new.filter(|new| index.lists(new))) {
+                (None, None) => continue,
+                (Some(item), None) | (None, Some(item)) => write(item),
+                (Some(old), Some(new)) if !index.has_same_key(old, new) => write(old) + write(new),
+                (Some(old), Some(new)) if index.shown(schema, old).eq(index.shown(schema, new)) => continue,
+                (Some(old), Some(new)) => write(old).max(write(new)),
+            };
+            shares.add(index, capacity);
+        }
+        shares
+    }
+
+    pub(crate) fn add(&mut self, index: &IndexDefinition, capacity: Capacity) {
+        let shares = if index.kind == IndexKind::Global { &mut self.global } else { &mut self.local };
+        shares.entry(index.name.clone()).or_default().capacity_units += capacity;
+    }
+
+    fn total(&self) -> Capacity {
+        self.global.values().chain(self.local.values()).map(|share| share.capacity_units).sum()
+    }
+}
+
+impl AddAssign<&Self> for IndexCapacity {
+    fn add_assign(&mut self, other: &Self) {
+        for (shares, others) in [(&mut self.global, &other.global), (&mut self.local, &other.local)] {
+            for (name, share) in others {
+                shares.entry(name.clone()).or_default().capacity_units += share.capacity_units;
+            }
+        }
+    }
+}
+
+/// The part of a [`ConsumedCapacity`] that the table itself or one index accounts for.
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct CapacityShare {
     capacity_units: Capacity,

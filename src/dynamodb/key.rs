@@ -16,8 +16,8 @@ use crate::Error;
 use crate::value::{Item, Number, Value};
 
 /// AWS's limits on the length of key values.
-const PARTITION_BYTES_MAX: usize = 2048;
-const SORT_BYTES_MAX: usize = 1024;
+pub(crate) const PARTITION_BYTES_MAX: usize = 2048;
+pub(crate) const SORT_BYTES_MAX: usize = 1024;
 /// The length from which a partition key is stored with a digest. It is also the length of that stored form.
 const DIGESTED_BYTES: usize = 1024;
 
@@ -148,6 +148,16 @@ impl KeySchema {
 }
 
 impl KeyAttribute {
+    /// Checks the type and the length of an operand for this attribute of an index's partition key.
+    pub(crate) fn check_partition_operand(&self, value: &Value) -> Result<(), Error> {
+        self.encode(value, KeySource::Condition).and_then(fit_partition).map(drop)
+    }
+
+    /// Checks the type and the length of an operand for this attribute of an index's sort key.
+    pub(crate) fn check_sort_operand(&self, value: &Value) -> Result<(), Error> {
+        self.encode(value, KeySource::Condition).and_then(fit_sort).map(drop)
+    }
+
     fn encode(&self, value: &Value, source: KeySource) -> Result<Vec<u8>, Error> {
         let (bytes, noun) = match (self.kind, value) {
             (KeyType::S, Value::String(text)) => (text.as_bytes(), "string"),
@@ -199,18 +209,23 @@ fn schema_mismatch() -> Error {
     Error::validation("The provided key element does not match the schema")
 }
 
-/// Checks the length of a partition key, and replaces the end of a long one by its digest.
-fn fit_partition(mut bytes: Vec<u8>) -> Result<Bytes, Error> {
+/// Checks the length of a partition key, and shortens it.
+fn fit_partition(bytes: Vec<u8>) -> Result<Bytes, Error> {
     if bytes.len() > PARTITION_BYTES_MAX {
         // The missing space is AWS's.
         return Err(Error::invalid_parameter("Size of hashkey has exceeded the maximum size limit of2048 bytes"));
     }
+    Ok(shorten_partition(bytes))
+}
+
+/// Replaces the end of a long partition key by its digest.
+pub(crate) fn shorten_partition(mut bytes: Vec<u8>) -> Bytes {
     if bytes.len() >= DIGESTED_BYTES {
         let digest = digest(&SHA256, &bytes);
         bytes.truncate(DIGESTED_BYTES - SHA256_OUTPUT_LEN);
         bytes.extend_from_slice(digest.as_ref());
     }
-    Ok(bytes.into())
+    bytes.into()
 }
 
 fn fit_sort(bytes: Vec<u8>) -> Result<Bytes, Error> {

@@ -6,6 +6,7 @@ use quorate_model::item_store::ScanStore;
 use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
 
+use crate::indexes::Removals;
 use crate::tables::{LeaseCache, TableName};
 use crate::{Error, ErrorKind, InjectedBug, Stats};
 
@@ -56,6 +57,7 @@ pub struct Database {
     region: String,
     account: String,
     pub(crate) leases: LeaseCache,
+    pub(crate) removals: Removals,
     /// The counters of the node.
     pub stats: Stats,
     #[cfg(any(test, feature = "fault-injection"))]
@@ -70,6 +72,7 @@ impl Database {
             region: region.to_owned(),
             account: account.to_owned(),
             leases: LeaseCache::default(),
+            removals: Removals::default(),
             stats: Stats::default(),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: std::sync::OnceLock::new(),

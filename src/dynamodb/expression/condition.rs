@@ -20,7 +20,6 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use super::parser::{Check, Parsed, Parser, UPDATE_FUNCTIONS};
 use super::path::Path;
 use crate::Error;
-use crate::key::KeySchema;
 use crate::value::{Item, Number, Value};
 
 /// Maximum number of operands on the right of `IN`, as at AWS.
@@ -114,9 +113,16 @@ impl Condition {
         self.cost.constant_bytes + self.cost.passes * item_bytes
     }
 
+    /// Returns the top-level attribute of each path, in order.
+    pub(crate) fn attributes(&self) -> Vec<&str> {
+        let mut names = Vec::new();
+        self.predicate.add_attributes(&mut names);
+        names
+    }
+
     /// Refuses the filter of a query if it names a key attribute.
-    pub fn check_query_filter(&self, schema: &KeySchema) -> Result<(), Error> {
-        match self.predicate.key_attribute(schema) {
+    pub fn check_query_filter(&self, is_key: &dyn Fn(&str) -> bool) -> Result<(), Error> {
+        match self.attributes().into_iter().find(|name| is_key(name)) {
             Some(name) => Err(Error::validation(format!(
                 "{} can only contain non-primary key attributes: Primary key attribute: {name}",
                 self.filter_name
@@ -173,22 +179,19 @@ impl Predicate {
     }
 
     /// Returns the first key attribute that the predicate reads.
-    fn key_attribute(&self, schema: &KeySchema) -> Option<&str> {
-        fn find<'a>(operands: &'a [Operand], schema: &KeySchema) -> Option<&'a str> {
-            operands.iter().filter_map(Operand::attribute).find(|name| schema.contains(name))
-        }
-        match self {
-            Self::And(terms) | Self::Or(terms) => terms.iter().find_map(|term| term.key_attribute(schema)),
-            Self::Not(term) => term.key_attribute(schema),
-            Self::Compare(_, pair) | Self::HasType(pair) | Self::BeginsWith(pair) | Self::Contains(pair) => {
-                find(&pair[..], schema)
+    fn add_attributes<'a>(&'a self, names: &mut Vec<&'a str>) {
+        let operands: &[Operand] = match self {
+            Self::And(terms) | Self::Or(terms) => return terms.iter().for_each(|term| term.add_attributes(names)),
+            Self::Not(term) => return term.add_attributes(names),
+            Self::Exists(path) | Self::NotExists(path) => return names.push(&path.attribute),
+            Self::Compare(_, pair) | Self::HasType(pair) | Self::BeginsWith(pair) | Self::Contains(pair) => &pair[..],
+            Self::Between(operands) => &operands[..],
+            Self::In(subject, others) => {
+                names.extend(subject.attribute());
+                others
             }
-            Self::Between(operands) => find(&operands[..], schema),
-            Self::In(subject, others) => find(std::slice::from_ref(subject), schema).or_else(|| find(others, schema)),
-            Self::Exists(path) | Self::NotExists(path) => {
-                schema.contains(&path.attribute).then_some(path.attribute.as_str())
-            }
-        }
+        };
+        names.extend(operands.iter().filter_map(Operand::attribute));
     }
 }
 

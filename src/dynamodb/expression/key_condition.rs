@@ -5,14 +5,17 @@ use std::sync::Arc;
 use super::condition::{Comparator, Operand, Predicate};
 use super::path::Name;
 use crate::Error;
-use crate::key::KeySchema;
+use crate::key::{KeyAttribute, KeySchema};
 use crate::value::Value;
 
 const NESTED_OPERATION: &str = "KeyConditionExpressions cannot contain nested operations";
 
 /// The key condition of a query: at most one condition on each attribute.
 #[derive(Debug)]
-pub struct KeyCondition(Vec<(Name, Comparison<Arc<Value>>)>);
+pub struct KeyCondition(Vec<Term>);
+
+/// An attribute with its condition.
+type Term = (Name, Comparison<Arc<Value>>);
 
 /// A condition on the sort key.
 pub type SortCondition = Comparison<Value>;
@@ -82,25 +85,68 @@ impl KeyCondition {
     ///
     /// The types and lengths of the operands are left to `KeySchema::encode_partition` and `KeySchema::encode_sort`.
     pub fn resolve(self, schema: &KeySchema) -> Result<(Value, Option<SortCondition>), Error> {
+        let (mut equal, sort) =
+            self.resolve_attributes(std::slice::from_ref(&schema.partition), schema.sort.as_slice())?;
+        Ok((equal.pop().expect("the partition key has a condition"), sort))
+    }
+
+    /// Resolves the condition against a key whose halves may have several attributes.
+    ///
+    /// Returns the values of the partition key and of the leading attributes of the sort key, and the condition on the
+    /// next attribute.
+    pub(crate) fn resolve_attributes(
+        self,
+        partition: &[KeyAttribute],
+        sort: &[KeyAttribute],
+    ) -> Result<(Vec<Value>, Option<SortCondition>), Error> {
         let mut terms = self.0;
         let given = terms.len();
-        let attributes = 1 + usize::from(schema.sort.is_some());
+        let attributes = partition.len() + sort.len();
         if given > attributes {
             return Err(Error::validation(format!(
                 "The number of query conditions ({given}) exceeds the number of key attributes defined in the schema \
                  ({attributes})"
             )));
         }
-        let mut take = |attribute: &str| match terms.iter().position(|(name, _)| **name == attribute) {
+        if partition.len() > 1 || sort.len() > 1 {
+            check_equalities(&terms, partition, sort)?;
+        }
+        let mut take = |attribute: &KeyAttribute| match terms.iter().position(|(name, _)| **name == attribute.name) {
             Some(position) => Ok(terms.swap_remove(position).1.into_owned()),
-            None => Err(Error::validation(format!("Query condition missed key schema element: {attribute}"))),
+            None => Err(Error::validation(format!("Query condition missed key schema element: {}", attribute.name))),
         };
-        let Comparison::Equal(partition) = take(&schema.partition.name)? else {
-            return Err(Error::validation("Query key condition not supported"));
+        let (leading, last) = match sort.get(..given.saturating_sub(partition.len())).and_then(<[_]>::split_last) {
+            Some((last, leading)) => (leading, Some(last)),
+            None => (&[][..], None),
         };
-        let sort = schema.sort.as_ref().filter(|_| given > 1).map(|sort| take(&sort.name)).transpose()?;
-        Ok((partition, sort))
+        let mut equal = Vec::new();
+        for attribute in partition.iter().chain(leading) {
+            let Comparison::Equal(value) = take(attribute)? else {
+                return Err(Error::validation("Query key condition not supported"));
+            };
+            equal.push(value);
+        }
+        Ok((equal, last.map(take).transpose()?))
     }
+}
+
+/// Checks that a key with several attributes in one half has `=` on all attributes but the last one with a condition.
+fn check_equalities(terms: &[Term], partition: &[KeyAttribute], sort: &[KeyAttribute]) -> Result<(), Error> {
+    let term = |attribute: &KeyAttribute| terms.iter().find(|(name, _)| **name == attribute.name);
+    let require = |role: &str, attributes: &[KeyAttribute], reason: &str| {
+        let others = attributes.iter().filter(|attribute| !matches!(term(attribute), Some((_, Comparison::Equal(_)))));
+        let names: Vec<_> = others.map(|attribute| attribute.name.as_str()).collect();
+        match names.is_empty() {
+            true => Ok(()),
+            false => Err(Error::validation(format!(
+                "{role} key attributes {} must have equality conditions specified in the query{reason}",
+                names.join(", ")
+            ))),
+        }
+    };
+    require("HASH", partition, "")?;
+    let Some(last) = sort.iter().rposition(|attribute| term(attribute).is_some()) else { return Ok(()) };
+    require("RANGE", &sort[..last], &format!(" because a condition is present on key attribute {}", sort[last].name))
 }
 
 impl Comparison<Arc<Value>> {

@@ -182,7 +182,8 @@ impl Expected {
 
 fn convert_key_conditions(conditions: UniqueMap<String, LegacyCondition>) -> Result<KeyCondition, Error> {
     let predicates = convert_filter("KeyConditions", conditions)?;
-    if !matches!(predicates.len(), 1 | 2) {
+    // The key of an index can have eight attributes. The number is checked against the key later.
+    if !(1..=8).contains(&predicates.len()) {
         return Err(Error::validation("Conditions can be of length 1 or 2 only"));
     }
     // Each predicate compares a different top-level attribute with values, so only its operator can be wrong.

@@ -13,6 +13,11 @@ impl Projection {
         PathTree::new(&paths.iter().collect::<Vec<_>>()).map(Self)
     }
 
+    /// Returns the names of the top-level attributes that are selected in whole or in part.
+    pub(crate) fn attributes(&self) -> impl Iterator<Item = &str> {
+        self.0.names.keys().map(|name| name.as_str())
+    }
+
     /// Returns the selected parts of `item`. The key is included only if it is selected.
     #[must_use]
     pub fn apply(&self, item: &Item) -> Item {

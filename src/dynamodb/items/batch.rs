@@ -12,11 +12,12 @@ use quorate_protocol::access::AccessLevel;
 use quorate_protocol::types::{Address, backoff};
 use serde::{Deserialize, Serialize};
 
+use super::collection::ItemCollectionMetrics;
 use super::draft::{Action, ItemWrite, Written};
 use super::options::{ReturnOptions, ReturnParameters};
 use super::require_distinct;
 use super::write::deadlines;
-use crate::capacity::{Capacity, ConsumedCapacity};
+use crate::capacity::{Capacity, ConsumedCapacity, IndexCapacity};
 use crate::operations::Request;
 use crate::tables::{LeasedTable, TableName};
 use crate::value::{ItemParameter, UniqueMap, Value};
@@ -63,6 +64,8 @@ pub(crate) struct BatchWriteResponse {
     unprocessed_items: serde_json::Map<String, serde_json::Value>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     consumed_capacity: Vec<ConsumedCapacity>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    item_collection_metrics: BTreeMap<TableName, Vec<ItemCollectionMetrics>>,
 }
 
 type WritesByTable = BTreeMap<TableName, Vec<Arc<ItemWrite>>>;
@@ -76,13 +79,13 @@ struct Element<'a, S> {
 }
 
 impl WriteRequest {
-    fn into_write(self) -> Result<Arc<ItemWrite>, Error> {
+    fn into_write(self, options: ReturnOptions) -> Result<Arc<ItemWrite>, Error> {
         let action = match (self.put_request, self.delete_request) {
             (Some(put), None) => Action::Put(Arc::new(put.item.0)),
             (None, Some(delete)) => Action::Delete { key: delete.key.0 },
             _ => return Err(Error::validation("A WriteRequest must have exactly one of PutRequest and DeleteRequest")),
         };
-        Ok(Arc::new(ItemWrite { action, condition: None, options: ReturnOptions::default() }))
+        Ok(Arc::new(ItemWrite { action, condition: None, options }))
     }
 }
 
@@ -112,7 +115,10 @@ impl BatchWriteItem {
         }
         let mut writes = BTreeMap::new();
         for (name, requests) in tables {
-            writes.insert(name, requests.into_iter().map(WriteRequest::into_write).collect::<Result<_, _>>()?);
+            writes.insert(
+                name,
+                requests.into_iter().map(|request| request.into_write(options)).collect::<Result<_, _>>()?,
+            );
         }
         Ok((writes, options))
     }
@@ -170,7 +176,7 @@ async fn write_with_retries<S: Store>(
     }
 }
 
-fn respond<S>(
+fn respond<S: Store>(
     elements: &[Element<'_, S>],
     results: &[Result<Written, Error>],
     options: ReturnOptions,
@@ -187,10 +193,24 @@ fn respond<S>(
         let message = format!("only {applied} of {} writes are known to have been applied: {error}", results.len());
         return Err(Error::new(ErrorKind::InternalServerError, message));
     }
-    let mut capacities = BTreeMap::<_, Capacity>::new();
+    let mut capacities = BTreeMap::<_, (Capacity, IndexCapacity)>::new();
+    let mut collections = BTreeMap::<_, Vec<_>>::new();
     for (element, written) in elements.iter().zip(results.iter().flatten()) {
-        *capacities.entry(element.name).or_default() += written.capacity;
+        let (table, indexes) = capacities.entry(element.name).or_default();
+        *table += written.capacity;
+        *indexes += &written.index_capacity;
+        if options.reports_collection {
+            let reports = collections.entry(element.name.clone()).or_default();
+            element.write.report_collection(element.table.definition(), reports);
+        }
     }
-    let reports = capacities.into_iter().filter_map(|(name, capacity)| capacity.report(name, options.capacity));
-    Ok(BatchWriteResponse { unprocessed_items: serde_json::Map::new(), consumed_capacity: reports.collect() })
+    collections.retain(|_, reports| !reports.is_empty());
+    let reports = capacities
+        .into_iter()
+        .filter_map(|(name, (table, indexes))| Some(table.report(name, options.capacity)?.with_indexes(&indexes)));
+    Ok(BatchWriteResponse {
+        unprocessed_items: serde_json::Map::new(),
+        consumed_capacity: reports.collect(),
+        item_collection_metrics: collections,
+    })
 }

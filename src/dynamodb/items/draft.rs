@@ -9,7 +9,7 @@ use quorate_model::registers::Snapshot;
 use quorate_protocol::types::{Address, WallTime};
 
 use super::options::{ReturnOptions, ReturnValues};
-use crate::capacity::Capacity;
+use crate::capacity::{Capacity, IndexCapacity, ReturnConsumedCapacity};
 use crate::envelope::Cause;
 use crate::expression::{Condition, Update};
 use crate::tables::TableDefinition;
@@ -54,7 +54,10 @@ pub(crate) struct ItemWrite {
 pub(crate) struct Written {
     /// The attributes that `ReturnValues` asks for, unless there are none.
     pub(crate) attributes: Option<Item>,
+    /// The capacity in the table itself.
     pub(crate) capacity: Capacity,
+    /// The capacity in the indexes, if the options ask for the consumed capacity.
+    pub(crate) index_capacity: IndexCapacity,
     /// Whether the write changed the item. If it did not, its request may still report that it had no effect.
     pub(crate) is_change: bool,
     /// The item with the intent, if the write was stored as one.
@@ -86,7 +89,7 @@ impl Action {
             Self::Update { key, update } => {
                 let old = old.map(|old| &**old);
                 let new = update.apply(old.unwrap_or(key))?;
-                indexes::check_item(table, old, &new)?;
+                indexes::check_item(table, Some(old.unwrap_or(&Item::new())), &new)?;
                 Ok((old.is_some() || update.creates_item()).then(|| Arc::new(new)))
             }
             Self::Delete { .. } => Ok(None),
@@ -223,6 +226,10 @@ impl ItemDraft {
         reserve_response(response, attributes.as_ref())?;
         let new_bytes = new.as_deref().map_or(0, item_size);
         quota.map_or(Ok(()), |quota| quota.admit(self.bytes, new_bytes))?;
+        let index_capacity = match write.options.capacity {
+            None | Some(ReturnConsumedCapacity::None) => IndexCapacity::default(),
+            Some(_) => IndexCapacity::write(table, old, new.as_deref()),
+        };
         let is_change = self.image.is_err() || new.as_deref() != old;
         if is_change {
             self.is_changed = true;
@@ -231,6 +238,12 @@ impl ItemDraft {
         let old_bytes = std::mem::replace(&mut self.bytes, new_bytes);
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);
         self.image = Ok(new);
-        Ok(Written { attributes, capacity: Capacity::write(old_bytes.max(self.bytes)), is_change, intent: None })
+        Ok(Written {
+            attributes,
+            capacity: Capacity::write(old_bytes.max(self.bytes)),
+            index_capacity,
+            is_change,
+            intent: None,
+        })
     }
 }

@@ -8,9 +8,11 @@
 //! | `read` | `GetItem` and `BatchGetItem` |
 //! | `single` | `PutItem`, `UpdateItem` and `DeleteItem` |
 //! | `batch` | `BatchWriteItem` |
+//! | `collection` | `ItemCollectionMetrics` |
 //! | `options` | The parameters that select the contents of a response |
 
 mod batch;
+mod collection;
 mod draft;
 mod options;
 mod read;

@@ -30,6 +30,8 @@ pub(crate) struct ReturnParameters {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ReturnOptions {
     pub(crate) capacity: Option<ReturnConsumedCapacity>,
+    /// Whether the response has `ItemCollectionMetrics`, if the table has a local secondary index.
+    pub(crate) reports_collection: bool,
     pub(crate) values: ReturnValues,
     /// The attributes that a `ConditionalCheckFailedException` carries.
     pub(crate) values_on_failure: ReturnValues,
@@ -44,9 +46,8 @@ impl ReturnParameters {
 
         let choices = [("INDEXES", Indexes), ("TOTAL", Total), ("NONE", ReturnConsumedCapacity::None)];
         let capacity = choose(&mut violations, "returnConsumedCapacity", self.consumed_capacity, &choices);
-        // As at AWS, a table without a local secondary index has no item collections to report.
-        let choices = [("SIZE", ()), ("NONE", ())];
-        choose(&mut violations, "returnItemCollectionMetrics", self.item_collection_metrics, &choices);
+        let choices = [("SIZE", true), ("NONE", false)];
+        let metrics = choose(&mut violations, "returnItemCollectionMetrics", self.item_collection_metrics, &choices);
         let choices =
             [("ALL_NEW", AllNew), ("UPDATED_OLD", UpdatedOld), ("ALL_OLD", AllOld), none, ("UPDATED_NEW", UpdatedNew)];
         let values = choose(&mut violations, "returnValues", self.values, &choices).unwrap_or_default();
@@ -55,7 +56,12 @@ impl ReturnParameters {
         let on_failure = choose(&mut violations, path, self.values_on_condition_check_failure, &choices);
 
         violations.finish()?;
-        Ok(ReturnOptions { capacity, values, values_on_failure: on_failure.unwrap_or_default() })
+        Ok(ReturnOptions {
+            capacity,
+            reports_collection: metrics.unwrap_or_default(),
+            values,
+            values_on_failure: on_failure.unwrap_or_default(),
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_protocol::access::AccessLevel;
 use serde::{Deserialize, Serialize};
 
+use super::collection::ItemCollectionMetrics;
 use super::draft::{Action, ItemWrite, Written};
 use super::options::{ReturnParameters, ReturnValues};
 use super::write::deadlines;
@@ -103,6 +104,8 @@ pub(crate) struct WriteResponse {
     attributes: Option<Item>,
     #[serde(skip_serializing_if = "Option::is_none")]
     consumed_capacity: Option<ConsumedCapacity>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    item_collection_metrics: Option<ItemCollectionMetrics>,
 }
 
 /// Makes the checks that need no table.
@@ -132,7 +135,10 @@ async fn run<S: Store>(
     let deadlines = deadlines(session.store.instant());
     let table = session.table(&name).await?;
     let address = write.action.address(table.definition())?;
-    let Written { attributes, capacity, .. } =
+    let Written { attributes, capacity, index_capacity, .. } =
         table.write_item(&address, &write, Some(session.requester), deadlines).await?;
-    Ok(WriteResponse { attributes, consumed_capacity: capacity.report(&name, write.options.capacity) })
+    let consumed_capacity = capacity.report(&name, write.options.capacity).map(|it| it.with_indexes(&index_capacity));
+    let mut collections = Vec::new();
+    write.report_collection(table.definition(), &mut collections);
+    Ok(WriteResponse { attributes, consumed_capacity, item_collection_metrics: collections.pop() })
 }

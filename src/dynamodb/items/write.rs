@@ -357,15 +357,20 @@ impl<S: Store> LeasedTable<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::capacity::Capacity;
+    use crate::capacity::{Capacity, IndexCapacity};
     use crate::value::Value;
 
     #[test]
     fn pending_result_holds_no_decoded_item() {
         let item = Some(Item::from([("a".to_owned(), Value::List(vec![Value::Null]))]));
         let failed = Error { item: item.clone(), ..Error::new(ErrorKind::ConditionalCheckFailed, "failed") };
-        let written =
-            Written { attributes: item.clone(), capacity: Capacity::default(), is_change: true, intent: None };
+        let written = Written {
+            attributes: item.clone(),
+            capacity: Capacity::default(),
+            index_capacity: IndexCapacity::default(),
+            is_change: true,
+            intent: None,
+        };
         for result in [Ok(written), Err(failed)] {
             let mut pending = PendingResult::new(result);
             assert_eq!(*returned_item(&mut pending.result), None);

@@ -5,12 +5,16 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `query` | `Query`, which is a range read in one key |
+//! | `range` | The stored keys that a query has yet to read |
+//! | `index` | Both operations on a secondary index |
 //! | `scan` | `Scan` and its segments |
 //! | `walk` | [`TableWalk`], the iteration that `Scan` and the sweeper use |
 //! | `page` | The parameters and the result that both operations share |
 
+mod index;
 mod page;
 mod query;
+mod range;
 mod scan;
 mod walk;
 

@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use quorate_model::registers::Snapshot;
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{self, Address};
 use quorate_protocol::wire::GetReply;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -15,15 +17,18 @@ use serde_json::value::{RawValue, to_raw_value};
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
 use crate::error::Violations;
 use crate::expression::{Condition, KeyCondition, Parameters, Projection, WORK_BYTES_MAX};
+use crate::items::StoredItem;
 use crate::key::{EncodedKey, KeySchema};
 use crate::tables::{LeasedTable, TableName};
-use crate::value::{Item, item_size, json_size};
+use crate::value::{Item, Value, item_size, json_size};
 use crate::{Error, Requester, Store};
 
 /// The size at which a page ends, by AWS's formula. The item that reaches it is still included.
 pub(super) const PAGE_BYTES: usize = 1024 * 1024;
 /// The time after which a page takes no further batch of items, well before its request would time out.
 pub(super) const PAGE_TIME: Duration = Duration::from_secs(2);
+/// The only attribute of a cursor that holds a stored key. Its value is a list, which no key attribute can be.
+const STORED_KEY_ATTRIBUTE: &str = "QuorateStoredKey";
 
 /// The contents of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -72,10 +77,11 @@ pub(super) struct PageBuilder {
     /// The highest version of the table's definition that an envelope has named.
     definition_version: u64,
     limit: usize,
-    index_name: Option<String>,
-    consistent_read: Option<bool>,
-    return_consumed_capacity: Option<ReturnConsumedCapacity>,
-    projection: Option<Projection>,
+    pub(super) index_name: Option<String>,
+    pub(super) select: Option<Select>,
+    pub(super) consistent_read: Option<bool>,
+    pub(super) return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    pub(super) projection: Option<Projection>,
     pub(super) filter: Option<Condition>,
     pub(super) key_condition: Option<KeyCondition>,
 }
@@ -96,20 +102,13 @@ impl PageBuilder {
             definition_version: 0,
             limit,
             index_name: parameters.index_name,
+            select: parameters.select,
             consistent_read: parameters.consistent_read,
             return_consumed_capacity: parameters.return_consumed_capacity,
             projection: expressions.projection,
             filter: expressions.condition,
             key_condition: expressions.key_condition,
         })
-    }
-
-    /// Refuses a request that names an index. No table has one.
-    pub(super) fn check_index(&self) -> Result<(), Error> {
-        match &self.index_name {
-            Some(name) => Err(Error::validation(format!("The table does not have the specified index: {name}"))),
-            None => Ok(()),
-        }
     }
 
     /// Returns the number of items until the page reaches its `Limit`.
@@ -130,18 +129,23 @@ impl PageBuilder {
         reply: GetReply,
     ) -> Result<Option<Item>, Error> {
         let stored = Snapshot::from_reply::<S>(reply).map_err(|error| Error::from_store::<S>(&error))?;
-        let envelope = table.visible(address, table.decode(address, &stored)?).await?;
+        self.resolve(table, address, table.decode(address, &stored)?).await
+    }
+
+    /// Returns the image that a reader shows for `item`.
+    pub(super) async fn resolve<S: Store>(
+        &mut self,
+        table: &LeasedTable<S>,
+        address: &Address,
+        item: StoredItem,
+    ) -> Result<Option<Item>, Error> {
+        let envelope = table.visible(address, item).await?;
         self.definition_version = self.definition_version.max(envelope.definition_version);
         Ok(envelope.into_image())
     }
 
-    /// Evaluates the next item. Returns its key if the page is then full.
-    pub(super) fn add(
-        &mut self,
-        schema: &KeySchema,
-        item: &Item,
-        requester: &dyn Requester,
-    ) -> Result<Option<Item>, Error> {
+    /// Evaluates the next item. Returns whether the page is then full.
+    pub(super) fn add(&mut self, item: &Item, requester: &dyn Requester) -> Result<bool, Error> {
         self.page.scanned_count += 1;
         let bytes = item_size(item);
         self.bytes += bytes;
@@ -158,24 +162,52 @@ impl PageBuilder {
                 items.push(to_raw_value(returned).expect("an item has strings as keys"));
             }
         }
-        let is_full = self.items_left() == 0 || self.bytes_left() == 0 || self.work >= WORK_BYTES_MAX;
-        Ok(is_full.then(|| schema.key_of(item)))
+        Ok(self.items_left() == 0 || self.bytes_left() == 0 || self.work >= WORK_BYTES_MAX)
     }
 
-    /// Completes the page, which is the last one if it has no `last_evaluated_key`.
-    ///
-    /// Fails if the table has been deleted meanwhile, because its purge may have removed items from the page.
+    /// Renews the lease. Fails if the table has been deleted, because its purge may have removed items from the page.
+    pub(super) async fn confirm<S: Store>(&self, table: &mut LeasedTable<S>) -> Result<(), Error> {
+        table.renew(self.definition_version).await
+    }
+
+    /// Completes a page of a table.
     pub(super) async fn finish<S: Store>(
         self,
         name: &TableName,
         mut table: LeasedTable<S>,
         last_evaluated_key: Option<Item>,
     ) -> Result<Page, Error> {
-        table.renew(self.definition_version).await?;
+        self.confirm(&mut table).await?;
         let capacity = Capacity::read(self.bytes, self.consistent_read.into());
         let consumed_capacity = capacity.report(name, self.return_consumed_capacity);
-        Ok(Page { last_evaluated_key, consumed_capacity, ..self.page })
+        Ok(self.into_page(last_evaluated_key, consumed_capacity))
     }
+
+    /// Returns the page, which is the last one if it has no `last_evaluated_key`.
+    pub(super) fn into_page(
+        self,
+        last_evaluated_key: Option<Item>,
+        consumed_capacity: Option<ConsumedCapacity>,
+    ) -> Page {
+        Page { last_evaluated_key, consumed_capacity, ..self.page }
+    }
+}
+
+/// Returns a cursor for an address from which no key can be recovered: that of an index entry, or of a deleted item
+/// whose partition key is known only as a digest.
+///
+/// A page that finds nothing else until its time limit would otherwise have no cursor, and never get further.
+pub(super) fn stored_key_cursor(address: &Address) -> Item {
+    let parts = [address.key(), address.sort()].map(|part| Value::String(STANDARD.encode(part)));
+    Item::from([(STORED_KEY_ATTRIBUTE.to_owned(), Value::List(parts.into()))])
+}
+
+/// Returns the address in `table` of an `ExclusiveStartKey` that is a [`stored_key_cursor`].
+pub(super) fn parse_stored_key_cursor(table: &types::TableName, key: &Item) -> Option<Address> {
+    let Value::List(parts) = key.get(STORED_KEY_ATTRIBUTE).filter(|_| key.len() == 1)? else { return None };
+    let [Value::String(partition), Value::String(sort)] = parts.as_slice() else { return None };
+    let decode = |part: &str| STANDARD.decode(part).ok().map(Into::into);
+    Address::new(table.as_bytes().clone(), decode(partition)?, decode(sort)?).ok()
 }
 
 /// Encodes an `ExclusiveStartKey`.

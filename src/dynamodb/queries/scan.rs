@@ -5,15 +5,17 @@
 
 use std::ops::RangeInclusive;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::Address;
+use quorate_protocol::types::{self, Address};
 use serde::Deserialize;
 
 use super::TableWalk;
-use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, invalid_start_key};
+use super::index::IndexRead;
+use super::page::{
+    PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, invalid_start_key, parse_stored_key_cursor,
+    stored_key_cursor,
+};
 use crate::capacity::ReturnConsumedCapacity;
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
@@ -24,8 +26,6 @@ use crate::{Error, Session, Store};
 
 /// Maximum value of `TotalSegments`.
 const SEGMENTS_MAX: i64 = 1_000_000;
-/// The only attribute of a cursor that holds a stored key. Its value is a list, which no key attribute can be.
-const STORED_KEY_ATTRIBUTE: &str = "QuorateStoredKey";
 
 /// The parameters of `Scan`.
 #[derive(Debug, Deserialize)]
@@ -79,17 +79,14 @@ impl Request for Scan {
         })?;
         let segment = Segment::new(self.segment, self.total_segments)?;
         let leased = session.table(&self.table_name).await?;
-        let table = leased.definition().clone();
-        page.check_index()?;
-        let store = &session.store;
-        let mut walk = TableWalk::new(store, table.storage()).within(&segment.hashes()).expecting(page.items_left());
-        if let Some(key) = self.exclusive_start_key {
-            let address = start_address(&table, &key.0)?;
-            let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
-            let hash = KeyHash::of(&address, order.hash_seed);
-            segment.check_start(hash)?;
-            walk = walk.after(&address, hash);
+        let start = self.exclusive_start_key.map(|key| key.0);
+        if let Some(index) = page.index_name.take() {
+            let read = IndexRead::open(leased, session.requester, &index, page).await?;
+            return read.scan(&self.table_name, segment, start).await;
         }
+        let table = leased.definition();
+        let start = start.map(|key| start_address(table, &key)).transpose()?;
+        let walk = segment.walk(&session.store, table.storage(), start.as_ref())?.expecting(page.items_left());
         let last_key = fill(session, &leased, walk, &mut page).await?;
         page.finish(&self.table_name, leased, last_key).await
     }
@@ -111,8 +108,8 @@ async fn fill<S: Store>(
         for (address, reply) in batch {
             let Some(item) = page.decode(leased, &address, reply).await? else { continue };
             last_item_key = Some(schema.key_of(&item));
-            if let Some(key) = page.add(schema, &item, session.requester)? {
-                return Ok(Some(key));
+            if page.add(&item, session.requester)? {
+                return Ok(last_item_key);
             }
         }
         if let Some(position) = walk.position().filter(|_| store.instant() >= deadline && !walk.is_finished()) {
@@ -122,22 +119,9 @@ async fn fill<S: Store>(
     Ok(None)
 }
 
-/// Returns a cursor for a deleted item whose partition key is known only as a digest.
-///
-/// A page that finds only such items until its time limit would otherwise have no cursor, and the scan would never get
-/// past them.
-fn stored_key_cursor(address: &Address) -> Item {
-    let parts = [address.key(), address.sort()].map(|part| Value::String(STANDARD.encode(part)));
-    Item::from([(STORED_KEY_ATTRIBUTE.to_owned(), Value::List(parts.into()))])
-}
-
 /// Returns the address of an `ExclusiveStartKey`, which may be a [`stored_key_cursor`].
 fn start_address(table: &TableDefinition, key: &Item) -> Result<Address, Error> {
-    if let Some(Value::List(parts)) = key.get(STORED_KEY_ATTRIBUTE).filter(|_| key.len() == 1)
-        && let [Value::String(partition), Value::String(sort)] = parts.as_slice()
-        && let (Ok(partition), Ok(sort)) = (STANDARD.decode(partition), STANDARD.decode(sort))
-        && let Ok(address) = Address::new(table.storage().as_bytes().clone(), partition.into(), sort.into())
-    {
+    if let Some(address) = parse_stored_key_cursor(table.storage(), key) {
         return Ok(address);
     }
     Ok(encode_start_key(&table.key_schema, key)?.address(table.storage()))
@@ -145,7 +129,7 @@ fn start_address(table: &TableDefinition, key: &Item) -> Result<Address, Error> 
 
 /// One of the parts of a parallel scan.
 #[derive(Debug, Clone, Copy)]
-struct Segment {
+pub(super) struct Segment {
     index: u64,
     total: u64,
 }
@@ -166,6 +150,21 @@ impl Segment {
             (Some(_), None) => format!("The TotalSegments {required} Segment parameter is present"),
             (None, Some(_)) => format!("The Segment {required} parameter TotalSegments is present"),
         }))
+    }
+
+    /// Starts a walk over this segment of `table`, after `start` if it is given.
+    pub(super) fn walk<S: Store>(
+        self,
+        store: &S,
+        table: &types::TableName,
+        start: Option<&Address>,
+    ) -> Result<TableWalk<S>, Error> {
+        let walk = TableWalk::new(store, table).within(&self.hashes());
+        let Some(address) = start else { return Ok(walk) };
+        let order = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?;
+        let hash = KeyHash::of(address, order.hash_seed);
+        self.check_start(hash)?;
+        Ok(walk.after(address, hash))
     }
 
     /// Returns the key hashes of the segment's items.

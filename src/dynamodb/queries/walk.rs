@@ -70,6 +70,12 @@ impl<S: ScanStore + TimedItemStore> TableWalk<S> {
         self
     }
 
+    /// Records that the caller had no use for `count` of the items so far, so that the walk reads further ahead.
+    pub(super) const fn discount(&mut self, count: usize) {
+        self.queue.found -= count;
+        self.queue.absent += count;
+    }
+
     /// Returns the last item that a batch has covered, which may be a deleted one.
     pub(crate) const fn position(&self) -> Option<&Address> {
         self.queue.position.as_ref()

@@ -110,6 +110,10 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
+    pub(crate) fn into_rest(self) -> Bytes {
+        self.source.slice_ref(self.rest)
+    }
+
     pub(crate) fn byte(&mut self) -> Option<u8> {
         self.rest.split_off_first().copied()
     }

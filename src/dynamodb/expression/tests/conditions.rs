@@ -116,7 +116,9 @@ fn invalid_conditions_get_the_errors_of_aws() {
 
 #[test]
 fn query_filter_cannot_name_a_key_attribute() {
-    let check = |text| parse("FilterExpression", text).unwrap().condition.unwrap().check_query_filter(&schema());
+    let check = |text| {
+        parse("FilterExpression", text).unwrap().condition.unwrap().check_query_filter(&|name| schema().contains(name))
+    };
     check("m.sk = :1 AND attribute_exists(x)").unwrap();
     for text in
         ["a = b OR NOT :1 = sk", "size(sk) > :1", "a IN (b, sk.x)", "attribute_exists(sk)", "a BETWEEN b AND sk"]

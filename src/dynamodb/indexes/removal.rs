@@ -1,0 +1,227 @@
+//! The deletion of dead entries.
+//!
+//! An entry is *dead* if no envelope can name it any more. A writer knows that of the entries that it has replaced.
+//! Others must read the item after the entry, and find both of these:
+//!
+//! 1. Neither the content nor the intent names the entry.
+//! 2. The item has an envelope whose revision is not the entry's basis, so the writer's compare-and-set cannot succeed.
+//!    The revision of an absent item proves nothing, because it also changes with the purge horizon.
+//!
+//! If only the second fails, a *fence* makes the compare-and-set fail: a write that changes nothing but the revision.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate_model::registers::{self, Snapshot};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, Hlc, backoff};
+use quorate_protocol::wire::GetReply;
+
+use super::{Entry, IndexDefinition};
+use crate::envelope::{Content, Intent, Pending};
+use crate::items::StoredItem;
+use crate::tables::LeasedTable;
+use crate::{Error, InjectedBug, REQUEST_TIMEOUT, Store};
+
+/// The age from which an entry's writer is fenced. Its request has ended by then. A wrong clock only causes a conflict.
+const FENCE_AGE: Duration = REQUEST_TIMEOUT;
+/// Maximum number of fences for one entry. One fails if another entry of the same absent item is fenced first.
+const FENCES_MAX: usize = 4;
+/// Maximum number of background deletes of a node. A delete takes less time than the write that causes it, so this is
+/// reached only while deletes fail, or if more entries than this are written at a time.
+const DELETE_TASKS_MAX: usize = 8_192;
+/// The number of background deletes from which readers start no more, so that they leave room for writers.
+const READER_DELETE_TASKS_MAX: usize = 1_024;
+/// Maximum number of background fences of a node. Each holds an envelope of up to 2 MiB.
+const FENCE_TASKS_MAX: usize = 32;
+/// The number of tries of a background delete, which outlast a short overload.
+const DELETE_TRIES: u32 = 4;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The entries that a node is removing in the background.
+#[derive(Debug, Default)]
+pub(crate) struct Removals {
+    deletes: TaskSet,
+    fences: TaskSet,
+}
+
+/// The addresses of the entries that have a task.
+#[derive(Debug, Default)]
+struct TaskSet(Arc<Mutex<BTreeSet<Address>>>);
+
+/// A place in a [`TaskSet`], which is free again once this is dropped.
+struct TaskSlot {
+    set: TaskSet,
+    entry: Address,
+}
+
+impl TaskSet {
+    /// Returns a slot, unless the entry already has one or there are `limit` tasks.
+    fn reserve(&self, entry: Address, limit: usize) -> Option<TaskSlot> {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        (entries.len() < limit && entries.insert(entry.clone())).then(|| TaskSlot { set: Self(self.0.clone()), entry })
+    }
+}
+
+impl Drop for TaskSlot {
+    fn drop(&mut self) {
+        self.set.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.entry);
+    }
+}
+
+/// The state of an entry, by an item that was read after it.
+enum EntryState {
+    /// The content names the entry.
+    Named,
+    /// An intent names the entry, or its writer may still be at work.
+    Undecided,
+    /// The entry is dead once a fence has succeeded.
+    NeedsFence,
+    Dead,
+}
+
+fn state_of<S: Store>(table: &LeasedTable<S>, entry: &Entry, item: &StoredItem) -> EntryState {
+    let has_changed =
+        item.revision != entry.basis && (!item.envelope.is_empty() || table.has_bug(InjectedBug::AbsentNotFenced));
+    match &item.envelope.pending {
+        _ if item.envelope.content.entries.contains(&entry.name) => EntryState::Named,
+        Some(Pending::Intent(Intent { change: Some(change), .. }))
+            if change.entries.contains(&entry.name) && !table.has_bug(InjectedBug::IntentNonceNotNamed) =>
+        {
+            EntryState::Undecided
+        }
+        _ if has_changed || table.has_bug(InjectedBug::NoFence) => EntryState::Dead,
+        _ if Hlc::at(table.store.now()).ahead_of(entry.written_at) >= FENCE_AGE => EntryState::NeedsFence,
+        _ => EntryState::Undecided,
+    }
+}
+
+/// Deletes, in the background, the entries that `dropped` names and `kept` does not. No envelope can name them again.
+pub(crate) fn delete_entries<S: Store>(table: &LeasedTable<S>, address: &Address, dropped: &Content, kept: &Content) {
+    for index in &table.definition().indexes {
+        let kept_name = kept.image.as_ref().and_then(|image| dropped.entry_for(index, image));
+        let is_kept = kept_name.is_some() && kept_name == kept.entry_in(index);
+        if !is_kept && let Some(entry) = dropped.entry_address(index, address) {
+            delete_later(table, entry);
+        }
+    }
+}
+
+/// Deletes a dead entry in the background. If that fails, a reader or the sweeper deletes it later.
+pub(super) fn delete_later<S: Store>(table: &LeasedTable<S>, entry: Address) {
+    spawn_delete(table, entry, DELETE_TASKS_MAX);
+}
+
+fn spawn_delete<S: Store>(table: &LeasedTable<S>, entry: Address, limit: usize) {
+    let Some(slot) = table.database.removals.deletes.reserve(entry, limit) else { return };
+    let store = table.for_node().store;
+    table.node_store.spawn(async move {
+        for failures in 0..DELETE_TRIES {
+            if write(&store, &slot.entry, Condition::None, Change::Delete).await.is_ok() {
+                break;
+            }
+            store.sleep(backoff(RETRY_DELAY_MIN, failures, RETRY_DELAY_MAX)).await;
+        }
+        drop(slot);
+    });
+}
+
+/// Changes an entry or an item. Returns whether the condition held.
+async fn write<S: Store>(store: &S, address: &Address, condition: Condition, change: Change) -> Result<bool, Error> {
+    let decision = registers::write(store, address.clone(), condition, change).await;
+    Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.current.is_none())
+}
+
+/// Removes an entry in the background if `item`, which was read after it, does not need it.
+pub(crate) fn remove_if_dead<S: Store>(
+    table: &LeasedTable<S>,
+    index: &IndexDefinition,
+    entry: &Entry,
+    item: &StoredItem,
+) {
+    match state_of(table, entry, item) {
+        EntryState::Named | EntryState::Undecided => {}
+        EntryState::Dead => spawn_delete(table, entry.detached().address, READER_DELETE_TASKS_MAX),
+        EntryState::NeedsFence => {
+            let entry = entry.detached();
+            let Some(slot) = table.database.removals.fences.reserve(entry.address.clone(), FENCE_TASKS_MAX) else {
+                return;
+            };
+            let node = table.for_node();
+            let index = index.clone();
+            table.node_store.spawn(async move {
+                // After a failure, the next reader tries again.
+                fence_and_delete(&node, &index, &entry).await.map(drop).unwrap_or_default();
+                drop(slot);
+            });
+        }
+    }
+}
+
+/// The result of [`check_entry`].
+pub(crate) enum EntryCheck {
+    /// The item names the entry. The index shows this many bytes of it.
+    Live { bytes: usize },
+    /// The entry's writer may still name it, or its item cannot be decoded.
+    Undecided,
+    /// The entry was dead or corrupt, and is deleted.
+    Deleted,
+}
+
+/// Reads the item of an entry that a walk over `index` has found, and deletes the entry if it is dead.
+///
+/// A corrupt entry is reported and deleted. If an item names it, [`restore_entries`](super::restore_entries) writes it
+/// again.
+pub(crate) async fn check_entry<S: Store>(
+    table: &LeasedTable<S>,
+    index: &IndexDefinition,
+    address: &Address,
+    entry: &GetReply,
+) -> Result<EntryCheck, Error> {
+    match Entry::decode(table.definition(), index, address.clone(), entry) {
+        Ok(entry) => fence_and_delete(table, index, &entry).await,
+        Err(error) => {
+            table.store.report_undecodable(address, &error);
+            let stored = Snapshot::from_reply::<S>(entry.clone()).map_err(|error| Error::from_store::<S>(&error))?;
+            // Another sweeper may have restored the entry since.
+            let is_deleted = write(&table.store, address, Condition::Revision(stored.revision), Change::Delete).await?;
+            Ok(if is_deleted { EntryCheck::Deleted } else { EntryCheck::Undecided })
+        }
+    }
+}
+
+/// Reads the item of an entry, fences the entry's writer if that is due, and deletes the entry if it is then dead.
+async fn fence_and_delete<S: Store>(
+    table: &LeasedTable<S>,
+    index: &IndexDefinition,
+    entry: &Entry,
+) -> Result<EntryCheck, Error> {
+    let store = &table.store;
+    for _ in 0..FENCES_MAX {
+        let stored = Snapshot::read(store, &entry.item).await.map_err(|error| Error::from_store::<S>(&error))?;
+        let is_dead = match table.decode(&entry.item, &stored) {
+            Ok(item) => match state_of(table, entry, &item) {
+                EntryState::Named => {
+                    let schema = &table.definition().key_schema;
+                    let bytes = item.envelope.content.image.map_or(0, |image| index.shown_size(schema, &image));
+                    return Ok(EntryCheck::Live { bytes });
+                }
+                EntryState::Undecided => break,
+                EntryState::NeedsFence => false,
+                EntryState::Dead => true,
+            },
+            Err(error) => {
+                store.report_undecodable(&entry.item, &error);
+                break;
+            }
+        };
+        let fence = stored.value.map_or(Change::Delete, Change::put);
+        if is_dead || write(store, &entry.item, Condition::Revision(stored.revision), fence).await? {
+            write(store, &entry.address, Condition::None, Change::Delete).await?;
+            return Ok(EntryCheck::Deleted);
+        }
+    }
+    Ok(EntryCheck::Undecided)
+}
