@@ -3,19 +3,36 @@
 //! Their items are ordinary entries, under the name of the internal table that stores them. The definitions are read
 //! from the catalog before and after the items are copied. Only a table that has the same ID both times is complete,
 //! because the purge of a deleted table may have run during the copy.
+//!
+//! Items are read at different times, so index entries, intents and stream logs would not match them, and are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use quorate_dynamodb::envelope::Envelope;
 use quorate_dynamodb::tables::TableDefinition;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::ItemCounts;
 
-/// The maximum total size of the definitions with their tags. Clients can create tables, and must not make the manifest
-/// exceed the size of a file.
+/// The maximum total size of the definitions with their tags and indexes. Clients can create tables, and must not make
+/// the manifest exceed the size of a file.
 const DEFINITIONS_BYTES_MAX: usize = 16 << 20;
+
+/// Reduces a stored item to its image, and returns whether it has one.
+///
+/// The change in an intent is lost even if its transaction has committed, because that is not acknowledged before the
+/// intent is gone. An envelope that cannot be decoded stays as it is, so that a restore reports it.
+pub(crate) fn keep_image(stored: &mut Bytes) -> bool {
+    let Ok(envelope) = Envelope::decode(stored) else { return true };
+    if envelope.pending.is_none() && envelope.content.entries.is_empty() {
+        return !envelope.is_empty();
+    }
+    let version = envelope.definition_version;
+    envelope.into_image().map(|image| *stored = Envelope::of_image(version, image).encode()).is_some()
+}
 
 /// The DynamoDB tables of a backup, by the names of their internal tables.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -93,12 +110,53 @@ impl DynamoDbTables {
             }
             table.definition.is_some() || table.counts != ItemCounts::default()
         });
+        self.shorten("tags", TableDefinition::remove_tags, &mut warnings);
+        let remove_derived = |table: &mut TableDefinition| {
+            table.indexes.clear();
+            // A restore uses the streams only for a warning.
+            table.streams.clear();
+        };
+        self.shorten("indexes", remove_derived, &mut warnings);
+        warnings
+    }
+
+    /// If the definitions are too large, removes `part` from those that exceed their share.
+    fn shorten(&mut self, part: &str, remove: fn(&mut TableDefinition), warnings: &mut Vec<String>) {
         if self.saved().map(|(table, _)| table.encode().len()).sum::<usize>() > DEFINITIONS_BYTES_MAX {
             let share = DEFINITIONS_BYTES_MAX / self.0.len();
             let tables = self.0.values_mut().filter_map(|table| table.definition.as_mut());
-            tables.filter(|table| table.0.encode().len() > share).for_each(|table| table.0.remove_tags());
-            warnings.push(format!("the tags of DynamoDB tables are left out where they exceed {share} bytes"));
+            tables.filter(|table| table.0.encode().len() > share).for_each(|table| remove(&mut table.0));
+            warnings.push(format!("the {part} are left out of DynamoDB tables whose definition exceeds {share} bytes"));
         }
-        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_dynamodb::envelope::{Attempt, Cause, Content, EntryName, Event, Intent, Pending};
+    use quorate_dynamodb::value::{Item, Value};
+    use quorate_protocol::types::WallTime;
+
+    use super::*;
+
+    #[test]
+    fn only_the_image_of_an_envelope_is_saved() {
+        let item = |text: &str| Item::from([("id".to_owned(), Value::String(text.to_owned()))]);
+        let entries = vec![EntryName { index: 1, nonce: 2 }];
+        let indexed = |text| Content { image: Some(Arc::new(item(text))), entries: entries.clone() };
+        let attempt = Attempt { record: "r".into(), id: 3 };
+        let intent = Pending::Intent(Intent { attempt, change: Some(indexed("later")) });
+        let old_image = Some(Arc::new(item("earlier")));
+        let event = Event { id: 4, stream: 5, slot: 6, time: WallTime::from_millis(7), cause: Cause::User, old_image };
+        for pending in [None, Some(intent), Some(Pending::Event(event))] {
+            let saved = |content| {
+                let mut stored = Envelope { definition_version: 8, content, pending: pending.clone() }.encode();
+                keep_image(&mut stored).then_some(stored)
+            };
+            assert_eq!(saved(indexed("now")), Some(Envelope::of_image(8, item("now")).encode()));
+            assert_eq!(saved(Content::default()), None);
+        }
     }
 }

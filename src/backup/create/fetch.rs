@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::base::BaseEntry;
 use super::writer::Uploader;
 use crate::cluster::{Cluster, REQUEST_CONCURRENCY};
+use crate::dynamodb::keep_image;
 use crate::error::{BackupError, Result};
 use crate::repository::{FileKind, FileRef};
 use crate::segment::{BLOB_BYTES, Blobs, EntryData, INLINE_OBJECT_BYTES_MAX, IndexEntry, StoredValue};
@@ -57,6 +58,9 @@ impl PendingEntry {
     }
 
     fn with_versions(&self, mut versions: Versions) -> FetchedEntry {
+        if self.address.table().dynamodb_id().is_some() {
+            versions.values.retain_mut(|value| keep_image(&mut value.bytes));
+        }
         let (revision, count) = (versions.revision(), versions.values.len() as u64);
         let size = versions.values.iter().map(|value| value.bytes.len() as u64).sum();
         versions.values.sort_by_key(|value| (value.hlc, value.dot));

@@ -58,6 +58,19 @@ impl DynamoDbRestore {
         table.restored_from.as_ref() == Some(&self.origin)
     }
 
+    /// Describes what the restored table lacks, compared with the saved one.
+    fn differences(&self) -> impl Iterator<Item = String> {
+        let Self { saved, name, .. } = self;
+        let differences = [
+            (!saved.indexes.is_empty()).then_some(
+                "is rebuilding its indexes; they can be read once DescribeTable shows them and the table as ACTIVE",
+            ),
+            saved.ttl_attribute.as_ref().map(|_| "has no TTL, unlike the saved table; enable it with UpdateTimeToLive"),
+            saved.open_stream().map(|_| "has no stream, unlike the saved table; enable one with UpdateTable"),
+        ];
+        differences.into_iter().flatten().map(move |difference| format!("DynamoDB table {name} {difference}"))
+    }
+
     /// Returns the address and the value that an entry gets in `table`, or `None` if the entry is invalid.
     fn convert(table: &TableDefinition, entry: &IndexEntry, data: EntryData) -> Option<(Address, Bytes)> {
         let EntryData::Register { value: Some(value), .. } = data else { return None };
@@ -212,6 +225,7 @@ impl RestorePlan<'_> {
             let Some(table) = restore.table.get() else { continue };
             if is_complete(restore) || self.options.partial {
                 self.cluster.retry(async || finish_restore(&store, table).await.map_err(repeatable)).await?;
+                restore.differences().for_each(|warning| self.cluster.progress.warn(warning));
             } else {
                 self.cluster.progress.warn(format!(
                     "DynamoDB table {} lacks items and stays CREATING; delete it, or pass --resume --partial to use it",

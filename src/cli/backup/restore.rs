@@ -29,7 +29,7 @@ use crate::cli::{output, units};
 /// access to it is enough.
 ///
 /// A DynamoDB table is always restored as a new table, so its name must be free. It is CREATING until it has all of its
-/// items. This needs admin access to dynamodb:*.
+/// items. Its indexes are then rebuilt, and its TTL and stream are off. This needs admin access to dynamodb:*.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an independent flag")]
 pub(super) struct RestoreArgs {
