@@ -2,8 +2,8 @@
 //!
 //! The first reachable member adds up the usage of all partitions, which their Merkle trees keep in memory. If a
 //! partition has more tables than it tracks by name, that member scans it for the others. It also scans for
-//! DynamoDB tables, which share one name there. The first reachable owner of a bucket's manifests lists the bucket. If
-//! two nodes both measure, the later result wins.
+//! DynamoDB tables with their indexes and streams, which share one name there. The first reachable owner of a bucket's
+//! manifests lists the bucket. If two nodes both measure, the later result wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ async fn run_tables(shared: &Arc<NodeShared>) {
                 let scanner = scanner.clone();
                 let table = name.clone();
                 let meter = meter.clone();
-                let task = tokio::spawn(async move { scanner.complete(sum, &table).await.record(&meter, started) });
+                let task = tokio::spawn(async move { scanner.complete(sum, &[&table]).await.record(&meter, started) });
                 scans.insert(name.clone(), task);
             }
         }
@@ -112,7 +112,10 @@ async fn run_tables(shared: &Arc<NodeShared>) {
                 tokio::spawn(async move {
                     // The name is looked up each time, because it gets a new ID when its table is created again.
                     match paced(&scanner.turn, read_definition(&store, &table)).await {
-                        Ok(Some(it)) => scanner.complete(sum, it.storage().as_str()).await.record(&meter, started),
+                        Ok(Some(definition)) => {
+                            let tables: Vec<_> = definition.storage_ids().map(|id| id.storage().as_str()).collect();
+                            scanner.complete(sum, &tables).await.record(&meter, started);
+                        }
                         Ok(None) => meter.record(0, started),
                         Err(error) => tracing::debug!(%table, %error, "failed to measure a DynamoDB table; will retry"),
                     }
@@ -154,10 +157,12 @@ struct TableScanner {
 }
 
 impl TableScanner {
-    /// Adds the items that `table` has in the untracked partitions of `sum`.
-    async fn complete(&self, mut sum: TableSum, table: &str) -> TableSum {
+    /// Adds the items that `tables` have in the untracked partitions of `sum`.
+    async fn complete(&self, mut sum: TableSum, tables: &[&str]) -> TableSum {
         for partition in std::mem::take(&mut sum.untracked) {
-            sum.add(self.scan(partition, table).await.ok());
+            for table in tables {
+                sum.add(self.scan(partition, table).await.ok());
+            }
         }
         sum
     }
