@@ -26,6 +26,15 @@ pub struct IndexDefinition {
     pub(crate) throughput: Throughput,
 }
 
+impl IndexDefinition {
+    /// Estimates the memory that the definition takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let keys = self.partition.iter().chain(&self.sort).map(|key| &key.name);
+        let names = keys.chain(self.projection.included()).chain([&self.name]);
+        size_of::<Self>() + names.map(|name| 2 * size_of::<String>() + name.len()).sum::<usize>()
+    }
+}
+
 /// The kind of an index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexKind {
@@ -53,4 +62,14 @@ pub enum IndexProjection {
     KeysOnly,
     /// Those with these names.
     Include(Vec<String>),
+}
+
+impl IndexProjection {
+    /// Returns the names in `NonKeyAttributes`.
+    pub(crate) fn included(&self) -> &[String] {
+        match self {
+            Self::Include(names) => names,
+            Self::All | Self::KeysOnly => &[],
+        }
+    }
 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, iter};
 
 use quorate_protocol::types::{self, WallTime};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::de::{self, DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::TableName;
 use super::settings::Settings;
+use super::{TableName, indexes};
 use crate::indexes::IndexDefinition;
 use crate::key::{KeyAttribute, KeySchema};
 use crate::streams::StreamDefinition;
@@ -89,6 +89,7 @@ pub struct TableDefinition {
     /// The attributes of the primary key, which never change.
     pub key_schema: KeySchema,
     /// The secondary indexes, oldest first.
+    #[serde(deserialize_with = "valid_indexes")]
     pub indexes: Vec<IndexDefinition>,
     /// The streams that can still be read, oldest first.
     pub streams: Vec<StreamDefinition>,
@@ -136,6 +137,11 @@ impl TableDefinition {
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         decode(bytes)
     }
+}
+
+fn valid_indexes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IndexDefinition>, D::Error> {
+    let stored = Vec::deserialize(deserializer)?;
+    if indexes::are_valid(&stored) { Ok(stored) } else { Err(de::Error::custom("invalid indexes")) }
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {

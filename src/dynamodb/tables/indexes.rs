@@ -232,11 +232,7 @@ impl NewIndex {
             IndexKind::Local => check_local(table, &index)?,
         }
         table.indexes.push(index);
-        let projected = table.indexes.iter().map(|index| match &index.projection {
-            IndexProjection::Include(names) => names.len(),
-            IndexProjection::All | IndexProjection::KeysOnly => 0,
-        });
-        if projected.sum::<usize>() > TABLE_PROJECTED_MAX {
+        if table.indexes.iter().map(|index| index.projection.included().len()).sum::<usize>() > TABLE_PROJECTED_MAX {
             return Err(Error::invalid_parameter(format!(
                 "Number of projected attributes in all indexes exceeds limit of {TABLE_PROJECTED_MAX}"
             )));
@@ -262,6 +258,14 @@ fn check_local(table: &TableDefinition, index: &IndexDefinition) -> Result<(), E
         _ => return Ok(()),
     };
     Err(Error::invalid_parameter(detail))
+}
+
+/// Returns whether stored indexes are within the limits on which envelopes and entries rely.
+pub(super) fn are_valid(indexes: &[IndexDefinition]) -> bool {
+    let has_key = |index: &IndexDefinition| {
+        (1..=KEY_PARTS_MAX).contains(&index.partition.len()) && index.sort.len() <= KEY_PARTS_MAX
+    };
+    indexes.len() <= GLOBAL_INDEXES_MAX + LOCAL_INDEXES_MAX && indexes.iter().all(has_key)
 }
 
 /// Adds the indexes of a `CreateTable` request to its table.

@@ -16,6 +16,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::types::Instant;
 
 use super::{TableDefinition, TableName, TableStatus, catalog};
+use crate::indexes::IndexDefinition;
 use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store};
 
 /// The time for which a node may use a definition.
@@ -26,8 +27,11 @@ pub(crate) const LEASE_WAIT: Duration = Duration::from_millis(300);
 const REFRESH_AGE: Duration = Duration::from_millis(150);
 /// The time limit of a refresh. A request may wait for two, which together stay within its own limit.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of cached definitions, each of which takes at most about 16 KiB.
+/// Maximum number of cached definitions. Indexes reduce it by the memory that they take.
 pub(crate) const CACHE_MAX: usize = 4_096;
+/// The approximate maximum memory of a definition without its indexes, which can take 100 KiB more.
+const DEFINITION_BYTES: usize = 16 << 10;
+const CACHE_BYTES_MAX: usize = CACHE_MAX * DEFINITION_BYTES;
 
 /// The definition of an active table, with the time until which it may be used.
 #[derive(Debug, Clone)]
@@ -41,6 +45,10 @@ impl Lease {
     fn has_ended(&self, now: Instant) -> bool {
         now.since(self.start) >= LEASE
     }
+
+    fn memory_bytes(&self) -> usize {
+        DEFINITION_BYTES + self.definition.indexes.iter().map(IndexDefinition::memory_bytes).sum::<usize>()
+    }
 }
 
 /// The lock that a refresh holds, with the end time and the error of the last refresh, if it failed.
@@ -52,45 +60,52 @@ struct CachedTable {
     refresh: Arc<RefreshLock>,
 }
 
+#[derive(Debug, Default)]
+struct CachedTables {
+    tables: BTreeMap<TableName, CachedTable>,
+    /// The memory of all their leases.
+    bytes: usize,
+}
+
 /// The latest lease of each table that a node has used.
 #[derive(Debug, Default)]
-pub(crate) struct LeaseCache(Mutex<BTreeMap<TableName, CachedTable>>);
+pub(crate) struct LeaseCache(Mutex<CachedTables>);
 
 impl LeaseCache {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TableName, CachedTable>> {
+    fn lock(&self) -> MutexGuard<'_, CachedTables> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn get(&self, name: &TableName) -> Option<CachedTable> {
-        self.lock().get(name).cloned()
+        self.lock().tables.get(name).cloned()
     }
 
     /// Records the result of a read that began at `start`, and returns its lease if the table is active.
     fn record(&self, name: &TableName, start: Instant, table: Option<TableDefinition>) -> Option<Lease> {
-        let mut tables = self.lock();
-        let Some(table) = table.filter(|table| table.status == TableStatus::Active) else {
-            tables.remove(name);
-            return None;
-        };
-        let lease = Lease { definition: Arc::new(table), start };
-        if let Some(cached) = tables.get_mut(name) {
-            if cached.lease.start <= start {
-                cached.lease = lease.clone();
-            }
-            return Some(lease);
+        let table = table.filter(|table| table.status == TableStatus::Active);
+        let lease = table.map(|table| Lease { definition: Arc::new(table), start });
+        let CachedTables { tables, bytes } = &mut *self.lock();
+        if lease.is_some() && tables.get(name).is_some_and(|cached| cached.lease.start > start) {
+            return lease;
         }
-        if tables.len() >= CACHE_MAX {
-            tables.retain(|_, cached| !cached.lease.has_ended(start));
+        let old = tables.remove(name).inspect(|old| *bytes -= old.lease.memory_bytes());
+        let lease = lease?;
+        let added = lease.memory_bytes();
+        if *bytes + added > CACHE_BYTES_MAX {
+            let ended = tables.extract_if(.., |_, cached| cached.lease.has_ended(start));
+            *bytes -= ended.map(|(_, cached)| cached.lease.memory_bytes()).sum::<usize>();
         }
-        if tables.len() < CACHE_MAX {
-            tables.insert(name.without_arn(), CachedTable { lease: lease.clone(), refresh: Arc::default() });
+        if *bytes + added <= CACHE_BYTES_MAX {
+            *bytes += added;
+            let refresh = old.map(|old| old.refresh).unwrap_or_default();
+            tables.insert(name.without_arn(), CachedTable { lease: lease.clone(), refresh });
         }
         Some(lease)
     }
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.lock().len()
+        self.lock().tables.len()
     }
 }
 
