@@ -290,6 +290,62 @@ groups:
           description: "With durability sync, every write waits for an fsync."
           runbook: "On {{ $labels.node }}, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing. See deploy/README.md#slow-disk."
 
+  - name: quorate-dynamodb
+    rules:
+      - alert: QuorateDynamoDbBackfillStalled
+        expr: >-
+          sum by (cluster) (quorate_dynamodb_backfills_pending) > 0
+          and sum by (cluster) (increase(quorate_dynamodb_backfilled_items_total[10m])) == 0
+        for: 20m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: the backfill of a DynamoDB index makes no progress"
+          description: "The index stays CREATING, and cannot be read."
+          runbook: "Run `quorate status`: a backfill needs a majority in every partition. See deploy/README.md#dynamodb-sweeper."
+      - alert: QuorateDynamoDbSweepOverdue
+        expr: quorate_dynamodb_sweep_age_seconds > 12 * 3600
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} has not swept a DynamoDB table for {{ $value | humanizeDuration }}"
+          description: "Expired items and old stream records stay, and use disk space."
+          runbook: "Run `quorate status`, and see which table is overdue in the web console. See deploy/README.md#dynamodb-sweeper."
+      - alert: QuorateDynamoDbSweepFailing
+        expr: increase(quorate_dynamodb_sweep_failures_total[10m]) > 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: the DynamoDB sweeper keeps failing on {{ $labels.node }}"
+          description: "Backfills, TTL and the trimming of streams are delayed. No data is lost."
+          runbook: "On {{ $labels.node }}, run `journalctl -u quorate -g DynamoDB`. See deploy/README.md#dynamodb-sweeper."
+      - alert: QuorateDynamoDbIndexEntriesRepaired
+        expr: sum by (cluster) (increase(quorate_dynamodb_index_entries_repaired_total[1h])) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: entries of a DynamoDB index were missing"
+          description: "Queries of that index have left out items. The entries that were found missing are back."
+          runbook: "Run `quorate dynamodb verify TABLE` for each table with an index. See deploy/README.md#dynamodb-sweeper."
+      - alert: QuorateDynamoDbTransactionConflicts
+        expr: >-
+          sum by (cluster) (rate(quorate_dynamodb_transactions_total{outcome="conflict"}[10m]))
+          / (sum by (cluster) (rate(quorate_dynamodb_transactions_total[10m])) > 0.1) > 0.25
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $value | humanizePercentage }} of DynamoDB transactions are canceled by conflicts"
+          description: "Transactions compete for the same items, and their clients have to retry."
+          runbook: "Run `quorate status`, because slow nodes prolong transactions. Otherwise, spread the writes over more items. See deploy/README.md#dynamodb-transactions-and-streams."
+      - alert: QuorateDynamoDbStreamLagHigh
+        expr: >-
+          sum by (cluster) (rate(quorate_dynamodb_stream_lag_seconds_sum[10m]))
+          / sum by (cluster) (rate(quorate_dynamodb_stream_lag_seconds_count[10m])) > 3600
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: consumers of DynamoDB streams are {{ $value | humanizeDuration }} behind"
+          description: "Records are trimmed after 24 hours, whether or not they were read."
+          runbook: "Run `quorate status`. If the cluster is healthy, add consumers or speed them up. See deploy/README.md#dynamodb-transactions-and-streams."
+
   - name: quorate-quotas
     rules:
       - alert: QuorateStorageQuotaNearlyFull

@@ -935,6 +935,133 @@ tests:
         description: The nodes retry for 10 seconds before they report such an error, so some items have no majority,
           or a disk is full.
         runbook: Run `quorate status`, and start the nodes that are down. See deploy/README.md#dynamodb-api.
+- name: a backfill fires only once it stops advancing
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_backfills_pending{cluster="c", node="n1"}
+    values: 1x100
+  - series: quorate_dynamodb_backfilled_items_total{cluster="c", node="n1"}
+    values: 0+10x40 400x59
+  alert_rule_test:
+  - eval_time: 55m
+    alertname: QuorateDynamoDbBackfillStalled
+    exp_alerts: []
+  - eval_time: 80m
+    alertname: QuorateDynamoDbBackfillStalled
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: the backfill of a DynamoDB index makes no progress'
+        description: 'The index stays CREATING, and cannot be read.'
+        runbook: 'Run `quorate status`: a backfill needs a majority in every partition. See
+          deploy/README.md#dynamodb-sweeper.'
+- name: a sweep that is over 12 hours old fires
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_sweep_age_seconds{cluster="c", node="n1"}
+    values: 3600x30 46800x30
+  alert_rule_test:
+  - eval_time: 30m
+    alertname: QuorateDynamoDbSweepOverdue
+    exp_alerts: []
+  - eval_time: 55m
+    alertname: QuorateDynamoDbSweepOverdue
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: ticket
+      exp_annotations:
+        summary: 'c: n1 has not swept a DynamoDB table for 13h 0m 0s'
+        description: 'Expired items and old stream records stay, and use disk space.'
+        runbook: 'Run `quorate status`, and see which table is overdue in the web console. See
+          deploy/README.md#dynamodb-sweeper.'
+- name: sweeper failures fire only if they last
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_sweep_failures_total{cluster="c", node="n1"}
+    values: 0+1x20 20x59 20+1x90
+  alert_rule_test:
+  - eval_time: 70m
+    alertname: QuorateDynamoDbSweepFailing
+    exp_alerts: []
+  - eval_time: 160m
+    alertname: QuorateDynamoDbSweepFailing
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: ticket
+      exp_annotations:
+        summary: 'c: the DynamoDB sweeper keeps failing on n1'
+        description: 'Backfills, TTL and the trimming of streams are delayed. No data is lost.'
+        runbook: 'On n1, run `journalctl -u quorate -g DynamoDB`. See deploy/README.md#dynamodb-sweeper.'
+- name: a repaired index entry fires
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_index_entries_repaired_total{cluster="c", node="n1"}
+    values: 0x30 3x30
+  alert_rule_test:
+  - eval_time: 30m
+    alertname: QuorateDynamoDbIndexEntriesRepaired
+    exp_alerts: []
+  - eval_time: 40m
+    alertname: QuorateDynamoDbIndexEntriesRepaired
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: entries of a DynamoDB index were missing'
+        description: 'Queries of that index have left out items. The entries that were found missing are back.'
+        runbook: 'Run `quorate dynamodb verify TABLE` for each table with an index. See
+          deploy/README.md#dynamodb-sweeper.'
+- name: transaction conflicts fire above a quarter
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_transactions_total{cluster="c", node="n1", outcome="committed"}
+    values: 0+60x120
+  - series: quorate_dynamodb_transactions_total{cluster="c", node="n1", outcome="conflict"}
+    values: 0+6x50 300+60x69
+  alert_rule_test:
+  - eval_time: 50m
+    alertname: QuorateDynamoDbTransactionConflicts
+    exp_alerts: []
+  - eval_time: 110m
+    alertname: QuorateDynamoDbTransactionConflicts
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: 50% of DynamoDB transactions are canceled by conflicts'
+        description: 'Transactions compete for the same items, and their clients have to retry.'
+        runbook: 'Run `quorate status`, because slow nodes prolong transactions. Otherwise, spread the writes over
+          more items. See deploy/README.md#dynamodb-transactions-and-streams.'
+- name: stream lag fires above an hour
+  interval: 1m
+  input_series:
+  - series: quorate_dynamodb_stream_lag_seconds_count{cluster="c", node="n1"}
+    values: 0+1x120
+  - series: quorate_dynamodb_stream_lag_seconds_sum{cluster="c", node="n1"}
+    values: 0+2x50 100+7200x69
+  alert_rule_test:
+  - eval_time: 50m
+    alertname: QuorateDynamoDbStreamLagHigh
+    exp_alerts: []
+  - eval_time: 110m
+    alertname: QuorateDynamoDbStreamLagHigh
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        severity: ticket
+      exp_annotations:
+        summary: 'c: consumers of DynamoDB streams are 2h 0m 0s behind'
+        description: 'Records are trimmed after 24 hours, whether or not they were read.'
+        runbook: 'Run `quorate status`. If the cluster is healthy, add consumers or speed them up. See
+          deploy/README.md#dynamodb-transactions-and-streams.'
 - name: repeated object GC failures fire
   interval: 1m
   input_series:

@@ -34,9 +34,18 @@ impl DynamoDbShared {
         })
     }
 
+    /// Returns the caches and counters of the operations.
+    pub const fn database(&self) -> &Arc<Database> {
+        &self.database
+    }
+
     /// Returns a snapshot of the counters.
     pub fn stats(&self) -> DynamoDbStats {
-        DynamoDbStats { memory_bytes: self.memory.used() as u64, ..self.lock_stats().clone() }
+        DynamoDbStats {
+            database: self.database.stats.clone(),
+            memory_bytes: self.memory.used() as u64,
+            ..self.lock_stats().clone()
+        }
     }
 
     pub(crate) fn lock_stats(&self) -> MutexGuard<'_, DynamoDbStats> {

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use quorate_dynamodb::Stats;
 use quorate_protocol::types::{Histogram, Seconds};
 
 /// A snapshot of the counters of the DynamoDB API since the node started.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct DynamoDbStats {
+    /// The work on indexes, TTL, transactions and streams.
+    pub database: Stats,
     /// The requests, by the name of their operation.
     pub operations: BTreeMap<&'static str, OperationStats>,
     /// The number of responses with a status of 500 or above.

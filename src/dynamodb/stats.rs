@@ -22,8 +22,15 @@ impl Counter {
     }
 }
 
+/// Copies the current value.
+impl Clone for Counter {
+    fn clone(&self) -> Self {
+        Self(self.get().into())
+    }
+}
+
 /// The work of one node since it started.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Stats {
     /// The indexes that this node's sweeper has yet to backfill.
     pub backfills_pending: Counter,

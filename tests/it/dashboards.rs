@@ -66,6 +66,7 @@ fn catalog_entry(name: &str) -> Option<&'static str> {
         let part = |suffix| name.strip_suffix(suffix) == Some(metric.name);
         match metric.kind {
             MetricKind::Histogram => part("_bucket") || part("_sum") || part("_count"),
+            MetricKind::Summary => part("_sum") || part("_count"),
             MetricKind::Counter | MetricKind::Gauge => metric.name == name,
         }
     };

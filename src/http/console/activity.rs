@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{ClientInterface, NodeActivity, RequestCounts, SAMPLES_MAX};
+use quorate_protocol::wire::{ClientInterface, DynamoDbCounts, NodeActivity, RequestCounts, SAMPLES_MAX};
 use quorate_report::member_status::MemberStatus;
 use quorate_report::units;
 
@@ -19,14 +19,17 @@ use super::page::{Element, Panel};
 const CURRENT_SAMPLES: usize = 3;
 /// Maximum number of nodes that a list names.
 const NAMES_MAX: usize = 4;
-/// The names and CSS classes of the series in the requests chart, followed by those in the errors chart.
-const RATES: [(&str, &str); 6] = [
+/// The names and CSS classes of the series in the requests chart, followed by those in the charts of errors and of
+/// transactions.
+const RATES: [(&str, &str); 8] = [
     ("QUIC", "s1"),
     ("HTTP", "s2"),
     ("S3", "s3"),
     ("DynamoDB", "s5"),
     ("Failed or overloaded", "bad"),
     ("Invalid or denied", "s4"),
+    ("Committed", "s1"),
+    ("Conflicts", "s3"),
 ];
 
 /// The sum of the nodes' samples of the same age.
@@ -34,12 +37,13 @@ const RATES: [(&str, &str); 6] = [
 struct Point {
     nodes: usize,
     counts: RequestCounts,
+    dynamodb: DynamoDbCounts,
     /// The requests per second for each of [`RATES`]. Each node's count is divided by the length of its own interval.
     rates: [f64; RATES.len()],
 }
 
 /// Returns the count for each of [`RATES`].
-fn rate_counts(counts: &RequestCounts) -> [u64; RATES.len()] {
+fn rate_counts(counts: &RequestCounts, dynamodb: DynamoDbCounts) -> [u64; RATES.len()] {
     let requests = |interface| counts.requests(interface);
     [
         requests(ClientInterface::Quic),
@@ -48,6 +52,8 @@ fn rate_counts(counts: &RequestCounts) -> [u64; RATES.len()] {
         requests(ClientInterface::DynamoDb),
         counts.failed(),
         counts.invalid(),
+        dynamodb.commits,
+        dynamodb.conflicts,
     ]
 }
 
@@ -64,7 +70,8 @@ impl History {
             for (point, sample) in points.iter_mut().zip(&activity.samples).filter(|(_, it)| it.duration_ms > 0) {
                 point.nodes += 1;
                 point.counts.merge(&sample.counts);
-                for (rate, count) in point.rates.iter_mut().zip(rate_counts(&sample.counts)) {
+                point.dynamodb = point.dynamodb.combine(sample.dynamodb, u64::saturating_add);
+                for (rate, count) in point.rates.iter_mut().zip(rate_counts(&sample.counts, sample.dynamodb)) {
                     *rate += count as f64 * 1e3 / f64::from(sample.duration_ms);
                 }
             }
@@ -98,7 +105,8 @@ impl History {
             let current = text(self.current_rate(index..index + 1));
             Series { name, class, current, values: self.points.iter().map(height).collect() }
         });
-        let total = rate_counts(&merged(&self.points))[rates.clone()].iter().copied().fold(0, u64::saturating_add);
+        let totals = rate_counts(&merged(&self.points), merged_dynamodb(&self.points));
+        let total = totals[rates.clone()].iter().copied().fold(0, u64::saturating_add);
         let minutes = axis_minutes(self.points.len());
         Chart {
             title,
@@ -148,6 +156,25 @@ impl History {
         }
     }
 
+    fn stream_lag_chart(&self) -> Chart {
+        let mean = |counts: DynamoDbCounts| counts.stream_lag_millis.checked_div(counts.stream_reads);
+        let text = |counts| mean(counts).map_or("-".to_owned(), |millis| format_lag(millis as f64));
+        let current = text(merged_dynamodb(self.current()));
+        let values = self.points.iter().map(|point| mean(point.dynamodb).map(|millis| millis as f64)).collect();
+        let minutes = axis_minutes(self.points.len());
+        Chart {
+            title: "Stream lag",
+            minutes,
+            series: vec![Series { name: "Mean", class: "s5", current: current.clone(), values }],
+            current,
+            tone: "",
+            unit: "from a write to its consumer".to_owned(),
+            summary: format!("{} in {minutes} min", text(merged_dynamodb(&self.points))),
+            format: |millis| format_lag(millis).replace(".0", ""),
+            is_partial: self.is_partial.clone(),
+        }
+    }
+
     /// Returns a sentence about the members that are missing from any point, if there are such.
     fn note(&self, members: &[MemberStatus], activity: &BTreeMap<NodeId, NodeActivity>) -> Option<String> {
         let mut missing = BTreeMap::<String, Vec<String>>::new();
@@ -184,6 +211,15 @@ fn merged<'a>(points: impl IntoIterator<Item = &'a Point>) -> RequestCounts {
     counts
 }
 
+fn merged_dynamodb<'a>(points: impl IntoIterator<Item = &'a Point>) -> DynamoDbCounts {
+    points.into_iter().fold(DynamoDbCounts::default(), |sum, point| sum.combine(point.dynamodb, u64::saturating_add))
+}
+
+fn format_lag(millis: f64) -> String {
+    let lag = Duration::from_secs_f64(millis / 1e3);
+    if lag < Duration::from_secs(60) { units::latency(lag) } else { units::age(lag) }
+}
+
 /// Joins the first few names, and counts the rest.
 pub(super) fn name_list(names: &[String]) -> String {
     match names.split_at_checked(NAMES_MAX) {
@@ -196,7 +232,11 @@ pub(super) fn name_list(names: &[String]) -> String {
 pub(super) fn panel(members: &[MemberStatus], activity: &BTreeMap<NodeId, NodeActivity>) -> Panel {
     let history = History::new(members, activity);
     let charts = [history.rate_chart("Requests", 0..4), history.error_chart(), history.latency_chart()];
-    let mut elements: Vec<_> = charts.into_iter().map(Element::Chart).collect();
+    let dynamodb = merged_dynamodb(&history.points);
+    let transactions =
+        (dynamodb.commits > 0 || dynamodb.conflicts > 0).then(|| history.rate_chart("Transactions", 6..8));
+    let stream_lag = (dynamodb.stream_reads > 0).then(|| history.stream_lag_chart());
+    let mut elements: Vec<_> = charts.into_iter().chain(transactions).chain(stream_lag).map(Element::Chart).collect();
     elements.extend(history.note(members, activity).map(|text| Element::note(&text)));
     Panel::new("", elements).with_class("bare charts")
 }
@@ -212,7 +252,10 @@ mod tests {
     fn activity(samples: usize, duration_ms: u32, requests: usize, latency: Duration) -> NodeActivity {
         let mut counts = RequestCounts::default();
         (0..requests).for_each(|_| counts.record(ClientInterface::Http, RequestOutcome::Served(latency)));
-        NodeActivity { samples: vec![RequestSample { duration_ms, counts }; samples], ..NodeActivity::default() }
+        NodeActivity {
+            samples: vec![RequestSample { duration_ms, counts, ..RequestSample::default() }; samples],
+            ..NodeActivity::default()
+        }
     }
 
     #[test]
@@ -226,6 +269,30 @@ mod tests {
         assert_eq!(history.latency_chart().current, "998 us");
         assert_eq!(history.is_partial, [false; 10]);
         assert_eq!(history.note(&members, &activity), None);
+    }
+
+    #[test]
+    fn conflicts_and_stream_lag_are_charted_only_where_they_occur() {
+        let members = [member(1, Ok(status())), member(2, Ok(status()))];
+        let html = |counts: [DynamoDbCounts; 2]| {
+            let nodes = [1, 2].map(NodeId::new).into_iter().zip(counts).map(|(node, dynamodb)| {
+                let samples = vec![RequestSample { duration_ms: 5_000, dynamodb, ..RequestSample::default() }];
+                (node, NodeActivity { samples, ..NodeActivity::default() })
+            });
+            panel(&members, &nodes.collect()).to_string()
+        };
+        let counts = |conflicts, stream_reads, stream_lag_millis| DynamoDbCounts {
+            commits: 0,
+            conflicts,
+            stream_reads,
+            stream_lag_millis,
+        };
+        let busy = html([counts(600, 1, 100), counts(15, 3, 900)]);
+        let idle = html([DynamoDbCounts::default(); 2]);
+        for part in ["Conflicts", ">123<", "Stream lag", "250 ms"] {
+            assert!(busy.contains(part) && !idle.contains(part), "{part}: {busy}");
+        }
+        assert!(html([counts(u64::MAX, 1, u64::MAX); 2]).contains("Stream lag"));
     }
 
     #[test]

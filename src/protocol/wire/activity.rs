@@ -136,6 +136,32 @@ impl RequestCounts {
     }
 }
 
+/// Counts of the transactions and stream reads of the DynamoDB API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DynamoDbCounts {
+    /// The transactions that committed.
+    pub commits: u64,
+    /// The transactions that were canceled because another one held an item.
+    pub conflicts: u64,
+    /// The replies to `GetRecords` that had records.
+    pub stream_reads: u64,
+    /// The sum over those replies of the age of the first record, in milliseconds.
+    pub stream_lag_millis: u64,
+}
+
+impl DynamoDbCounts {
+    /// Applies `operation` to each pair of counts.
+    #[must_use]
+    pub fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+        Self {
+            commits: operation(self.commits, other.commits),
+            conflicts: operation(self.conflicts, other.conflicts),
+            stream_reads: operation(self.stream_reads, other.stream_reads),
+            stream_lag_millis: operation(self.stream_lag_millis, other.stream_lag_millis),
+        }
+    }
+}
+
 /// The client requests that a node finished in one interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RequestSample {
@@ -143,6 +169,8 @@ pub struct RequestSample {
     pub duration_ms: u32,
     /// The requests.
     pub counts: RequestCounts,
+    /// The details of the DynamoDB requests among them.
+    pub dynamodb: DynamoDbCounts,
 }
 
 /// The reply to an `Activity` request.

@@ -32,7 +32,8 @@ mod usage;
 mod vote;
 
 pub use activity::{
-    ClientInterface, NodeActivity, RequestCounts, RequestOutcome, RequestSample, SAMPLE_INTERVAL, SAMPLES_MAX,
+    ClientInterface, DynamoDbCounts, NodeActivity, RequestCounts, RequestOutcome, RequestSample, SAMPLE_INTERVAL,
+    SAMPLES_MAX,
 };
 pub use backup::{BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};

@@ -46,6 +46,7 @@ impl HttpThread {
         let config = &shared.config;
         let s3 = S3Shared::new(shared.clone(), config.s3.clone());
         let dynamodb = DynamoDbShared::new(shared.clone(), config.dynamodb.as_ref());
+        shared.activity.watch(dynamodb.database());
         let stats = cx.accept_policy.stats.clone();
         let monitor = Arc::new(NodeMonitor::new(
             shared.clone(),

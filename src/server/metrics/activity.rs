@@ -3,11 +3,13 @@
 use std::collections::VecDeque;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use quorate_dynamodb::Database;
 use quorate_protocol::wire::{
-    ClientInterface, FailureCode, NodeActivity, RequestCounts, RequestSample, SAMPLE_INTERVAL, SAMPLES_MAX,
+    ClientInterface, DynamoDbCounts, FailureCode, NodeActivity, RequestCounts, RequestSample, SAMPLE_INTERVAL,
+    SAMPLES_MAX,
 };
 
 use crate::state::NodeShared;
@@ -20,11 +22,32 @@ pub(crate) struct ActivityLog {
     /// The samples, newest first.
     samples: Mutex<VecDeque<RequestSample>>,
     file_system: Option<String>,
+    dynamodb: OnceLock<Arc<Database>>,
 }
 
 impl ActivityLog {
     pub(crate) fn new(data_dir: &Path) -> Self {
-        Self { rejected: Mutex::default(), samples: Mutex::default(), file_system: file_system_id(data_dir) }
+        Self {
+            rejected: Mutex::default(),
+            samples: Mutex::default(),
+            file_system: file_system_id(data_dir),
+            dynamodb: OnceLock::new(),
+        }
+    }
+
+    /// Includes the counters of the node's DynamoDB API in the samples.
+    pub(crate) fn watch(&self, database: &Arc<Database>) {
+        self.dynamodb.get_or_init(|| database.clone());
+    }
+
+    fn dynamodb_counts(&self) -> DynamoDbCounts {
+        let Some(stats) = self.dynamodb.get().map(|database| &database.stats) else { return DynamoDbCounts::default() };
+        DynamoDbCounts {
+            commits: stats.transactions_committed.get(),
+            conflicts: stats.transactions_conflicted.get(),
+            stream_reads: stats.stream_reads.get(),
+            stream_lag_millis: stats.stream_lag_millis.get(),
+        }
     }
 
     /// Counts a client's QUIC request that was rejected before it reached a shard.
@@ -34,12 +57,12 @@ impl ActivityLog {
 
     /// Adds the requests of the last `elapsed`. Intervals that the node missed get empty samples, so that the position
     /// of each sample still gives its age.
-    fn push(&self, elapsed: Duration, counts: RequestCounts) {
+    fn push(&self, elapsed: Duration, counts: RequestCounts, dynamodb: DynamoDbCounts) {
         let intervals = (elapsed + SAMPLE_INTERVAL / 2).as_millis() / SAMPLE_INTERVAL.as_millis();
         let mut samples = lock(&self.samples);
         (1..intervals).take(SAMPLES_MAX).for_each(|_| samples.push_front(RequestSample::default()));
         let duration_ms = u32::try_from(elapsed.as_millis()).unwrap_or(u32::MAX);
-        samples.push_front(RequestSample { duration_ms, counts });
+        samples.push_front(RequestSample { duration_ms, counts, dynamodb });
         samples.truncate(SAMPLES_MAX);
     }
 }
@@ -54,15 +77,19 @@ pub(crate) fn report(shared: &NodeShared) -> NodeActivity {
 pub(crate) async fn run(shared: Arc<NodeShared>) {
     let mut sampled_at = shared.clock.instant();
     let mut sampled = RequestCounts::default();
+    let mut sampled_dynamodb = DynamoDbCounts::default();
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let now = shared.clock.instant();
         let mut total = shared.http.client_requests();
         total.merge(&lock(&shared.activity.rejected));
         shared.cached_reports().for_each(|(_, report)| total.merge(&report.client_requests));
-        shared.activity.push(now.since(sampled_at), total.since(&sampled));
+        let dynamodb = shared.activity.dynamodb_counts();
+        let added = dynamodb.combine(sampled_dynamodb, u64::saturating_sub);
+        shared.activity.push(now.since(sampled_at), total.since(&sampled), added);
         sampled_at = now;
         sampled = total;
+        sampled_dynamodb = dynamodb;
     }
 }
 
@@ -85,10 +112,10 @@ mod tests {
         let log = ActivityLog::new(Path::new("."));
         let durations = || lock(&log.samples).iter().map(|sample| sample.duration_ms).collect::<Vec<_>>();
         for millis in [5_001, 6_000, 14_900] {
-            log.push(Duration::from_millis(millis), RequestCounts::default());
+            log.push(Duration::from_millis(millis), RequestCounts::default(), DynamoDbCounts::default());
         }
         assert_eq!(durations(), [14_900, 0, 0, 6_000, 5_001]);
-        log.push(Duration::from_secs(1 << 40), RequestCounts::default());
+        log.push(Duration::from_secs(1 << 40), RequestCounts::default(), DynamoDbCounts::default());
         assert_eq!(durations()[1..], [0; SAMPLES_MAX - 1]);
     }
 }

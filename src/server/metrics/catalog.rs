@@ -8,7 +8,7 @@
 //! | `counter` | A value that only increases. Its name ends with `_total`. |
 //! | `gauge` | A value that can increase and decrease |
 //! | `optional_gauge` | A gauge that is absent while its value is unknown |
-//! | `family` | A metric with labels, or a histogram |
+//! | `family` | A metric with labels, a histogram or a summary |
 //!
 //! Names use base units (`_seconds`, `_bytes`), and ratios of counters are left to queries. Every label has a bounded
 //! set of values.
@@ -101,7 +101,7 @@ const fn family(
     Metric { name, kind, labels, help, source: MetricSource::Family(read) }
 }
 
-use MetricKind::{Counter, Gauge, Histogram as Distribution};
+use MetricKind::{Counter, Gauge, Histogram as Distribution, Summary};
 
 /// Returns the definitions of all metrics, in the order of the `/metrics` page.
 pub fn catalog() -> impl Iterator<Item = Metric> {
@@ -652,7 +652,7 @@ const METRICS: &[Metric] = &[
     }),
     gauge(
         "quorate_dynamodb_purges_pending",
-        "Number of deleted DynamoDB tables that this node has yet to purge.",
+        "Number of deleted DynamoDB tables, indexes and streams that this node has yet to purge.",
         |n| n.dynamodb.purges_pending as f64,
     ),
     counter("quorate_dynamodb_purged_items_total", "Number of items removed from deleted DynamoDB tables.", |n| {
@@ -662,6 +662,67 @@ const METRICS: &[Metric] = &[
         "quorate_dynamodb_purge_failures_total",
         "Number of times the purge of a deleted DynamoDB table failed and had to be repeated.",
         |n| n.dynamodb.purge_failures,
+    ),
+    gauge(
+        "quorate_dynamodb_backfills_pending",
+        "Number of DynamoDB indexes that this node has yet to backfill.",
+        |n| n.dynamodb.database.backfills_pending.get() as f64,
+    ),
+    counter(
+        "quorate_dynamodb_backfilled_items_total",
+        "Number of items that backfills of DynamoDB indexes have passed.",
+        |n| n.dynamodb.database.backfilled_items.get(),
+    ),
+    gauge(
+        "quorate_dynamodb_sweep_age_seconds",
+        "Longest time since a complete pass over one of this node's DynamoDB tables with a TTL or a stream.",
+        |n| n.dynamodb.database.sweep_age_millis.get() as f64 / 1e3,
+    ),
+    counter(
+        "quorate_dynamodb_sweep_failures_total",
+        "Number of steps of the DynamoDB sweeper that failed and had to be repeated.",
+        |n| n.dynamodb.database.sweep_failures.get(),
+    ),
+    counter(
+        "quorate_dynamodb_expired_items_total",
+        "Number of DynamoDB items deleted because their TTL had passed.",
+        |n| n.dynamodb.database.expired_items.get(),
+    ),
+    counter(
+        "quorate_dynamodb_index_entries_repaired_total",
+        "Number of missing entries of DynamoDB indexes that were written again.",
+        |n| n.dynamodb.database.index_entries_repaired.get(),
+    ),
+    family(
+        "quorate_dynamodb_transactions_total",
+        Counter,
+        &["outcome"],
+        "Number of DynamoDB transactions, by outcome: committed, conflict, canceled or unknown.",
+        |n, out| {
+            let stats = &n.dynamodb.database;
+            out.push(&["committed"], stats.transactions_committed.get() as f64);
+            out.push(&["conflict"], stats.transactions_conflicted.get() as f64);
+            out.push(&["canceled"], stats.transactions_canceled.get() as f64);
+            out.push(&["unknown"], stats.transactions_unknown.get() as f64);
+        },
+    ),
+    counter(
+        "quorate_dynamodb_transactions_recovered_total",
+        "Number of committed DynamoDB transactions that this node finished for another one.",
+        |n| n.dynamodb.database.transactions_recovered.get(),
+    ),
+    counter("quorate_dynamodb_stream_records_total", "Number of records appended to DynamoDB streams.", |n| {
+        n.dynamodb.database.stream_records.get()
+    }),
+    family(
+        "quorate_dynamodb_stream_lag_seconds",
+        Summary,
+        &[],
+        "Age of the first record in each reply to GetRecords that has records.",
+        |n, out| {
+            let stats = &n.dynamodb.database;
+            out.push_summary(stats.stream_reads.get(), stats.stream_lag_millis.get() as f64 / 1e3);
+        },
     ),
     // Objects.
     counter("quorate_object_received_bytes_total", "Body bytes received by the S3 API.", |n| n.objects.received_bytes),

@@ -48,6 +48,7 @@ fn family(metric: &Metric, stats: &NodeStats) -> Option<MetricFamily> {
         MetricKind::Counter => MetricType::COUNTER,
         MetricKind::Gauge => MetricType::GAUGE,
         MetricKind::Histogram => MetricType::HISTOGRAM,
+        MetricKind::Summary => MetricType::SUMMARY,
     });
     family.set_metric(samples.into_vec());
     Some(family)

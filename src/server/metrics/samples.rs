@@ -1,6 +1,6 @@
 //! Builds the samples of one metric in the types of the `prometheus` crate.
 
-use prometheus::proto::{Bucket, Counter, Gauge, Histogram as HistogramSample, LabelPair, Metric as Sample};
+use prometheus::proto::{Bucket, Counter, Gauge, Histogram as HistogramSample, LabelPair, Metric as Sample, Summary};
 use quorate_protocol::types::{Histogram, Scale};
 
 /// The type of a Prometheus metric.
@@ -12,6 +12,8 @@ pub enum MetricKind {
     Gauge,
     /// A distribution of observations over buckets.
     Histogram,
+    /// The number and the sum of observations, without quantiles.
+    Summary,
 }
 
 impl MetricKind {
@@ -22,6 +24,7 @@ impl MetricKind {
             Self::Counter => "counter",
             Self::Gauge => "gauge",
             Self::Histogram => "histogram",
+            Self::Summary => "summary",
         }
     }
 }
@@ -43,7 +46,7 @@ impl Samples {
     ///
     /// # Panics
     ///
-    /// Panics if the metric is a histogram or the number of labels is wrong.
+    /// Panics if the metric has another type or the number of labels is wrong.
     pub fn push(&mut self, labels: &[&str], value: f64) {
         let mut sample = self.labeled(labels);
         match self.kind {
@@ -57,7 +60,7 @@ impl Samples {
                 gauge.set_value(value);
                 sample.set_gauge(gauge);
             }
-            MetricKind::Histogram => unreachable!("histogram samples must use push_histogram"),
+            MetricKind::Histogram | MetricKind::Summary => unreachable!("histograms and summaries have no one value"),
         }
         self.series.push(sample);
     }
@@ -81,6 +84,17 @@ impl Samples {
         distribution.set_sample_sum(histogram.sum());
         let mut sample = self.labeled(labels);
         sample.set_histogram(distribution);
+        self.series.push(sample);
+    }
+
+    /// Adds the sample of a summary without labels.
+    pub(super) fn push_summary(&mut self, count: u64, sum: f64) {
+        assert!(self.kind == MetricKind::Summary, "push_summary requires a summary metric");
+        let mut summary = Summary::default();
+        summary.set_sample_count(count);
+        summary.set_sample_sum(sum);
+        let mut sample = self.labeled(&[]);
+        sample.set_summary(summary);
         self.series.push(sample);
     }
 

@@ -20,7 +20,7 @@ use super::*;
 /// Every allowed label, with the bound on its values. Each value costs Prometheus one time series.
 const LABELS: &[(&str, &str)] = &[
     ("operation", "get, put, read, merge; the DynamoDB operations"),
-    ("outcome", "ok and the failure codes; the DynamoDB errors"),
+    ("outcome", "ok and the failure codes; the DynamoDB errors; four for transactions"),
     ("code", "the failure codes"),
     ("result", "six"),
     ("path", "peek, accept, prepare"),
@@ -204,6 +204,8 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_peer_slow{peer=\"n2\"} 1",
         "quorate_peer_connected{peer=\"n2\"} 1",
         "quorate_object_gc_chunks_total 7",
+        "quorate_dynamodb_transactions_total{outcome=\"conflict\"} 0",
+        "quorate_dynamodb_stream_lag_seconds_count 0",
         "quorate_boot_generation 3",
         "quorate_requests_expired_total{operation=\"merge\"} 6",
         "quorate_requests_rejected_total 9",
