@@ -18,7 +18,7 @@ use crate::wait_for;
 
 const HOSTILE: &str = "\"><img src=//example.org/x onerror=alert(1)></pre>\u{202e}\u{1b}[2J";
 /// The name and the path of each page that needs a principal, and a part of what [`fill`] makes it show.
-const DATA_PAGES: [(&str, &str, &str); 14] = [
+const DATA_PAGES: [(&str, &str, &str); 15] = [
     ("tables", "/console/tables", ">carts<"),
     ("keys", "/console/table?table=carts", ">alice<"),
     ("siblings", "/console/item?table=carts&key=alice", "2 siblings"),
@@ -31,6 +31,7 @@ const DATA_PAGES: [(&str, &str, &str); 14] = [
     ("bucket", "/console/bucket?bucket=photos&prefix=pets/", ">cat.jpg<"),
     ("dynamodb", "/console/dynamodb", ">orders<"),
     ("dynamodb-table", "/console/dynamodb-table?table=orders", "total: 12.5"),
+    ("dynamodb-index", "/console/dynamodb-table?table=orders", ">by-total<"),
     ("dynamodb-item", "/console/dynamodb-item?table=orders&key=ann", ">12.5<"),
     ("grants", "/console/grants", "table:*"),
 ];
@@ -57,6 +58,17 @@ fn fill(cluster: &TestCluster) {
     dynamodb.create_table("orders");
     let item = json!({"id": {"S": "ann"}, "total": {"N": "12.5"}, "x": {"S": HOSTILE.to_owned() + &"w".repeat(900)}});
     dynamodb.call("PutItem", json!({"TableName": "orders", "Item": item})).expect("put the item");
+    let index = json!({
+        "IndexName": "by-total",
+        "KeySchema": [{"AttributeName": "total", "KeyType": "HASH"}],
+        "Projection": {"ProjectionType": "INCLUDE", "NonKeyAttributes": [HOSTILE]},
+    });
+    let update = json!({
+        "TableName": "orders",
+        "AttributeDefinitions": [{"AttributeName": "total", "AttributeType": "N"}],
+        "GlobalSecondaryIndexUpdates": [{"Create": index}],
+    });
+    dynamodb.call("UpdateTable", update).expect("add the index");
 }
 
 fn page(http: &HttpClient, path: &str) -> String {
@@ -165,7 +177,10 @@ fn dynamodb_items_with_the_longest_hostile_keys_are_paged_and_opened() {
         call("PutItem", json!({"TableName": "long", "Item": item}));
     }
     let follow = |html: &String, link: &str| Some(page(&http, &between(html, link, "\"")?));
+    let ttl = json!({"TableName": "long", "TimeToLiveSpecification": {"Enabled": true, "AttributeName": "expiry"}});
+    clients[0].call("UpdateTimeToLive", ttl).unwrap();
     let first = page(&http, "/console/dynamodb-table?table=long");
+    assert!(first.contains(">expiry<"), "{first}");
     let pages: Vec<_> =
         std::iter::successors(Some(first), |html| follow(html, "rel=\"next\" href=\"")).take(9).collect();
     assert!(pages.len() == 2 && pages.concat().matches(">entry").count() == 30);

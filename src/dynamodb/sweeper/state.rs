@@ -59,6 +59,12 @@ impl SweepStatus {
     pub fn counts(&self, id: &TableId) -> Counts {
         self.counts.get(id).copied().unwrap_or_default()
     }
+
+    /// Returns whether a pass has counted the table or the index with this ID.
+    #[must_use]
+    pub fn is_counted(&self, id: &TableId) -> bool {
+        self.counts.contains_key(id)
+    }
 }
 
 /// The value of the item.

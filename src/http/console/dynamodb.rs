@@ -1,11 +1,16 @@
 //! The tables of the DynamoDB API, and their items.
 //!
 //! The pages call the operations of that API as the viewer, so they show exactly what an SDK with the same grants gets.
+//! The page of a table adds the state of the sweeper, which no operation returns.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_dynamodb::tables::TableName;
+use quorate_dynamodb::indexes::{IndexDefinition, IndexKind, IndexProjection, IndexStatus};
+use quorate_dynamodb::key::KeyAttribute;
+use quorate_dynamodb::sweeper::{SweepStatus, read_status};
+use quorate_dynamodb::tables::{TableDefinition, TableName, read_definition};
 use quorate_dynamodb::{Database, Error, ErrorKind, Operation, Requester, Session};
 use quorate_frontend::NodeItemStore;
 use quorate_model::json::format_time;
@@ -14,6 +19,7 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::types::{WallTime, plural};
 use quorate_protocol::wire::FailureCode;
 use quorate_report::cell::TableColumn;
+use quorate_report::units;
 use serde_json::{Value as Json, json};
 
 use super::item::PREVIEW_BYTES;
@@ -160,12 +166,25 @@ impl Description {
         Cell::new(format_time(WallTime::from_millis(seconds.saturating_mul(1_000))))
     }
 
-    fn is_active(&self) -> bool {
-        self.0["TableStatus"] == "ACTIVE"
+    fn serves_items(&self) -> bool {
+        self.0["TableStatus"] != "CREATING"
     }
 
     fn status(&self) -> Cell {
-        if self.is_active() { Cell::new("active") } else { Cell::new("being restored").with_class("warn") }
+        let is_backfilling = elements(&self.0["GlobalSecondaryIndexes"]).iter().any(|it| it["Backfilling"] == true);
+        match text(&self.0["TableStatus"]) {
+            "ACTIVE" if !is_backfilling => Cell::new("active"),
+            "CREATING" => Cell::new("being restored").with_class("warn"),
+            _ => Cell::new("backfilling an index").with_class("warn"),
+        }
+    }
+
+    fn stream(&self) -> Cell {
+        let stream = &self.0["StreamSpecification"];
+        Cell::new(match stream["StreamEnabled"] == true {
+            true => format!("{}, since {}", text(&stream["StreamViewType"]), text(&self.0["LatestStreamLabel"])),
+            false => "off".to_owned(),
+        })
     }
 
     fn facts(&self) -> Vec<(String, Cell)> {
@@ -181,6 +200,7 @@ impl Description {
         let others = [
             ("Status", self.status()),
             ("Created", self.created()),
+            ("Stream", self.stream()),
             ("Deletion protection", Cell::new(if table["DeletionProtectionEnabled"] == true { "on" } else { "off" })),
             ("Capacity (not enforced)", Cell::new(billing)),
             ("ID", Cell::data(text(&table["TableId"]))),
@@ -229,7 +249,9 @@ pub(super) async fn table(request: &DataRequest) -> Result<Page, ApiError> {
     let panels = match Description::read(request, &name).await {
         Ok(table) => {
             let mut panels = vec![Panel::new("Definition", vec![Element::Facts(table.facts())])];
-            if table.is_active() {
+            if table.serves_items() {
+                let swept = sweeper_panels(request, &name).await;
+                panels.extend(swept.unwrap_or_else(|error| vec![Panel::new("Sweeper", vec![Element::error(error)])]));
                 panels.push(Panel::new("Open an item", vec![Element::KeyLookup(name.clone(), lookup_fields(&table))]));
                 panels.push(Panel::new("Items in hash order", scan(request, &name, &table).await?));
             }
@@ -238,6 +260,69 @@ pub(super) async fn table(request: &DataRequest) -> Result<Page, ApiError> {
         Err(error) => vec![Panel::new("", notice(error)?)],
     };
     Ok(Page::new(SECTION, &name, "", &panels).with_parent(SECTION, Link::to("dynamodb")))
+}
+
+/// Returns the panels for the TTL, the counts and the indexes of a table that the viewer may read.
+async fn sweeper_panels(request: &DataRequest, name: &str) -> Result<Vec<Panel>, Error> {
+    let store = request.state.store(&request.client(), READ_TIMEOUT).with_shared_timeout();
+    let Some(table) = read_definition(&store, &name.parse()?).await? else { return Ok(Vec::new()) };
+    let status = read_status(&store, &table).await?;
+    let facts = sweeper_facts(&table, &status, request.state.backend.now());
+    let mut panels = vec![Panel::new("Sweeper", vec![Element::Facts(facts)])];
+    if !table.indexes.is_empty() {
+        let columns = [
+            TableColumn::text("INDEX", 0),
+            TableColumn::text("KIND", 2),
+            TableColumn::text("PARTITION KEY", 1),
+            TableColumn::text("SORT KEY", 1),
+            TableColumn::text("PROJECTION", 2),
+            TableColumn::text("STATUS", 0),
+            TableColumn::number("ITEMS", 2),
+        ];
+        let rows = table.indexes.iter().map(|index| index_row(index, &status));
+        panels.push(Panel::new("Indexes", vec![Element::table(&columns, rows)]));
+    }
+    Ok(panels)
+}
+
+fn sweeper_facts(table: &TableDefinition, status: &SweepStatus, now: WallTime) -> Vec<(String, Cell)> {
+    let age = |end: WallTime| units::age(Duration::from_millis(now.as_millis().saturating_sub(end.as_millis())));
+    let counts = status.counts(&table.id);
+    let size = format!("{}, {}", plural(counts.items, "item"), units::bytes(counts.bytes));
+    let facts = [
+        ("TTL attribute", table.ttl_attribute.as_deref().map_or_else(|| Cell::new("none"), Cell::data)),
+        ("Last recorded pass", Cell::new(status.last_pass.map_or("none yet".to_owned(), |end| age(end) + " ago"))),
+        ("Last count", Cell::new(if status.is_counted(&table.id) { &size } else { "none yet" })),
+    ];
+    facts.map(|(name, value)| (name.to_owned(), value)).into()
+}
+
+fn index_row(index: &IndexDefinition, status: &SweepStatus) -> Vec<Cell> {
+    let keys = |keys: &[KeyAttribute]| {
+        let labels: Vec<_> = keys.iter().map(|key| format!("{} ({})", label(key.name.as_bytes()), key.kind)).collect();
+        Cell::new(labels.join(", "))
+    };
+    let projection = match &index.projection {
+        IndexProjection::All => Cell::new("all"),
+        IndexProjection::KeysOnly => Cell::new("keys only"),
+        IndexProjection::Include(names) => Cell::data(names.join(", ")),
+    };
+    let state = match (index.status, status.backfill) {
+        (IndexStatus::Active, _) => Cell::new("active"),
+        (IndexStatus::Creating, None) => Cell::new("backfilling").with_class("warn"),
+        (IndexStatus::Creating, Some(done)) => {
+            Cell::new(format!("backfilling: {}%, {}", done.percent, plural(done.items, "item"))).with_class("warn")
+        }
+    };
+    vec![
+        Cell::data(&index.name),
+        Cell::new(if index.kind == IndexKind::Global { "global" } else { "local" }),
+        keys(&index.partition),
+        keys(&index.sort),
+        projection,
+        state,
+        if status.is_counted(&index.id) { Cell::new(status.counts(&index.id).items) } else { Cell::new("-") },
+    ]
 }
 
 /// Returns the query parameter and the label of each key attribute.
