@@ -404,6 +404,14 @@ impl IndexUpdates {
     }
 }
 
+/// Returns the name of the list in a `TableDescription` that has the indexes of this kind.
+pub(super) const fn list_name(kind: IndexKind) -> &'static str {
+    match kind {
+        IndexKind::Global => "GlobalSecondaryIndexes",
+        IndexKind::Local => "LocalSecondaryIndexes",
+    }
+}
+
 /// Adds an index to the `TableDescription` of its table. `status` replaces the status of the index.
 pub(super) fn describe(index: &IndexDefinition, status: Option<&str>, table: &mut Json) {
     let projection = match &index.projection {
@@ -419,19 +427,15 @@ pub(super) fn describe(index: &IndexDefinition, status: Option<&str>, table: &mu
         "ItemCount": 0,
         "IndexSizeBytes": 0,
     });
-    let list = match index.kind {
-        IndexKind::Local => "LocalSecondaryIndexes",
-        IndexKind::Global => {
-            let is_backfilling = index.status == IndexStatus::Creating;
-            description["IndexStatus"] = status.unwrap_or(if is_backfilling { "CREATING" } else { "ACTIVE" }).into();
-            if is_backfilling {
-                description["Backfilling"] = true.into();
-            }
-            index.throughput.describe(&mut description);
-            "GlobalSecondaryIndexes"
+    if index.kind == IndexKind::Global {
+        let is_backfilling = index.status == IndexStatus::Creating;
+        description["IndexStatus"] = status.unwrap_or(if is_backfilling { "CREATING" } else { "ACTIVE" }).into();
+        if is_backfilling {
+            description["Backfilling"] = true.into();
         }
-    };
-    match &mut table[list] {
+        index.throughput.describe(&mut description);
+    }
+    match &mut table[list_name(index.kind)] {
         Json::Array(indexes) => indexes.push(description),
         absent => *absent = json!([description]),
     }

@@ -2,6 +2,7 @@
 //!
 //! A reply shows the transitional state that AWS would show, such as `CREATING`, but the change is complete by then.
 
+use std::time::Duration;
 use std::{iter, slice};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -22,10 +23,13 @@ use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::error::Violations;
 use crate::indexes::{IndexKind, IndexStatus};
 use crate::operations::Request;
+use crate::sweeper::{Counts, SweepStatus, read_status};
 use crate::{Database, Error, Session, Store};
 
 /// Maximum and default number of names in a reply to `ListTables`, as at AWS.
 const PAGE_NAMES_MAX: i64 = 100;
+/// The time limit for reading the counts of a table.
+const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
@@ -69,7 +73,7 @@ fn describe(database: &Database, table: &TableDefinition, status: &str) -> Json 
         "CreationDateTime": epoch_seconds(table.created_at),
         "AttributeDefinitions": attributes,
         "KeySchema": schema,
-        // These are the values at the creation, which AWS also shows for hours. Some SDKs fail without them.
+        // Only `DescribeTable` reads the counts, but some SDKs fail without them.
         "ItemCount": 0,
         "TableSizeBytes": 0,
     });
@@ -82,6 +86,23 @@ fn describe(database: &Database, table: &TableDefinition, status: &str) -> Json 
         );
     }
     description
+}
+
+/// Sets the numbers of items and bytes in the result of [`describe`].
+fn add_counts(table: &TableDefinition, swept: &SweepStatus, description: &mut Json) {
+    let add = |id, size_name: &str, description: &mut Json| {
+        let Counts { items, bytes } = swept.counts(id);
+        description["ItemCount"] = items.into();
+        description[size_name] = bytes.into();
+    };
+    add(&table.id, "TableSizeBytes", description);
+    for kind in [IndexKind::Global, IndexKind::Local] {
+        let described =
+            description.get_mut(indexes::list_name(kind)).and_then(Json::as_array_mut).into_iter().flatten();
+        for (index, description) in table.indexes.iter().filter(|index| index.kind == kind).zip(described) {
+            add(&index.id, "IndexSizeBytes", description);
+        }
+    }
 }
 
 impl<S: Store> Session<'_, S> {
@@ -212,7 +233,12 @@ impl Request for DescribeTable {
             TableStatus::Active => "ACTIVE",
             TableStatus::Restoring => "CREATING",
         };
-        Ok(json!({"Table": describe(session.database, &table, status)}))
+        let mut description = describe(session.database, &table, status);
+        // Tools wait for tables with this operation, so it must not fail for numbers that are only estimates.
+        if let Ok(swept) = read_status(&session.store.with_timeout(COUNTS_TIMEOUT), &table).await {
+            add_counts(&table, &swept, &mut description);
+        }
+        Ok(json!({"Table": description}))
     }
 }
 

@@ -43,11 +43,11 @@ async fn used(node: &TestNode) -> Result<TableDefinition, Error> {
     Ok((**node.session(&ADMIN).table(&name("things")).await?.definition()).clone())
 }
 
-fn entry(cluster: &TestCluster) -> CatalogEntry {
+pub(super) fn entry(cluster: &TestCluster) -> CatalogEntry {
     CatalogEntry::from_reply(&name("things"), &cluster.state().get(&catalog_address(&name("things")))).unwrap()
 }
 
-fn store_entry(cluster: &TestCluster, table: &str, entry: &CatalogEntry) {
+pub(super) fn store_entry(cluster: &TestCluster, table: &str, entry: &CatalogEntry) {
     cluster.state().put(catalog_address(&name(table)), entry.encode());
 }
 

@@ -6,16 +6,16 @@ use serde_json::{Value as Json, json};
 use super::{ACCOUNT, REGION, TestCluster, TestRequester, create_table_request};
 use crate::{ErrorKind, Operation};
 
-fn arn(name: &str) -> String {
+pub(super) fn arn(name: &str) -> String {
     format!("arn:aws:dynamodb:{REGION}:{ACCOUNT}:table/{name}")
 }
 
-fn with(mut request: Json, changes: &Json) -> Json {
+pub(super) fn with(mut request: Json, changes: &Json) -> Json {
     request.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     request
 }
 
-fn capacity(read: i64, write: i64) -> Json {
+pub(super) fn capacity(read: i64, write: i64) -> Json {
     json!({"ReadCapacityUnits": read, "WriteCapacityUnits": write})
 }
 
@@ -25,12 +25,12 @@ fn cluster_with_table() -> TestCluster {
     cluster
 }
 
-fn describe(cluster: &TestCluster) -> Json {
+pub(super) fn describe(cluster: &TestCluster) -> Json {
     cluster.call("DescribeTable", json!({"TableName": "things"})).unwrap()["Table"].take()
 }
 
 #[track_caller]
-fn assert_invalid(cluster: &TestCluster, operation: &str, request: &Json, message: &str) {
+pub(super) fn assert_invalid(cluster: &TestCluster, operation: &str, request: &Json, message: &str) {
     let error = cluster.call(operation, request.clone()).expect_err(&request.to_string());
     assert!(error.kind == ErrorKind::Validation && error.message.contains(message), "{request}: {error:?}");
 }
