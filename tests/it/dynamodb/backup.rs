@@ -7,6 +7,7 @@ use crate::formats::start_at_level_1;
 use crate::support::backup::{Repository, Site, assert_counts};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::dynamodb::DynamoDbClient;
+use crate::wait_for;
 
 fn start(partitions: u32) -> (Site, DynamoDbClient) {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..ClusterOptions::SMALL });
@@ -28,7 +29,11 @@ fn fill(client: &DynamoDbClient, table: &str, items: u32) {
 
 /// Returns the sorted items of a table, or the name of the error.
 fn scan(client: &DynamoDbClient, table: &str) -> Result<Vec<String>, String> {
-    let page = client.call("Scan", json!({ "TableName": table })).map_err(|error| error.name)?;
+    scan_with(client, json!({ "TableName": table }))
+}
+
+fn scan_with(client: &DynamoDbClient, request: Json) -> Result<Vec<String>, String> {
+    let page = client.call("Scan", request).map_err(|error| error.name)?;
     let mut items: Vec<_> = page["Items"].as_array().expect("a scan has items").iter().map(Json::to_string).collect();
     items.sort();
     Ok(items)
@@ -46,8 +51,15 @@ fn delete_table(client: &DynamoDbClient, table: &str) {
 fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
     let (source, client) = start(2);
     let repository = Repository::local();
+    let index = json!({
+        "IndexName": "BySort",
+        "KeySchema": [{ "AttributeName": "s", "KeyType": "HASH" }],
+        "Projection": { "ProjectionType": "ALL" },
+    });
     let table = json!({
         "TableName": "Orders",
+        "GlobalSecondaryIndexes": [index],
+        "StreamSpecification": { "StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES" },
         "KeySchema": [{ "AttributeName": "p", "KeyType": "HASH" }, { "AttributeName": "s", "KeyType": "RANGE" }],
         "AttributeDefinitions":
             [{ "AttributeName": "p", "AttributeType": "S" }, { "AttributeName": "s", "AttributeType": "N" }],
@@ -55,6 +67,8 @@ fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
         "DeletionProtectionEnabled": true,
     });
     client.call("CreateTable", table).unwrap();
+    let ttl = json!({ "Enabled": true, "AttributeName": "expiry" });
+    client.call("UpdateTimeToLive", json!({ "TableName": "Orders", "TimeToLiveSpecification": ttl })).unwrap();
     let key = |length: usize, sort: &str| json!({ "p": { "S": "k".repeat(length) }, "s": { "N": sort } });
     let mut item = key(2048, "-1.5");
     item["all"] = json!({ "L": [
@@ -79,7 +93,12 @@ fn all_types_and_long_keys_survive_a_new_cluster_and_a_new_name() {
     let expected = scan(&client, "Orders");
 
     let (target, restored) = start(4);
-    assert_counts(&target.restore(&repository, "latest"), &[("restored", 5)]);
+    let restore = target.backup(&repository, "restore latest --yes --json").run().expect_code(0);
+    let restore = restore.expect_stderr(&["Orders is rebuilding its indexes", "has no TTL", "has no stream"]);
+    assert_counts(&restore.json(), &[("restored", 5)]);
+    let scan_index = || scan_with(&restored, json!({ "TableName": "Orders", "IndexName": "BySort" }));
+    assert_eq!(Ok(wait_for("the index is rebuilt", scan_index)), expected);
+    assert_eq!(describe(&restored, "Orders").get("LatestStreamArn"), None);
     assert_eq!(scan(&restored, "Orders"), expected);
     assert_eq!(scan(&restored, "Empty"), Ok(Vec::new()));
     assert_eq!(restored.call("ListTables", json!({})).unwrap()["TableNames"], json!(["Empty", "Orders"]));
