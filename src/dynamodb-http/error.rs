@@ -87,9 +87,12 @@ impl RequestError {
     pub(crate) fn outcome(&self, elapsed: Duration) -> RequestOutcome {
         let Self::Operation(error) = self else { return RequestOutcome::Invalid };
         match error.kind {
-            ErrorKind::ConditionalCheckFailed | ErrorKind::ResourceNotFound | ErrorKind::ResourceInUse => {
-                RequestOutcome::Served(elapsed)
-            }
+            ErrorKind::ConditionalCheckFailed
+            | ErrorKind::TransactionCanceled
+            | ErrorKind::TransactionConflict
+            | ErrorKind::TransactionInProgress
+            | ErrorKind::ResourceNotFound
+            | ErrorKind::ResourceInUse => RequestOutcome::Served(elapsed),
             ErrorKind::Throttling | ErrorKind::ServiceUnavailable | ErrorKind::InternalServerError => {
                 RequestOutcome::Failed
             }

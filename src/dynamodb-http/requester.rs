@@ -89,6 +89,10 @@ impl Requester for SignedRequester<'_> {
         self.endpoint
     }
 
+    fn principal(&self) -> String {
+        self.principal.to_string()
+    }
+
     fn response_quota(&self) -> Option<Arc<dyn ResponseQuota>> {
         Some(self.response_quota.clone())
     }

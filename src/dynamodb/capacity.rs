@@ -114,6 +114,10 @@ pub(crate) struct ConsumedCapacity {
 }
 
 impl ConsumedCapacity {
+    pub(crate) const fn total(&self) -> Capacity {
+        self.capacity_units
+    }
+
     /// Adds the capacity of the table's indexes.
     pub(crate) fn with_indexes(mut self, indexes: &IndexCapacity) -> Self {
         self.capacity_units += indexes.total();

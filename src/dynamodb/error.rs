@@ -1,5 +1,6 @@
 //! The errors of the API, with AWS's types and status codes.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 
@@ -8,6 +9,7 @@ use quorate_model::registers::WriteError;
 use quorate_protocol::wire::FailureCode;
 use serde::Serialize;
 
+use crate::CancellationReason;
 use crate::value::Item;
 
 /// Maximum number of bytes of one input that a message repeats. The longest key fits.
@@ -36,6 +38,12 @@ pub enum ErrorKind {
     ConditionalCheckFailed,
     /// A transaction holds the item. A retry is safe.
     TransactionConflict,
+    /// A transaction was not applied, for the reasons in [`Error::reasons`].
+    TransactionCanceled,
+    /// An earlier request with the same token is still running. A retry is safe.
+    TransactionInProgress,
+    /// An earlier request has used the token with other parameters.
+    IdempotentParameterMismatch,
     /// The node is overloaded, or the principal has used up its rate or its share of memory. A retry is safe.
     Throttling,
     /// Too few owners replied, or a write did not get its turn in time. A retry is safe.
@@ -61,6 +69,9 @@ impl ErrorKind {
             Self::LimitExceeded => "LimitExceededException",
             Self::ConditionalCheckFailed => "ConditionalCheckFailedException",
             Self::TransactionConflict => "TransactionConflictException",
+            Self::TransactionCanceled => "TransactionCanceledException",
+            Self::TransactionInProgress => "TransactionInProgressException",
+            Self::IdempotentParameterMismatch => "IdempotentParameterMismatchException",
             Self::Throttling => "ThrottlingException",
             Self::ServiceUnavailable => "ServiceUnavailable",
             Self::InsufficientStorage => "InsufficientStorage",
@@ -76,6 +87,14 @@ impl ErrorKind {
             Self::ServiceUnavailable => 503,
             Self::InsufficientStorage => 507,
             _ => 400,
+        }
+    }
+
+    /// Returns the name of the message in the body, as AWS's API model spells it.
+    const fn message_field(self) -> &'static str {
+        match self {
+            Self::TransactionCanceled | Self::TransactionInProgress | Self::IdempotentParameterMismatch => "Message",
+            _ => "message",
         }
     }
 
@@ -123,12 +142,14 @@ pub struct Error {
     pub message: String,
     /// The item on which a condition failed, if the request asked for it.
     pub item: Option<Item>,
+    /// The reason of each action of a canceled transaction.
+    pub reasons: Box<[CancellationReason]>,
 }
 
 impl Error {
     /// Creates an error without an item.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), item: None }
+        Self { kind, message: message.into(), item: None, reasons: Box::default() }
     }
 
     /// Creates a `ValidationException`.
@@ -181,12 +202,16 @@ impl Error {
         struct Body<'a> {
             #[serde(rename = "__type")]
             kind: String,
-            message: &'a str,
+            #[serde(flatten)]
+            message: BTreeMap<&'a str, &'a str>,
             #[serde(rename = "Item", skip_serializing_if = "Option::is_none")]
             item: Option<&'a Item>,
+            #[serde(rename = "CancellationReasons", skip_serializing_if = "<[_]>::is_empty")]
+            reasons: &'a [CancellationReason],
         }
         let kind = format!("{}#{}", self.kind.namespace(), self.kind.name());
-        serde_json::to_vec(&Body { kind, message: &self.message, item: self.item.as_ref() })
+        let message = BTreeMap::from([(self.kind.message_field(), self.message.as_str())]);
+        serde_json::to_vec(&Body { kind, message, item: self.item.as_ref(), reasons: &self.reasons })
             .expect("strings and items can always be serialized")
     }
 }

@@ -51,3 +51,4 @@ pub use items::REQUEST_TIMEOUT;
 pub use operations::{DecodedRequest, Operation};
 pub use session::{Database, Requester, ResponseQuota, Session, StorageQuota, Store};
 pub use stats::{Counter, Stats};
+pub use transactions::CancellationReason;

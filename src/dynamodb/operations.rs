@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::tables::{self, TableName};
+use crate::transactions;
 use crate::value::decode_request;
 use crate::{Error, ErrorKind, Session, Store, items, queries, sweeper};
 
@@ -138,10 +139,10 @@ operations! {
         tables::UntagResource,
         tables::UpdateContinuousBackups,
         tables::UpdateTable,
+        transactions::TransactGetItems,
+        transactions::TransactWriteItems,
     }
     refused {
-        // Transactions
-        TransactGetItems, TransactWriteItems,
         // Streams
         DescribeStream, GetRecords, GetShardIterator, ListStreams,
         // PartiQL and vector indexes

@@ -8,6 +8,7 @@ use quorate_protocol::access::AccessLevel;
 
 use crate::indexes::Removals;
 use crate::tables::{LeaseCache, TableName};
+use crate::transactions::Transactions;
 use crate::{Error, ErrorKind, InjectedBug, Stats};
 
 /// The access to a cluster that the operations need.
@@ -25,6 +26,11 @@ pub trait Requester: Send + Sync {
 
     /// Returns the host and port to which the requester sent the request, for `DescribeEndpoints`.
     fn endpoint(&self) -> &str;
+
+    /// Returns the name of the principal, which is the scope of its transaction tokens. By default, there is only one.
+    fn principal(&self) -> String {
+        String::new()
+    }
 
     /// Returns the storage quota of a table, if it has one. By default, no table does.
     fn storage_quota(&self, _table: &TableName) -> Option<Arc<dyn StorageQuota>> {
@@ -57,6 +63,7 @@ pub struct Database {
     region: String,
     account: String,
     pub(crate) leases: LeaseCache,
+    pub(crate) transactions: Transactions,
     pub(crate) removals: Removals,
     /// The counters of the node.
     pub stats: Stats,
@@ -72,6 +79,7 @@ impl Database {
             region: region.to_owned(),
             account: account.to_owned(),
             leases: LeaseCache::default(),
+            transactions: Transactions::default(),
             removals: Removals::default(),
             stats: Stats::default(),
             #[cfg(any(test, feature = "fault-injection"))]

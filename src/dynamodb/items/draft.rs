@@ -56,6 +56,8 @@ pub(crate) struct Written {
     pub(crate) attributes: Option<Item>,
     /// The capacity in the table itself.
     pub(crate) capacity: Capacity,
+    /// The size of the item after the write.
+    pub(crate) bytes: usize,
     /// The capacity in the indexes, if the options ask for the consumed capacity.
     pub(crate) index_capacity: IndexCapacity,
     /// Whether the write changed the item. If it did not, its request may still report that it had no effect.
@@ -239,6 +241,7 @@ impl ItemDraft {
         self.batch_bytes += self.bytes.saturating_sub(old_bytes);
         self.image = Ok(new);
         Ok(Written {
+            bytes: new_bytes,
             attributes,
             capacity: Capacity::write(old_bytes.max(self.bytes)),
             index_capacity,

@@ -21,8 +21,9 @@ mod single;
 mod write;
 
 pub(crate) use batch::BatchWriteItem;
+pub(crate) use collection::ItemCollectionMetrics;
 pub(crate) use draft::{Action, ItemWrite, Written};
-pub(crate) use options::ReturnOptions;
+pub(crate) use options::{ReturnOptions, ReturnParameters};
 use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem};
 pub(crate) use settle::{Purpose, Replacement, StoredItem};

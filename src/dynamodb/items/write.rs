@@ -368,6 +368,7 @@ mod tests {
             attributes: item.clone(),
             capacity: Capacity::default(),
             index_capacity: IndexCapacity::default(),
+            bytes: 0,
             is_change: true,
             intent: None,
         };

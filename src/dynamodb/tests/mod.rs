@@ -10,6 +10,7 @@ mod queries;
 mod store;
 mod sweeper;
 mod tables;
+mod transactions;
 mod write_path;
 
 use std::pin::pin;
@@ -49,6 +50,10 @@ impl Requester for TestRequester {
 
     fn may_read(&self, table: &TableName) -> bool {
         table.as_str().starts_with(self.prefix)
+    }
+
+    fn principal(&self) -> String {
+        self.prefix.to_owned()
     }
 
     fn endpoint(&self) -> &'static str {

@@ -419,7 +419,7 @@ fn batch_waits_for_a_slow_catalog_only_a_few_times() {
 
 /// A caller that may do everything, and whose responses may take this many bytes.
 #[derive(Clone, Copy)]
-struct LimitedRequester(usize);
+pub(super) struct LimitedRequester(pub(super) usize);
 
 impl ResponseQuota for LimitedRequester {
     fn reserve(&self, bytes: usize) -> Result<(), Error> {

@@ -1,42 +1,130 @@
-//! Transactions. SKELETON: the owner `txn` fills this folder.
-#![allow(dead_code, unused_variables, clippy::unused_async)]
+//! `TransactWriteItems` and `TransactGetItems`.
+//!
+//! A write transaction stores an *intent* in the envelope of each item, and has one *record* whose compare-and-set
+//! decides all of them, as in Percolator and CockroachDB. The node that got the request drives it:
+//!
+//! 1. It creates the record as pending. The deletion or the expiry of a pending record aborts the *attempt*.
+//! 2. It evaluates each action in the write path, and stores the result as an intent.
+//! 3. It marks the record as committed.
+//! 4. It installs the intents, answers, and marks the record as done.
+//!
+//! Any node that finds an intent reads its record, and can then install or remove it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `request` | The parameters of `TransactWriteItems`, their validation and their digest |
+//! | `write` | Step 2, and the retries after a conflict |
+//! | `driver` | The task that runs the other steps, and outlasts its request |
+//! | `record` | The stored form of a record, and the state of an attempt |
+//! | `recovery` | Step 4 for the transactions of crashed nodes |
+//! | `read` | `TransactGetItems` |
+//! | `response` | Cancellation reasons and consumed capacity |
 
-use std::sync::Arc;
+mod driver;
+mod read;
+mod record;
+mod recovery;
+mod request;
+mod response;
+mod write;
 
-use quorate_protocol::types::PartitionId;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 
-use crate::envelope::Attempt;
-use crate::tables::LeasedTable;
-use crate::{Database, Error, Store};
+use quorate_protocol::types::Address;
+use tokio::sync::Semaphore;
 
-/// The state of an [`Attempt`], by its record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AttemptState {
-    /// The attempt may still commit.
-    Pending,
-    /// The attempt has committed, and may have intents that are not installed yet.
-    Committed,
-    /// The attempt was aborted, or has installed all of its intents.
-    Ended,
+pub(crate) use self::read::TransactGetItems;
+use self::record::PendingAttempts;
+pub(crate) use self::record::{AttemptState, read_state};
+pub(crate) use self::recovery::Recovery;
+pub(crate) use self::request::TransactWriteItems;
+pub use self::response::CancellationReason;
+use crate::error::Violations;
+use crate::tables::{LeasedTable, TableName};
+use crate::{Error, ErrorKind, Session, Store};
+
+/// Maximum number of actions in a transaction, as at AWS.
+const ACTIONS_MAX: usize = 100;
+/// Maximum total size of the items of a transaction, as at AWS.
+const BYTES_MAX: usize = 4 << 20;
+/// Maximum number of items on which one transaction works at a time. It is the size of a `BatchWriteItem`.
+const CONCURRENCY_MAX: usize = 25;
+/// Maximum number of actions in all write transactions of a node, including those whose clients have disconnected.
+const OPEN_ACTIONS_MAX: usize = 16_384;
+
+/// The state that the transactions of one node share.
+#[derive(Debug)]
+pub(crate) struct Transactions {
+    open_actions: Arc<Semaphore>,
+    pending: Mutex<PendingAttempts>,
 }
 
-/// Reads the record of `attempt`.
-pub(crate) async fn read_state<S: Store>(table: &LeasedTable<S>, attempt: &Attempt) -> Result<AttemptState, Error> {
-    todo!()
-}
-
-/// The part of a node's sweeper that finishes the committed transactions of crashed nodes.
-#[derive(Debug, Default)]
-pub(crate) struct Recovery {}
-
-impl Recovery {
-    /// Does a bounded amount of work on the records in `partitions`. Returns the number of finished transactions.
-    pub(crate) async fn run_round<S: Store>(
-        &mut self,
-        database: &Arc<Database>,
-        store: &S,
-        partitions: &[PartitionId],
-    ) -> Result<u64, Error> {
-        Ok(0)
+impl Default for Transactions {
+    fn default() -> Self {
+        Self { open_actions: Arc::new(Semaphore::new(OPEN_ACTIONS_MAX)), pending: Mutex::default() }
     }
+}
+
+fn check_count(violations: &mut Violations, count: usize) {
+    let list = if count == 0 { "[]".to_owned() } else { format!("[{count} actions]") };
+    violations.check_length(list, "transactItems", count, 1..=ACTIONS_MAX);
+}
+
+fn check_size(bytes: usize) -> Result<(), Error> {
+    if bytes <= BYTES_MAX { Ok(()) } else { Err(Error::validation("Transaction payload size cannot exceed 4MB")) }
+}
+
+/// The item of one action.
+struct ActionItem {
+    /// The position of the item's table in the [`TableSet`].
+    table: usize,
+    address: Address,
+}
+
+/// The distinct tables of a transaction, in the order of their first actions.
+struct TableSet<S> {
+    /// The names as the request gave them.
+    names: Vec<TableName>,
+    leases: Vec<LeasedTable<S>>,
+}
+
+/// Leases the table of each action. Also returns the position of each action's table.
+async fn lease_tables<S: Store>(
+    session: &Session<'_, S>,
+    actions: Vec<TableName>,
+) -> Result<(TableSet<S>, Vec<usize>), Error> {
+    let mut names = Vec::new();
+    let mut positions = Vec::new();
+    for name in actions {
+        positions.push(names.iter().position(|known| *known == name).unwrap_or_else(|| {
+            names.push(name);
+            names.len() - 1
+        }));
+    }
+    let leases = session.tables(names.iter().collect()).await?;
+    Ok((TableSet { names, leases }, positions))
+}
+
+/// Pairs the tables of the actions with their addresses, which must all be valid and distinct.
+fn locate(tables: Vec<usize>, addresses: Vec<Result<Address, Error>>) -> Result<Vec<ActionItem>, Error> {
+    // AWS cancels the transaction if a key does not fit its table, but refuses the request for other invalid input.
+    let is_mismatch = |error: &Error| {
+        ["does not match the schema", "Type mismatch for", "Missing the key"]
+            .iter()
+            .any(|it| error.message.contains(it))
+    };
+    let errors = || addresses.iter().map(|address| address.as_ref().err());
+    if let Some(error) = errors().flatten().find(|error| error.kind != ErrorKind::Validation || !is_mismatch(error)) {
+        return Err(error.clone());
+    }
+    let mut distinct = BTreeSet::new();
+    if !addresses.iter().flatten().all(|address| distinct.insert(address)) {
+        return Err(Error::validation("Transaction request cannot include multiple operations on one item"));
+    }
+    if distinct.len() < addresses.len() {
+        return Err(response::canceled(errors().map(|error| error.and_then(CancellationReason::of)).collect()));
+    }
+    let items = tables.into_iter().zip(addresses.into_iter().flatten());
+    Ok(items.map(|(table, address)| ActionItem { table, address }).collect())
 }

@@ -59,7 +59,8 @@ fn write_entries(map: &Item, output: &mut Vec<u8>) {
     }
 }
 
-fn write_with_length(bytes: &[u8], output: &mut Vec<u8>) {
+/// Appends a length and that many bytes.
+pub(crate) fn write_with_length(bytes: &[u8], output: &mut Vec<u8>) {
     write_integer(bytes.len() as u64, output);
     output.extend_from_slice(bytes);
 }

@@ -1,0 +1,543 @@
+//! `TransactWriteItems` and `TransactGetItems`.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all, select};
+use quorate_model::item_store::ItemStore as _;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::{Address, DYNAMODB_TRANSACTIONS_TABLE, PartitionId};
+use quorate_protocol::wire::FailureCode;
+use serde_json::{Value as Json, json};
+
+use super::write_path::LimitedRequester;
+use super::{Fault, RequestKind, StoreRequest, TestCluster, TestRequester};
+use crate::envelope::Envelope;
+use crate::transactions::Recovery;
+use crate::{Error, ErrorKind};
+
+const WRITE: &str = "TransactWriteItems";
+const OUTAGE: Fault = Fault::Fail(FailureCode::NotApplied);
+
+/// Returns a cluster with the tables `even` and `odd`, which hold the accounts of such numbers.
+fn bank() -> TestCluster {
+    let cluster = TestCluster::new();
+    for table in ["even", "odd"] {
+        cluster.create_table(table, ("id", "S"), None);
+    }
+    cluster
+}
+
+fn key(account: usize) -> Json {
+    json!({"TableName": (["even", "odd"][account % 2]), "Key": {"id": {"S": account.to_string()}}})
+}
+
+fn with(mut base: Json, more: Json) -> Json {
+    let Json::Object(more) = more else { panic!("not an object") };
+    base.as_object_mut().unwrap().extend(more);
+    base
+}
+
+fn add(account: usize, amount: i64) -> Json {
+    let values = json!({":n": {"N": amount.to_string()}});
+    with(key(account), json!({"UpdateExpression": "ADD balance :n", "ExpressionAttributeValues": values}))
+}
+
+fn put(account: usize, bytes: usize) -> Json {
+    let item = with(key(account)["Key"].clone(), json!({"data": {"S": "x".repeat(bytes)}}));
+    json!({"Put": {"TableName": key(account)["TableName"], "Item": item}})
+}
+
+fn check(account: usize, condition: &str) -> Json {
+    let parameters = json!({"ConditionExpression": condition, "ReturnValuesOnConditionCheckFailure": "ALL_OLD"});
+    json!({"ConditionCheck": with(key(account), parameters)})
+}
+
+fn actions(actions: impl IntoIterator<Item = Json>) -> Json {
+    json!({"TransactItems": actions.into_iter().collect::<Vec<_>>()})
+}
+
+fn transfer(from: usize, to: usize) -> Json {
+    actions([json!({"Update": add(from, -1)}), json!({"Update": add(to, 1)})])
+}
+
+fn transfer_with_token() -> Json {
+    with(transfer(0, 1), json!({"ClientRequestToken": "token"}))
+}
+
+fn gets(count: usize) -> Json {
+    actions((0..count).map(|account| json!({"Get": key(account)})))
+}
+
+fn balance(response: &Json) -> i64 {
+    response["Item"]["balance"]["N"].as_str().map_or(0, |number| number.parse().unwrap())
+}
+
+fn codes(error: &Error) -> Vec<&str> {
+    error.reasons.iter().map(|reason| reason.code).collect()
+}
+
+fn is_record(request: &StoreRequest) -> bool {
+    request.table == DYNAMODB_TRANSACTIONS_TABLE
+}
+
+impl TestCluster {
+    /// Reads the accounts 0 and 1 through the second node.
+    fn balances(&self) -> [i64; 2] {
+        [0, 1].map(|account| balance(&self.run(self.nodes[1].call("GetItem", key(account))).unwrap()))
+    }
+
+    fn values_where(&self, is_wanted: impl Fn(&Address) -> bool) -> Vec<bytes::Bytes> {
+        let state = self.state();
+        let addresses = state.items.keys().filter(|address| is_wanted(address));
+        addresses.filter_map(|address| Some(state.get(address).versions.pop()?.value)).collect()
+    }
+
+    fn record_count(&self) -> usize {
+        self.values_where(|address| address.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).len()
+    }
+
+    fn intent_count(&self) -> usize {
+        let values = self.values_where(|address| address.table().dynamodb_id().is_some());
+        values.iter().filter(|value| Envelope::decode(value).is_ok_and(|it| it.pending.is_some())).count()
+    }
+
+    /// Applies `fault` to the first node's write with this number, and `then` to all its later writes. A transfer
+    /// writes its record (0), two intents, the commit (3), two items and the record again (6).
+    fn fail_write(&self, number: usize, fault: Fault, then: Option<Fault>) {
+        let mut numbers = 0..;
+        self.set_hook(move |request| {
+            let current = (request.node == 0 && request.kind == RequestKind::Write).then(|| numbers.next())??;
+            if current == number { Some(fault) } else { then.filter(|_| current > number) }
+        });
+    }
+
+    /// Runs a pass of the recovery on the third node, once all commits are old enough.
+    fn recover(&self) -> Result<u64, Error> {
+        self.advance(Duration::from_secs(6));
+        let node = &self.nodes[2];
+        let partitions: Vec<_> = (0..16).map(PartitionId::new).collect();
+        self.run(Recovery::default().run_round(&node.database, &node.store, &partitions))
+    }
+}
+
+#[test]
+fn all_kinds_of_actions_apply_across_tables() {
+    let cluster = bank();
+    cluster.call(WRITE, actions([put(2, 1), put(3, 1)])).unwrap();
+    let all = [put(0, 1500), json!({"Update": add(1, 5)}), json!({"Delete": key(2)}), check(3, "attribute_exists(id)")];
+    let response = cluster.call(WRITE, with(actions(all), json!({"ReturnConsumedCapacity": "TOTAL"}))).unwrap();
+    let capacity = |table, kind: &str, units| json!({"TableName": table, "CapacityUnits": units, kind: units});
+    let expected = [capacity("even", "WriteCapacityUnits", 6.0), capacity("odd", "WriteCapacityUnits", 4.0)];
+    assert_eq!(response, json!({"ConsumedCapacity": expected}));
+    assert_eq!(cluster.intent_count(), 0);
+
+    let projected = |account| json!({"Get": with(key(account), json!({"ProjectionExpression": "balance"}))});
+    let request = actions([json!({"Get": key(3)}), json!({"Get": key(2)}), projected(1), projected(0)]);
+    let response = cluster.call("TransactGetItems", with(request, json!({"ReturnConsumedCapacity": "TOTAL"})));
+    let expected = json!({
+        "Responses": [{"Item": put(3, 1)["Put"]["Item"]}, {}, {"Item": {"balance": {"N": "5"}}}, {}],
+        "ConsumedCapacity": [capacity("odd", "ReadCapacityUnits", 4.0), capacity("even", "ReadCapacityUnits", 4.0)],
+    });
+    assert_eq!(response.unwrap(), expected);
+    assert_eq!(cluster.record_count(), 0);
+    assert_eq!(cluster.nodes[0].database.stats.transactions_committed.get(), 2);
+}
+
+#[test]
+fn transaction_of_n_items_costs_n_gets_and_2n_plus_3_writes() {
+    let cluster = bank();
+    let count = |kind| {
+        let requests = cluster.state().requests.clone();
+        requests.iter().filter(|it| it.kind == kind && !it.table.ends_with(b"catalog.cas")).count()
+    };
+    for n in [1, 100] {
+        cluster.take_requests();
+        let request = with(actions((0..n).map(|it| put(it, n))), json!({"ClientRequestToken": n.to_string()}));
+        cluster.call(WRITE, request).unwrap();
+        cluster.advance(Duration::from_secs(1));
+        assert_eq!([count(RequestKind::Get), count(RequestKind::Write)], [n, 2 * n + 3]);
+        cluster.take_requests();
+        cluster.call("TransactGetItems", gets(n)).unwrap();
+        assert_eq!([count(RequestKind::Get), count(RequestKind::Write)], [2 * n, 0]);
+    }
+}
+
+#[test]
+fn cancellation_has_a_reason_for_each_action_and_leaves_nothing() {
+    let cluster = bank();
+    cluster.call(WRITE, actions([put(1, 1), put(2, 1)])).unwrap();
+    let invalid = with(add(2, 1), json!({"UpdateExpression": "SET a = absent + :n"}));
+    let request = actions([put(0, 1), check(1, "attribute_not_exists(id)"), json!({"Update": invalid})]);
+    let error = cluster.call(WRITE, request).unwrap_err();
+    let item = &put(1, 1)["Put"]["Item"];
+    let message = "The provided expression refers to an attribute that does not exist in the item";
+    let expected = json!({
+        "__type": "com.amazonaws.dynamodb.v20120810#TransactionCanceledException",
+        "Message": "Transaction cancelled, please refer cancellation reasons for specific reasons \
+                    [None, ConditionalCheckFailed, ValidationError]",
+        "CancellationReasons": [
+            {"Code": "None"},
+            {"Code": "ConditionalCheckFailed", "Message": "The conditional request failed", "Item": item},
+            {"Code": "ValidationError", "Message": message},
+        ],
+    });
+    assert_eq!(serde_json::from_slice::<Json>(&error.to_json()).unwrap(), expected);
+    assert_eq!([cluster.intent_count(), cluster.record_count()], [0, 0]);
+    assert_eq!(cluster.call("GetItem", key(0)).unwrap(), json!({}));
+    assert_eq!(cluster.nodes[0].database.stats.transactions_canceled.get(), 1);
+}
+
+#[test]
+fn invalid_or_forbidden_request_writes_nothing() {
+    let cluster = bank();
+    let second = |action| actions([put(0, 1), action]);
+    let keyed = |id| second(json!({"Delete": with(key(1), json!({"Key": id}))}));
+    let item = |item| second(json!({"Put": {"TableName": "odd", "Item": item}}));
+    let token = |token: String| with(transfer(0, 1), json!({"ClientRequestToken": token}));
+    let mismatch = "reasons [None, ValidationError]";
+    let cases = [
+        (WRITE, actions([]), "Value '[]' at 'transactItems' failed to satisfy constraint"),
+        (WRITE, actions((0..101).map(|it| put(it, 1))), "less than or equal to 100"),
+        (WRITE, actions((0..11).map(|it| put(it, 400_000))), "cannot exceed 4MB"),
+        (WRITE, second(check(0, "attribute_exists(id)")), "multiple operations on one item"),
+        (WRITE, second(json!({})), "can only contain one of"),
+        (WRITE, second(with(put(1, 1), json!({"Delete": key(3)}))), "can only contain one of"),
+        (WRITE, second(json!({"Update": key(1)})), "transactItems.2.member.update.updateExpression"),
+        (WRITE, second(json!({"ConditionCheck": key(1)})), "conditionCheck.conditionExpression"),
+        (WRITE, second(json!({"Delete": with(key(1), json!({"ReturnValues": "ALL_OLD"}))})), "not supported"),
+        (WRITE, second(json!({"Delete": with(key(1), json!({"TableName": "absent"}))})), "resource not found"),
+        (WRITE, second(check(1, "a =")), "Invalid ConditionExpression"),
+        (WRITE, keyed(json!({"id": {"S": ""}})), "cannot contain an empty string"),
+        (WRITE, keyed(json!({})), mismatch),
+        (WRITE, item(json!({"id": {"N": "1"}})), mismatch),
+        (WRITE, item(json!({"a": {"N": "1"}})), mismatch),
+        (WRITE, token(String::new()), "at 'clientRequestToken'"),
+        (WRITE, token("t".repeat(37)), "less than or equal to 36"),
+        ("TransactGetItems", gets(0), "greater than or equal to 1"),
+        ("TransactGetItems", gets(101), "less than or equal to 100"),
+        ("TransactGetItems", actions([0, 0].map(|it| json!({"Get": key(it)}))), "multiple operations on one item"),
+        ("TransactGetItems", actions([json!({"Get": {"TableName": "odd", "Key": {}}})]), "[ValidationError]"),
+    ];
+    cluster.take_requests();
+    for (operation, request, expected) in cases {
+        let error = cluster.call(operation, request).unwrap_err();
+        assert!(error.message.contains(expected), "{expected}: {error}");
+    }
+    assert!(cluster.take_requests().iter().all(|request| request.kind == RequestKind::Get));
+    for (prefix, level, operation, request) in [
+        ("even", AccessLevel::Admin, WRITE, second(check(1, "attribute_exists(id)"))),
+        ("even", AccessLevel::Admin, "TransactGetItems", gets(2)),
+        ("", AccessLevel::Read, WRITE, actions([check(1, "attribute_exists(id)")])),
+    ] {
+        let result = cluster.run(cluster.nodes[0].call_as(&TestRequester { prefix, level }, operation, request));
+        assert_eq!(result.unwrap_err().kind, ErrorKind::AccessDenied);
+    }
+    assert!(cluster.take_requests().is_empty());
+}
+
+#[test]
+fn stored_items_count_toward_4_mb_and_the_memory_of_the_response() {
+    let cluster = bank();
+    for account in 0..11 {
+        cluster.call(WRITE, actions([put(account, 400_000)])).unwrap();
+    }
+    let failing = |count| actions((0..count).map(|it| check(it, "attribute_not_exists(id)")));
+    let updates = actions((0..11).map(|it| json!({"Update": add(it, 1)})));
+    for (operation, request) in [(WRITE, updates), (WRITE, failing(11)), ("TransactGetItems", gets(11))] {
+        assert!(cluster.call(operation, request).unwrap_err().message.contains("cannot exceed 4MB"));
+    }
+    for (operation, request) in [(WRITE, failing(2)), ("TransactGetItems", gets(2))] {
+        let result = cluster.run(cluster.nodes[0].call_as(&LimitedRequester(500_000), operation, request));
+        assert_eq!(result.unwrap_err().kind, ErrorKind::Throttling);
+    }
+    cluster.advance(Duration::from_secs(1));
+    assert_eq!([cluster.intent_count(), cluster.record_count()], [0, 0]);
+    assert_eq!(cluster.balances(), [0, 0]);
+}
+
+#[test]
+fn overload_of_one_item_is_a_reason_only_next_to_other_failures() {
+    let cluster = bank();
+    let odd = cluster.definition("odd").storage().as_bytes().clone();
+    cluster.set_hook(move |request| (request.table == odd).then_some(Fault::Fail(FailureCode::Overloaded)));
+    assert_eq!(cluster.call(WRITE, transfer(0, 1)).unwrap_err().kind, ErrorKind::Throttling);
+    let error = cluster.call(WRITE, actions([check(0, "attribute_exists(id)"), put(1, 1)])).unwrap_err();
+    assert_eq!(codes(&error), ["ConditionalCheckFailed", "ThrottlingError"]);
+}
+
+#[test]
+fn token_applies_once_for_each_principal_and_only_to_the_same_parameters() {
+    let cluster = bank();
+    let request =
+        |action| with(actions([action]), json!({"ClientRequestToken": "t", "ReturnConsumedCapacity": "TOTAL"}));
+    let guarded = with(add(0, 1), json!({"ConditionExpression": "attribute_exists(id)"}));
+    let update = request(json!({"Update": guarded}));
+    assert_eq!(cluster.call(WRITE, update.clone()).unwrap_err().kind, ErrorKind::TransactionCanceled);
+    cluster.call("UpdateItem", add(0, 10)).unwrap();
+    assert_eq!(cluster.call(WRITE, update.clone()).unwrap()["ConsumedCapacity"][0]["WriteCapacityUnits"], 2.0);
+
+    let reordered = br#"{"TransactItems": [{"Update": {"UpdateExpression": "ADD balance :n", "TableName": "even",
+        "Key": {"id": {"S": "\u0030"}}, "ExpressionAttributeValues": {":n": {"N": "1.0"}},
+        "ConditionExpression": "attribute_exists(id)"}}],
+        "ReturnConsumedCapacity": "TOTAL", "ClientRequestToken": "t"}"#;
+    let response =
+        cluster.run(cluster.nodes[1].session(&super::ADMIN).call(crate::Operation::TransactWriteItems, reordered));
+    let response: Json = serde_json::from_slice(&response.unwrap()).unwrap();
+    assert_eq!(response["ConsumedCapacity"][0]["ReadCapacityUnits"], 2.0);
+    for change in [
+        json!({"TableName": "odd"}),
+        json!({"Key": key(2)["Key"]}),
+        json!({"ConditionExpression": null}),
+        json!({"UpdateExpression": "ADD cash :n"}),
+        json!({"ExpressionAttributeValues": {":n": {"N": "2"}}}),
+        json!({"ReturnValuesOnConditionCheckFailure": "ALL_OLD"}),
+    ] {
+        let error = cluster.call(WRITE, request(json!({"Update": with(guarded.clone(), change)}))).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::IdempotentParameterMismatch);
+    }
+    assert_eq!(cluster.balances(), [11, 0]);
+    let other = TestRequester { prefix: "even", level: AccessLevel::Write };
+    cluster.run(cluster.nodes[0].call_as(&other, WRITE, update)).unwrap();
+    assert_eq!(cluster.balances(), [12, 0]);
+}
+
+#[test]
+fn records_expire_after_5_seconds_never_and_10_minutes() {
+    for (crash, expected) in [(3, Some(5)), (4, None), (7, Some(600))] {
+        let cluster = bank();
+        cluster.fail_write(crash, OUTAGE, Some(OUTAGE));
+        let started = cluster.nodes[0].store.now().as_millis();
+        drop(cluster.call(WRITE, transfer_with_token()));
+        cluster.advance(Duration::from_secs(1));
+        let state = cluster.state();
+        let address = state.items.keys().find(|it| it.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).unwrap();
+        let expiry = state.get(address).versions[0].expires_at.time();
+        assert_eq!(expiry.map(|time| (time.as_millis() - started) / 1_000), expected);
+    }
+}
+
+/// The test store never expires a record, as if the clock of its coordinator were far ahead.
+#[test]
+fn crash_after_any_write_is_atomic_and_blocks_an_item_for_under_6_seconds() {
+    for crash in 0..=6 {
+        let cluster = bank();
+        cluster.fail_write(crash, Fault::LoseReply, Some(OUTAGE));
+        let result = cluster.call(WRITE, transfer(0, 1));
+        let moved = i64::from(crash >= 3);
+        assert!(result.is_err() || crash >= 5, "{crash}");
+        assert!(moved == 0 || result.is_ok() || result.is_err_and(|it| it.kind == ErrorKind::InternalServerError));
+        let started = cluster.elapsed();
+        assert_eq!(cluster.balances(), [-moved, moved], "{crash}");
+        let snapshot = cluster.run(cluster.nodes[1].call("TransactGetItems", gets(2))).unwrap();
+        assert_eq!([0, 1].map(|it| balance(&snapshot["Responses"][it])), [-moved, moved], "{crash}");
+        for account in [0, 1] {
+            cluster.run(cluster.nodes[1].call("UpdateItem", add(account, 10))).unwrap();
+        }
+        assert!(cluster.elapsed() < started + Duration::from_secs(6), "{crash}");
+        assert_eq!(cluster.balances(), [10 - moved, 10 + moved], "{crash}");
+    }
+}
+
+#[test]
+fn repeat_after_a_crash_at_any_write_applies_once_and_installs_everything() {
+    for crash in 0..=6 {
+        let cluster = bank();
+        cluster.fail_write(crash, Fault::LoseReply, Some(OUTAGE));
+        drop(cluster.call(WRITE, transfer_with_token()));
+        let repeat = || cluster.run(cluster.nodes[1].call(WRITE, transfer_with_token()));
+        if crash < 3 {
+            assert_eq!(repeat().unwrap_err().kind, ErrorKind::TransactionInProgress);
+            cluster.advance(Duration::from_secs(5));
+        }
+        repeat().unwrap();
+        assert_eq!(cluster.intent_count(), 0, "{crash}");
+        assert_eq!(cluster.balances(), [-1, 1], "{crash}");
+    }
+}
+
+#[test]
+fn single_fault_at_any_write_gets_a_definite_answer() {
+    let late = Fault::ApplyLate(Duration::from_millis(500));
+    for (number, fault) in (0..=6).flat_map(|number| [Fault::LoseReply, late, OUTAGE].map(|fault| (number, fault))) {
+        let cluster = bank();
+        cluster.fail_write(number, fault, None);
+        let result = cluster.call(WRITE, transfer_with_token());
+        let moved = i64::from(result.is_ok());
+        assert!(result.err().is_none_or(|it| it.kind == ErrorKind::ServiceUnavailable), "{number} {fault:?}");
+        assert!(moved == 1 || number <= 3 && fault != Fault::LoseReply, "{number} {fault:?}");
+        cluster.advance(Duration::from_secs(1));
+        assert_eq!(cluster.intent_count(), 0, "{number} {fault:?}");
+        assert_eq!(cluster.balances(), [-moved, moved], "{number} {fault:?}");
+        cluster.call(WRITE, transfer_with_token()).unwrap();
+        assert_eq!(cluster.balances(), [-1, 1], "{number} {fault:?}");
+    }
+}
+
+#[test]
+fn disconnect_at_any_time_finishes_or_aborts_at_once() {
+    let mut outcomes = std::collections::BTreeSet::new();
+    for millis in 0..16 {
+        let cluster = bank();
+        let call = Box::pin(cluster.nodes[0].call(WRITE, transfer(0, 1)));
+        drop(cluster.run(select(call, Box::pin(cluster.sleep(Duration::from_millis(millis))))));
+        cluster.advance(Duration::from_millis(20));
+        assert_eq!([cluster.intent_count(), cluster.record_count()], [0, 0], "{millis}");
+        outcomes.insert(cluster.balances());
+    }
+    assert_eq!(outcomes, [[-1, 1], [0, 0]].into());
+}
+
+#[test]
+fn slow_commit_fails_once_another_node_has_aborted_it() {
+    let cluster = bank();
+    cluster.fail_write(3, Fault::DelayRequest(Duration::from_secs(6)), None);
+    let others = async {
+        cluster.sleep(Duration::from_millis(100)).await;
+        let error = cluster.nodes[1].call(WRITE, transfer(2, 1)).await.unwrap_err();
+        assert_eq!(codes(&error), ["None", "TransactionConflict"]);
+        cluster.nodes[1].call("UpdateItem", add(1, 10)).await.unwrap();
+    };
+    let (result, ()) = cluster.run(join(cluster.nodes[0].call(WRITE, transfer(0, 1)), others));
+    assert_eq!(result.unwrap_err().kind, ErrorKind::ServiceUnavailable);
+    assert_eq!(cluster.balances(), [0, 10]);
+    assert_eq!(cluster.nodes[1].database.stats.transactions_conflicted.get(), 1);
+}
+
+#[test]
+fn condition_check_holds_its_item_until_the_commit() {
+    let cluster = bank();
+    cluster.fail_write(3, Fault::DelayRequest(Duration::from_secs(1)), None);
+    let request = actions([check(0, "attribute_not_exists(id)"), json!({"Update": add(1, 1)})]);
+    let other = async {
+        cluster.sleep(Duration::from_millis(100)).await;
+        cluster.nodes[1].call("UpdateItem", add(0, 1)).await.unwrap();
+        balance(&cluster.nodes[1].call("GetItem", key(1)).await.unwrap())
+    };
+    assert_eq!(cluster.run(join(cluster.nodes[0].call(WRITE, request), other)), (Ok(json!({})), 1));
+}
+
+#[test]
+fn change_of_a_table_before_the_commit_repeats_or_fails_the_attempt() {
+    let index = json!({
+        "AttributeDefinitions": [{"AttributeName": "balance", "AttributeType": "N"}],
+        "GlobalSecondaryIndexUpdates": [{"Create": {
+            "IndexName": "index",
+            "KeySchema": [{"AttributeName": "balance", "KeyType": "HASH"}],
+            "Projection": {"ProjectionType": "ALL"},
+        }}],
+    });
+    for (operation, change, record_writes, moved) in [
+        ("UpdateTable", json!({"DeletionProtectionEnabled": true}), 3, 1),
+        ("UpdateTable", index, 5, 1),
+        ("DeleteTable", json!({}), 2, 0),
+    ] {
+        let cluster = bank();
+        cluster.fail_write(1, Fault::DelayRequest(Duration::from_secs(1)), None);
+        let change = async {
+            cluster.sleep(Duration::from_millis(100)).await;
+            cluster.nodes[1].call(operation, with(change, json!({"TableName": "odd"}))).await.unwrap();
+        };
+        let (result, ()) = cluster.run(join(cluster.nodes[0].call(WRITE, transfer(0, 1)), change));
+        assert_eq!(result.err().map(|error| error.kind), (moved == 0).then_some(ErrorKind::ResourceNotFound));
+        assert_eq!(balance(&cluster.call("GetItem", key(0)).unwrap()), -moved);
+        let requests = cluster.take_requests();
+        assert_eq!(requests.iter().filter(|it| is_record(it) && it.kind == RequestKind::Write).count(), record_writes);
+    }
+}
+
+#[test]
+fn recovery_ends_a_committed_record_whatever_became_of_its_items() {
+    let setbacks: [fn(&TestCluster); 5] = [
+        |_| {},
+        |cluster| drop(cluster.run(cluster.nodes[1].call("DeleteTable", json!({"TableName": "odd"}))).unwrap()),
+        |cluster| {
+            cluster.run(cluster.nodes[1].call("DeleteTable", json!({"TableName": "odd"}))).unwrap();
+            cluster
+                .run(cluster.nodes[1].call("CreateTable", super::create_table_request("odd", ("id", "S"), None)))
+                .unwrap();
+        },
+        |cluster| {
+            let table = cluster.definition("odd").storage().as_bytes().clone();
+            cluster.state().put(Address::new(table, "1".into(), "".into()).unwrap(), "corrupt");
+        },
+        |cluster| {
+            cluster.set_hook(|it| (it.kind == RequestKind::Write).then_some(Fault::Fail(FailureCode::DiskFull)));
+            assert_eq!(cluster.recover().unwrap_err().kind, ErrorKind::InsufficientStorage);
+            assert_eq!(cluster.balances(), [-1, 1]);
+            cluster.set_hook(|_| None);
+        },
+    ];
+    for setback in setbacks {
+        let cluster = bank();
+        cluster.fail_write(4, OUTAGE, Some(OUTAGE));
+        assert_eq!(cluster.call(WRITE, transfer(0, 1)).unwrap_err().kind, ErrorKind::InternalServerError);
+        setback(&cluster);
+        assert_eq!(cluster.recover(), Ok(1));
+        assert_eq!(cluster.record_count(), 0);
+        assert_eq!(balance(&cluster.call("GetItem", key(0)).unwrap()), -1);
+        assert_eq!(cluster.nodes[2].database.stats.transactions_recovered.get(), 1);
+    }
+}
+
+#[test]
+fn recovery_passes_finished_records_slowly_and_without_messages() {
+    let cluster = bank();
+    cluster.call(WRITE, transfer_with_token()).unwrap();
+    cluster.advance(Duration::from_secs(1));
+    let done = cluster.values_where(|address| address.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE).remove(0);
+    for number in 0..600_u32 {
+        // One key puts all records into one partition, which then takes several pages.
+        let address = Address::new(DYNAMODB_TRANSACTIONS_TABLE.into(), "k".into(), number.to_string().into());
+        cluster.state().put(address.unwrap(), done.clone());
+    }
+    cluster.take_requests();
+    let node = &cluster.nodes[2];
+    let partitions: Vec<_> = (0..16).map(PartitionId::new).collect();
+    let mut recovery = Recovery::default();
+    for pages in [17, 0, 0, 0, 17] {
+        assert_eq!(cluster.run(recovery.run_round(&node.database, &node.store, &partitions)), Ok(0));
+        let kinds: Vec<_> = cluster.take_requests().iter().map(|request| request.kind).collect();
+        assert_eq!(kinds, vec![RequestKind::LocalScan; pages]);
+        cluster.advance(Duration::from_millis(900));
+    }
+}
+
+#[test]
+fn eight_clients_on_four_accounts_make_progress_and_snapshots_keep_the_sum() {
+    let cluster = bank();
+    // Writes take longer than reads, and vary.
+    let mut random = 1_u64;
+    cluster.set_hook(move |request| {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        let micros = (random >> 54) * if request.kind == RequestKind::Write { 4 } else { 1 };
+        Some(Fault::DelayRequest(Duration::from_micros(micros)))
+    });
+    let end = cluster.elapsed() + Duration::from_secs(4);
+    let counts = [(); 4].map(|()| Cell::new(0));
+    let [committed, conflicts, snapshots, failed_reads] = &counts;
+    let count = |counter: &Cell<u32>| counter.set(counter.get() + 1);
+    let cluster = &cluster;
+    let writer = |client: usize| async move {
+        let node = &cluster.nodes[client % 3];
+        while cluster.elapsed() < end {
+            let [from, step, ..] = node.store.random_id().to_le_bytes().map(usize::from);
+            let result = node.call(WRITE, transfer(from % 4, (from + 1 + step % 3) % 4)).await;
+            count(if result.is_ok() { committed } else { conflicts });
+        }
+    };
+    let reader = async {
+        while cluster.elapsed() < end {
+            let result = cluster.nodes[0].call("TransactGetItems", gets(4)).await;
+            count(if result.is_ok() { snapshots } else { failed_reads });
+            if let Ok(response) = result {
+                assert_eq!(response["Responses"].as_array().unwrap().iter().map(balance).sum::<i64>(), 0);
+            }
+        }
+    };
+    cluster.run(join(join_all((0..8).map(writer)), reader));
+    let [committed, conflicts, snapshots, failed_reads] = counts.map(Cell::into_inner);
+    let figures = format!("{committed} commits, {conflicts} conflicts, {snapshots} snapshots, {failed_reads} failures");
+    assert!(committed >= 200 && conflicts * 50 <= committed, "{figures}");
+    assert!(snapshots >= 200 && failed_reads * 20 <= snapshots, "{figures}");
+}
