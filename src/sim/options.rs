@@ -15,7 +15,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
-use crate::workload::dynamodb::{self, options::DynamoDbOptions};
+use crate::workload::dynamodb::{self, options::DynamoDbOptions, options::DynamoDbScenario};
 use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
@@ -38,6 +38,8 @@ pub struct Overrides {
     pub models: bool,
     /// Whether all clients use the DynamoDB API.
     pub dynamodb: bool,
+    /// The scenario of those clients.
+    pub dynamodb_scenario: Option<DynamoDbScenario>,
     /// Whether the run has HTTP clients, and faults that delay or strand their attempts.
     pub retries: bool,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.

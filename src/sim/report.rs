@@ -146,6 +146,18 @@ pub struct DynamoDbStats {
     pub table_changes: u64,
     /// The number of items that were purged from deleted tables.
     pub purged_items: u64,
+    /// The number of write transactions that were acknowledged.
+    pub transactions: u64,
+    /// The number of those whose token was sent more than once.
+    pub repeated_transactions: u64,
+    /// The number of write transactions that were canceled.
+    pub canceled_transactions: u64,
+    /// The number of write transactions whose client never learned the outcome.
+    pub unknown_transactions: u64,
+    /// The number of read transactions that succeeded.
+    pub snapshots: u64,
+    /// The number of times that the stored images of some items were copied.
+    pub backups: u64,
 }
 
 impl DynamoDbStats {
@@ -156,6 +168,12 @@ impl DynamoDbStats {
         self.listings += run.listings;
         self.table_changes += run.table_changes;
         self.purged_items += run.purged_items;
+        self.transactions += run.transactions;
+        self.repeated_transactions += run.repeated_transactions;
+        self.canceled_transactions += run.canceled_transactions;
+        self.unknown_transactions += run.unknown_transactions;
+        self.snapshots += run.snapshots;
+        self.backups += run.backups;
     }
 }
 
@@ -263,6 +281,7 @@ impl RunReport {
             registers,
             models,
             dynamodb,
+            dynamodb_scenario,
             retries,
             no_excuses,
             bug,
@@ -274,6 +293,8 @@ impl RunReport {
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
+        let scenario = dynamodb_scenario.and_then(|scenario| clap::ValueEnum::to_possible_value(&scenario));
+        command.push_str(&scenario.map(|name| format!(" --scenario {}", name.get_name())).unwrap_or_default());
         let flags = [
             (registers, " --registers"),
             (models, " --models"),

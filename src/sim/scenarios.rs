@@ -95,6 +95,15 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::Shard(InjectedBug::IgnoreConfigMismatch) if overrides.registers => {
             shard_scenario(options, InjectedBug::SkipRecheck);
         }
+        SimBug::DynamoDb(
+            bug @ (DynamoDbBug::NoReread
+            | DynamoDbBug::SingleCollect
+            | DynamoDbBug::CheckWithoutIntent
+            | DynamoDbBug::RecordRemovedEarly
+            | DynamoDbBug::CommittedRecordExpires
+            | DynamoDbBug::AnswerBeforeInstall
+            | DynamoDbBug::RepeatAnswersAtOnce),
+        ) => transaction_scenario(options, bug),
         SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
@@ -144,6 +153,28 @@ fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
             load.attempts_max = 1;
         }
         _ => {}
+    }
+}
+
+/// Adjusts the simulation options so that a bug injected into DynamoDB transactions is likely to be detected.
+fn transaction_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
+    dynamodb::options::add_clients(options, DynamoDbScenario::Transactions);
+    options.disable_faults();
+    options.network.latency_us_min = 100;
+    options.network.latency_us_max = 1_000;
+    options.disk.sync_us_max = 300;
+    options.nemesis.clock_skew_ms_max = 0;
+    options.load.registers.stalled = 0;
+    let load = &mut options.load.dynamodb;
+    load.clients = 5;
+    load.uses_tokens = true;
+    load.duration_ms = 4_000;
+    load.stalls = 100_000;
+    load.stall_ms_max = 100;
+    // A node stops after a commit, and no sweeper comes before the record has expired.
+    if bug == DynamoDbBug::CommittedRecordExpires {
+        load.restarts = 30_000;
+        load.sweep_ms = 6_000;
     }
 }
 

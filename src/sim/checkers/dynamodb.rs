@@ -27,7 +27,7 @@ pub(crate) struct Period {
 }
 
 impl Period {
-    const fn precedes(self, other: Self) -> bool {
+    pub(crate) const fn precedes(self, other: Self) -> bool {
         self.ended < other.began
     }
 }
@@ -39,6 +39,16 @@ pub(crate) enum Effect {
     None,
     Set(State),
     Add(u64),
+}
+
+impl Effect {
+    pub(crate) fn apply(self, state: State) -> State {
+        match self {
+            Self::None => state,
+            Self::Set(new) => new,
+            Self::Add(delta) => Some(state.unwrap_or(0) + delta),
+        }
+    }
 }
 
 /// The knowledge about the state that a request has found.
@@ -61,14 +71,6 @@ pub(crate) struct ItemCall {
 impl ItemCall {
     fn accepts(&self, state: State) -> bool {
         !matches!(self.found, Found::Exactly(found) if found != state)
-    }
-
-    pub(crate) fn apply(&self, state: State) -> State {
-        match self.effect {
-            Effect::None => state,
-            Effect::Set(new) => new,
-            Effect::Add(delta) => Some(state.unwrap_or(0) + delta),
-        }
     }
 }
 
@@ -103,7 +105,7 @@ impl ItemHistory {
                 next = vec![*read];
             }
             for (placed, call) in next {
-                let after = call.apply(state);
+                let after = call.effect.apply(state);
                 // An acknowledged change keeps every write that has failed before it from taking effect.
                 let fences =
                     |other: &ItemCall| call.is_acknowledged && after != state && other.period.precedes(call.period);

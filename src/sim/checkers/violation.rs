@@ -84,6 +84,10 @@ pub enum Checker {
     DynamoDbItems,
     /// Checker 24: a DynamoDB table shows no item of a deleted table, and loses none of its own.
     DynamoDbTables,
+    /// Checker 25: DynamoDB transactions are strictly serializable, and each token is applied at most once.
+    DynamoDbTransactions,
+    /// Checker 26: the stored images of DynamoDB items, which a backup copies, show every acknowledged write.
+    DynamoDbBackups,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -136,6 +140,8 @@ impl Checker {
             Self::Objects => "an object is linearizable, however often its requests are retried",
             Self::DynamoDbItems => "a DynamoDB item is linearizable, and a failed write does what its error says",
             Self::DynamoDbTables => "a DynamoDB table shows no item of a deleted table, and loses none of its own",
+            Self::DynamoDbTransactions => "DynamoDB transactions are strictly serializable, and apply a token once",
+            Self::DynamoDbBackups => "a backup of a DynamoDB table has every write that was acknowledged before it",
         }
     }
 }

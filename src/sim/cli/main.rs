@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::bail;
 use clap::Parser;
 use quorate_protocol::types::plural;
-use quorate_sim::{FaultSet, Overrides, SimBug, run as run_seed};
+use quorate_sim::{DynamoDbScenario, FaultSet, Overrides, SimBug, run as run_seed};
 
 mod detector;
 mod output;
@@ -82,6 +82,9 @@ struct SimArgs {
     /// Make all clients use the DynamoDB API [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers", "models", "retries"])]
     dynamodb: bool,
+    /// The kind of load of --dynamodb [default: derived from the seed].
+    #[arg(long = "scenario", value_name = "NAME", requires = "dynamodb")]
+    dynamodb_scenario: Option<DynamoDbScenario>,
     /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
     retries: bool,
@@ -127,6 +130,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         registers,
         models,
         dynamodb,
+        dynamodb_scenario,
         retries,
         no_excuses,
         bug,
@@ -142,6 +146,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         registers,
         models,
         dynamodb,
+        dynamodb_scenario,
         retries,
         no_excuses,
         bug,

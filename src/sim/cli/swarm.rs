@@ -13,7 +13,7 @@ use std::{fmt, process, thread};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_protocol::types::plural;
-use quorate_sim::{DynamoDbStats, Excuse, Model, Overrides, RunReport, SimStats, run as run_seed};
+use quorate_sim::{Excuse, Model, Overrides, RunReport, SimStats, run as run_seed};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{COMMIT, output};
@@ -124,13 +124,7 @@ impl fmt::Display for SwarmSummary {
             "data model checkers: histories {} ({} cut short), calls: {calls}",
             stats.model_histories, stats.model_histories_cut_short
         )?;
-        let DynamoDbStats { writes, refused_writes, unknown_writes, listings, table_changes, purged_items } =
-            stats.dynamodb;
-        writeln!(
-            f,
-            "DynamoDB checkers: writes {writes} (also {refused_writes} refused, {unknown_writes} unknown), listings \
-             {listings}, table changes {table_changes}, purged items {purged_items}"
-        )?;
+        writeln!(f, "DynamoDB checkers: {:?}", stats.dynamodb)?;
         let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
         writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {

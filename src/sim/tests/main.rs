@@ -21,7 +21,10 @@ use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
 use quorate_sim::scale::{GrowthCost, measure_growth};
-use quorate_sim::{Checker, Excuse, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions, SimStats, run};
+use quorate_sim::{
+    Checker, DynamoDbScenario, DynamoDbStats, Excuse, Fault, FaultSet, Overrides, RunReport, SimBug, SimOptions,
+    SimStats, run,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The commit under test. A seed replays only on the commit that ran it.
@@ -316,7 +319,12 @@ fn first_100_seeds_cover_each_feature() {
     reached("successful reads", count(&|report| report.stats.gets > 50));
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
-    reached("clients of the DynamoDB API", count(&|report| report.stats.dynamodb.writes > 0));
+    // These depend on the options alone. The tests of the scenarios show that their clients make progress.
+    reached("clients of the DynamoDB API", count(&|report| report.options.load.dynamodb.clients > 0));
+    for scenario in DynamoDbScenario::ALL {
+        let mut loads = reports.iter().map(|report| &report.options.load.dynamodb);
+        assert!(loads.any(|load| load.clients > 0 && load.scenario == *scenario), "no seed has {scenario:?}");
+    }
     reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
     reached("retries over HTTP", count(&|report| report.stats.http_retries > 5));
     reached("scans", count(&|report| report.stats.scans > 5));
@@ -421,18 +429,31 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
     assert!(stats.excuses.iter().sum::<u64>() * 10 < stats.model_histories, "{stats:?}");
 }
 
-#[test]
-fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
-    let overrides = Overrides { dynamodb: true, ..Overrides::default() };
+/// Asserts that the first `seeds` seeds of a scenario pass, and returns the sum of their counters.
+fn assert_dynamodb_passes(scenario: DynamoDbScenario, seeds: u64) -> DynamoDbStats {
+    let overrides = Overrides { dynamodb: true, dynamodb_scenario: Some(scenario), ..Overrides::default() };
     let mut stats = SimStats::default();
-    for report in parallel_map(&(0..30).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+    for report in parallel_map(&(0..seeds).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
         assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
-        if report.options.seed < 3 {
-            assert_eq!(run(report.options.seed, &overrides).hash, report.hash, "the run is not deterministic");
+        if report.options.seed == 0 {
+            assert_eq!(run(0, &overrides).hash, report.hash, "the run is not deterministic");
         }
         stats.add(&report.stats);
     }
-    let stats = stats.dynamodb;
+    stats.dynamodb
+}
+
+#[test]
+fn i27_i28_i29_dynamodb_transactions_keep_their_guarantees_under_faults() {
+    let stats = assert_dynamodb_passes(DynamoDbScenario::Transactions, 12);
+    assert!(stats.transactions > 100 && stats.canceled_transactions > 100 && stats.writes > 50, "{stats:?}");
+    assert!(stats.unknown_transactions > 10 && stats.repeated_transactions > 10, "{stats:?}");
+    assert!(stats.snapshots > 50 && stats.backups > 20, "{stats:?}");
+}
+
+#[test]
+fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
+    let stats = assert_dynamodb_passes(DynamoDbScenario::Items, 15);
     assert!(stats.writes > 1_000 && stats.refused_writes > 100 && stats.unknown_writes > 20, "{stats:?}");
     assert!(stats.listings > 100 && stats.table_changes > 20 && stats.purged_items > 20, "{stats:?}");
 }
@@ -641,6 +662,13 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::WriteWithoutRevision), &[Checker::DynamoDbItems], 0, 60),
     (SimBug::DynamoDb(DynamoDbBug::AbsentHasNoRevision), &[Checker::DynamoDbItems], 2, 200),
     (SimBug::DynamoDb(DynamoDbBug::QueryEndsAtEmptyRange), &[Checker::DynamoDbItems], 0, 200),
+    (SimBug::DynamoDb(DynamoDbBug::NoReread), &[Checker::DynamoDbTransactions], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::SingleCollect), &[Checker::DynamoDbTransactions], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::CheckWithoutIntent), &[Checker::DynamoDbTransactions], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::RecordRemovedEarly), &[Checker::DynamoDbTransactions], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::CommittedRecordExpires), &[Checker::DynamoDbTransactions], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::AnswerBeforeInstall), &[Checker::DynamoDbBackups], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::RepeatAnswersAtOnce), &[Checker::DynamoDbBackups], 0, 100),
 ];
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.

@@ -205,7 +205,7 @@ impl User {
         let mut records = self.records.borrow_mut();
         let call = &mut records.items[item].calls[call];
         call.found = Found::Exactly(found);
-        let after = call.apply(found);
+        let after = call.effect.apply(found);
         records.last_seen.insert(item, after);
     }
 

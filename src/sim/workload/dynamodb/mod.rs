@@ -9,6 +9,7 @@ mod frontend;
 mod items;
 pub(crate) mod options;
 mod requests;
+mod transactions;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,6 +77,7 @@ impl DynamoDbWorkload {
             clock: SimItemStore::new(seed, 0),
             scenario: match options.scenario {
                 DynamoDbScenario::Items => Box::new(items::Items::default()),
+                DynamoDbScenario::Transactions => Box::new(transactions::Transactions::default()),
             },
             clients: Vec::new(),
             shared: Rc::default(),

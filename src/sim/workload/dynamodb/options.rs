@@ -8,16 +8,18 @@ use crate::workload::models::options::ModelOptions;
 use crate::workload::registers::options::RegisterOptions;
 
 /// The kind of load on the DynamoDB API.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum DynamoDbScenario {
     /// Single items, batches and listings, and tables that are deleted and created again.
     #[default]
     Items,
+    /// Transactions across two tables, together with single reads and writes and with backups.
+    Transactions,
 }
 
 impl DynamoDbScenario {
     /// All scenarios.
-    pub const ALL: &[Self] = &[Self::Items];
+    pub const ALL: &[Self] = &[Self::Items, Self::Transactions];
 }
 
 /// The parameters of the clients of the DynamoDB API. Probabilities are in parts per million.
@@ -29,6 +31,8 @@ pub struct DynamoDbOptions {
     pub clients: u16,
     /// The number of those that delete and create tables, in [`DynamoDbScenario::Items`].
     pub table_clients: u16,
+    /// Whether transactions have a `ClientRequestToken`.
+    pub uses_tokens: bool,
     /// The time at which the clients stop, in milliseconds.
     pub duration_ms: u64,
     /// The times at which the clients start no request, so that the longer delays of the API can pass at little cost.
@@ -70,7 +74,8 @@ pub(crate) fn adjust_options(options: &mut SimOptions, overrides: &Overrides) {
     let has_no_overrides = *overrides == Overrides { trace: overrides.trace, ..Overrides::default() };
     // These residues include no older regression seed, so those runs are unchanged.
     if overrides.dynamodb || is_plain && has_no_overrides && matches!(options.seed % 29, 0 | 2 | 7 | 12 | 18) {
-        add_clients(options, SimRng::new(options.seed, "DynamoDB scenario").pick(DynamoDbScenario::ALL));
+        let scenario = SimRng::new(options.seed, "DynamoDB scenario").pick(DynamoDbScenario::ALL);
+        add_clients(options, overrides.dynamodb_scenario.unwrap_or(scenario));
         // These faults end the histories.
         if overrides.faults.is_none() {
             options.nemesis.kinds.retain(|kind| !matches!(kind, Fault::CloneNode | Fault::AcceptLoss));
@@ -98,6 +103,8 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
         scenario,
         clients: rng.pick(&[3, 6, 8]),
         table_clients: 0,
+        // A token is remembered for ten minutes, by the clock of any node.
+        uses_tokens: options.nemesis.clock_skew_ms_max < 600_000,
         duration_ms: if options.nemesis.lull_ms > 0 {
             12_000
         } else {
@@ -116,6 +123,7 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
     options.load.registers = RegisterOptions { stalled: rng.pick(&[0, 20_000, 200_000]), ..RegisterOptions::default() };
     let dynamodb = &mut options.load.dynamodb;
     match scenario {
+        DynamoDbScenario::Transactions => {}
         DynamoDbScenario::Items => {
             dynamodb.table_clients = rng.pick(&[0, 3, 4]);
             dynamodb.clients += dynamodb.table_clients;
