@@ -241,7 +241,9 @@ impl IndexPage {
             }
         }
         if index.status != IndexStatus::Active {
-            return Err(Error::validation(format!("Cannot read from backfilling global secondary index: {name}")));
+            // A local index is backfilled only after a restore.
+            let kind = if index.kind == IndexKind::Global { "global" } else { "local" };
+            return Err(Error::validation(format!("Cannot read from backfilling {kind} secondary index: {name}")));
         }
         Ok(Self {
             builder,

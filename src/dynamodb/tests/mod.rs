@@ -5,6 +5,7 @@
 
 mod catalog;
 mod index_definitions;
+mod indexes;
 mod items;
 mod queries;
 mod store;

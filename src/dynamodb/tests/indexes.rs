@@ -1,0 +1,671 @@
+//! Tests of secondary indexes. The table `things` has the keys `p` and `s`, and these indexes:
+//!
+//! | Name | Kind | Partition key | Sort key | Projection |
+//! |---|---|---|---|---|
+//! | `whole` | Global | `g` | `r` (binary) | All |
+//! | `multi` | Global | `a`, `b` (number) | `c`, `d` (number) | `x` |
+//! | `local` | Local | `p` | `l` | Keys only |
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::future::{join, join_all};
+use quorate_protocol::types::{Address, TableName};
+use quorate_protocol::wire::FailureCode;
+use serde_json::{Value as Json, json};
+
+use super::{ADMIN, Fault, LATENCY, RequestKind, TestCluster, TestStore, create_table_request};
+use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
+use crate::indexes::{self, EntryCheck, IndexDefinition, IndexStatus};
+use crate::tables::{CatalogEntry, LeasedTable, TableDefinition, catalog};
+use crate::value::tests::item;
+use crate::{Error, ErrorKind, InjectedBug, REQUEST_TIMEOUT};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Things {
+    cluster: TestCluster,
+    table: TableDefinition,
+}
+
+fn text(value: &str) -> Json {
+    json!({"S": value})
+}
+
+fn number(value: i64) -> Json {
+    json!({"N": value.to_string()})
+}
+
+fn binary(value: &[u8]) -> Json {
+    json!({"B": STANDARD.encode(value)})
+}
+
+fn key(id: i64) -> Json {
+    json!({"p": text("p"), "s": number(id)})
+}
+
+/// Returns `object` with the members of `more`.
+fn with(mut object: Json, more: &Json) -> Json {
+    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    object
+}
+
+/// Returns an item that has the sort key `r` under the partition key `g` of the index `whole`.
+fn thing(id: i64, r: &[u8]) -> Json {
+    with(key(id), &json!({"g": text("g"), "r": binary(r)}))
+}
+
+fn put(item: &Json) -> Json {
+    json!({"TableName": "things", "Item": item})
+}
+
+/// Returns a read of the index `whole`, unless `parameters` say otherwise. A query is for the partition key `g`.
+fn read(operation: &str, parameters: &Json) -> Json {
+    let mut request = with(json!({"TableName": "things", "IndexName": "whole"}), parameters);
+    if operation == "Query" && ["KeyConditionExpression", "KeyConditions"].iter().all(|it| request.get(it).is_none()) {
+        request["KeyConditionExpression"] = "g = :g".into();
+        request["ExpressionAttributeValues"][":g"] = text("g");
+    }
+    request
+}
+
+fn ids(pages: &[Json]) -> Vec<i64> {
+    let items = pages.iter().flat_map(|page| page["Items"].as_array().unwrap());
+    items.map(|item| item["s"]["N"].as_str().unwrap().parse().unwrap()).collect()
+}
+
+impl Things {
+    fn new() -> Self {
+        let index = |name: &str, partition: &[&str], sort: &[&str], projection: Json| {
+            let keys = partition.iter().map(|name| (name, "HASH")).chain(sort.iter().map(|name| (name, "RANGE")));
+            let schema: Vec<_> = keys.map(|(name, role)| json!({"AttributeName": name, "KeyType": role})).collect();
+            json!({"IndexName": name, "KeySchema": schema, "Projection": projection})
+        };
+        let mut request = create_table_request("things", ("p", "S"), Some(("s", "N")));
+        let types = [("g", "S"), ("r", "B"), ("a", "S"), ("b", "N"), ("c", "S"), ("d", "N"), ("l", "S")];
+        let attributes = types.map(|(name, kind)| json!({"AttributeName": name, "AttributeType": kind}));
+        request["AttributeDefinitions"].as_array_mut().unwrap().extend(attributes);
+        request["GlobalSecondaryIndexes"] = json!([
+            index("whole", &["g"], &["r"], json!({"ProjectionType": "ALL"})),
+            index("multi", &["a", "b"], &["c", "d"], json!({"ProjectionType": "INCLUDE", "NonKeyAttributes": ["x"]})),
+        ]);
+        request["LocalSecondaryIndexes"] =
+            json!([index("local", &["p"], &["l"], json!({"ProjectionType": "KEYS_ONLY"}))]);
+        let cluster = TestCluster::new();
+        cluster.call("CreateTable", request).unwrap();
+        Self { table: cluster.definition("things"), cluster }
+    }
+
+    fn with_bug(bug: Option<InjectedBug>) -> Self {
+        let things = Self::new();
+        if let Some(bug) = bug {
+            things.cluster.nodes.iter().for_each(|node| node.database.inject_bug(bug));
+        }
+        things
+    }
+
+    /// Returns the index `whole`.
+    fn index(&self) -> &IndexDefinition {
+        self.table.indexes.iter().find(|index| index.name == "whole").unwrap()
+    }
+
+    fn address(&self, id: i64) -> Address {
+        self.table.key_schema.encode_key(&item(&key(id))).unwrap().address(self.table.storage())
+    }
+
+    fn put(&self, item: &Json) {
+        self.cluster.call("PutItem", put(item)).unwrap();
+    }
+
+    fn read(&self, operation: &str, parameters: &Json) -> Result<Json, Error> {
+        self.cluster.call(operation, read(operation, parameters))
+    }
+
+    fn pages(&self, operation: &str, mut parameters: Json) -> Vec<Json> {
+        let mut pages = Vec::new();
+        loop {
+            let page = self.read(operation, &parameters).unwrap();
+            parameters["ExclusiveStartKey"] = page["LastEvaluatedKey"].clone();
+            pages.push(page);
+            if parameters["ExclusiveStartKey"].is_null() {
+                return pages;
+            }
+            assert!(pages.len() < 200, "the pages do not advance");
+        }
+    }
+
+    /// Returns the items of the index `whole`.
+    fn listed(&self) -> Vec<i64> {
+        ids(&self.pages("Query", json!({})))
+    }
+
+    /// Returns the entries of the index `whole`, once the background work has ended.
+    fn entries(&self) -> Vec<Address> {
+        self.cluster.advance(SECOND);
+        let state = self.cluster.state();
+        let addresses = state.items.keys().filter(|address| address.table() == self.index().id.storage());
+        addresses.filter(|address| !state.get(address).versions.is_empty()).cloned().collect()
+    }
+
+    /// Applies `fault` to the requests of one node and kind in one internal table.
+    fn set_fault(&self, node: usize, kind: RequestKind, table: &TableName, fault: Fault) {
+        let table = table.as_bytes().clone();
+        self.cluster.set_hook(move |it| (it.node == node && it.kind == kind && it.table == table).then_some(fault));
+    }
+
+    /// Leaves an entry behind, as a writer does that crashes before it writes its item.
+    fn put_only_entry(&self, item: &Json) {
+        self.set_fault(0, RequestKind::Write, self.table.storage(), Fault::Fail(FailureCode::NotApplied));
+        self.cluster.call("PutItem", put(item)).unwrap_err();
+        self.cluster.set_hook(|_| None);
+    }
+
+    /// Returns the ranges, the gets and the writes in each of `tables` that `work` causes.
+    fn cost(&self, tables: [&TableName; 2], work: impl FnOnce()) -> [[usize; 3]; 2] {
+        self.cluster.advance(SECOND);
+        self.cluster.take_requests();
+        work();
+        self.cluster.advance(SECOND);
+        let requests = self.cluster.take_requests();
+        tables.map(|table| {
+            [RequestKind::Range, RequestKind::Get, RequestKind::Write]
+                .map(|kind| requests.iter().filter(|it| it.kind == kind && it.table == table.as_bytes()).count())
+        })
+    }
+
+    /// Changes the definition without waiting for the leases.
+    async fn edit(&self, edit: impl Fn(&mut TableDefinition) + Send + Sync) {
+        let mut edit = |entry: &mut CatalogEntry| {
+            edit(entry.table.as_mut().unwrap());
+            Ok(())
+        };
+        catalog::update(&self.cluster.nodes[2].store, &self.table.name, &mut edit).await.unwrap();
+    }
+
+    fn lease(&self) -> LeasedTable<TestStore> {
+        self.cluster.run(self.cluster.nodes[0].session(&ADMIN).table(&self.table.name)).unwrap()
+    }
+
+    fn check_entry(&self, entry: &Address) -> EntryCheck {
+        let reply = self.cluster.state().get(entry);
+        self.cluster.run(indexes::check_entry(&self.lease(), self.index(), entry, &reply)).unwrap()
+    }
+}
+
+/// A condition on a key and an operand.
+type Holds = fn(&[u8], &[u8]) -> bool;
+
+#[test]
+fn key_conditions_select_and_order_also_keys_that_are_cut() {
+    let long = |last: u8| [&[7; 1_010][..], &[last]].concat();
+    let mut values: Vec<Vec<u8>> =
+        [&[0][..], &[0, 0], &[0, 1], &[1], &[1, 0xff], &[1, 0xff, 5], &[2], &[0x80], &[0xff]].map(Vec::from).into();
+    values.extend([vec![7; 998], vec![7; 999], long(1), long(2), long(3), vec![0x80], vec![0x80]]);
+    let things = Things::new();
+    (0..).zip(&values).for_each(|(id, value)| things.put(&thing(id, value)));
+    let conditions: [(&str, Holds); 7] = [
+        ("r = :v", |r, v| r == v),
+        ("r < :v", |r, v| r < v),
+        ("r <= :v", |r, v| r <= v),
+        ("r > :v", |r, v| r > v),
+        ("r >= :v", |r, v| r >= v),
+        ("r BETWEEN :v AND :v", |r, v| r == v),
+        ("begins_with(r, :v)", <[u8]>::starts_with),
+    ];
+    for (condition, holds) in conditions {
+        for operand in [vec![0], vec![1, 0xff], vec![7; 998], vec![7; 1_005], long(2), vec![0x80], vec![0xff]] {
+            let query = json!({
+                "KeyConditionExpression": format!("g = :g AND {condition}"),
+                "ExpressionAttributeValues": {":g": text("g"), ":v": binary(&operand)},
+            });
+            let mut found = ids(&things.pages("Query", query.clone()));
+            let kept = |id: &i64| values[usize::try_from(*id).unwrap()].iter().take(1_000).collect::<Vec<_>>();
+            assert!(found.is_sorted_by_key(kept), "{condition}");
+            assert_eq!(ids(&things.pages("Query", with(query.clone(), &json!({"Limit": 1})))), found, "{condition}");
+            found.reverse();
+            assert_eq!(
+                ids(&things.pages("Query", with(query, &json!({"Limit": 1, "ScanIndexForward": false})))),
+                found
+            );
+            found.sort_unstable();
+            let expected: Vec<_> = (0..).zip(&values).filter(|(_, r)| holds(r, &operand)).map(|(id, _)| id).collect();
+            assert_eq!(found, expected, "{condition} for {} bytes", operand.len());
+        }
+    }
+}
+
+#[test]
+fn cursors_and_segments_cover_items_whose_keys_are_digested() {
+    let things = Things::new();
+    let long = |id: i64| text(&format!("{}{}", "k".repeat(2_000), id % 5));
+    for id in 0..20 {
+        things.put(&json!({"p": long(id), "s": number(id), "g": long(id), "r": binary(b"r"), "x": text("x")}));
+    }
+    things.put(&key(20));
+    let query = json!({"KeyConditionExpression": "g = :g", "ExpressionAttributeValues": {":g": long(1)}, "Limit": 1});
+    let pages = things.pages("Query", query);
+    assert_eq!(BTreeSet::from_iter(ids(&pages)), BTreeSet::from([1, 6, 11, 16]));
+    assert_eq!(with(pages[0]["LastEvaluatedKey"].clone(), &json!({"x": text("x")})), pages[0]["Items"][0]);
+    let segment = |segment| ids(&things.pages("Scan", json!({"Segment": segment, "TotalSegments": 3, "Limit": 3})));
+    let mut found: Vec<_> = (0..3).flat_map(segment).collect();
+    found.sort_unstable();
+    assert_eq!(found, Vec::from_iter(0..20));
+}
+
+#[test]
+fn key_with_several_attributes_is_queried_from_the_left() {
+    let things = Things::new();
+    let rows = [("a", 1, "c", -1), ("a", 1, "c", 2), ("a", 1, "c", 10), ("a", 1, "cc", 0), ("a", 2, "c", 0)];
+    for (id, (a, b, c, d)) in (0..).zip(rows) {
+        things.put(&with(key(id), &json!({"a": text(a), "b": number(b), "c": text(c), "d": number(d)})));
+    }
+    things.put(&with(key(9), &json!({"a": text("a"), "b": number(1), "c": text("c")})));
+    let query = |condition: &str| {
+        let values = [(":a", text("a")), (":c", text("c")), (":1", number(1))];
+        let values: Json = values.into_iter().filter(|(name, _)| condition.contains(name)).collect();
+        let query = json!({"KeyConditionExpression": condition, "ExpressionAttributeValues": values});
+        with(query, &json!({"IndexName": "multi", "Limit": 2}))
+    };
+    for (rest, expected) in [
+        ("", &[0, 1, 2, 3][..]),
+        ("AND c = :c", &[0, 1, 2]),
+        ("AND c > :c", &[3]),
+        ("AND begins_with(c, :c)", &[0, 1, 2, 3]),
+        ("AND d > :1 AND c = :c", &[1, 2]),
+        ("AND c = :c AND d < :1", &[0]),
+    ] {
+        assert_eq!(ids(&things.pages("Query", query(&format!("a = :a AND b = :1 {rest}")))), expected, "{rest}");
+    }
+    for (condition, message) in [
+        ("a = :a AND b > :1", "HASH key attributes b must have equality conditions"),
+        ("a = :a AND b = :1 AND d = :1", "RANGE key attributes c must have equality conditions"),
+        ("a = :a AND b = :1 AND c > :c AND d = :1", "because a condition is present on key attribute d"),
+        ("a = :a AND b = :1 AND c = :c AND x = :1", "missed key schema element: d"),
+        ("a = :a AND b = :a", "does not match schema type"),
+        ("a = :a AND b = :1 AND c = :c AND d > :c", "does not match schema type"),
+    ] {
+        let error = things.read("Query", &query(condition)).unwrap_err();
+        assert!(error.message.contains(message), "{condition}: {error}");
+    }
+    let is = |value| json!({"ComparisonOperator": "EQ", "AttributeValueList": [value]});
+    let conditions = json!({"a": is(text("a")), "b": is(number(1)), "c": is(text("c")), "d": is(number(2))});
+    assert_eq!(ids(&things.pages("Query", json!({"IndexName": "multi", "KeyConditions": conditions}))), [1]);
+}
+
+/// Returns an item that is in all indexes, and has the attributes `x` and `y`.
+fn listed_everywhere() -> Json {
+    let keys = json!({"a": text("a"), "b": number(1), "c": text("c"), "d": number(1), "l": text("l")});
+    with(with(thing(1, b"r"), &keys), &json!({"x": text("x"), "y": text("y")}))
+}
+
+#[test]
+fn index_shows_its_projection_and_only_a_local_one_fetches_more() {
+    let things = Things::new();
+    things.put(&listed_everywhere());
+    let local = json!({"IndexName": "local", "ConsistentRead": true});
+    for (parameters, expected) in [
+        (json!({}), "abcdglprsxy"),
+        (json!({"IndexName": "multi"}), "abcdpsx"),
+        (json!({"IndexName": "multi", "ProjectionExpression": "x", "FilterExpression": "a <> c"}), "x"),
+        (json!({"IndexName": "multi", "FilterExpression": "attribute_exists(y)"}), ""),
+        (local.clone(), "lps"),
+        (with(local.clone(), &json!({"Select": "ALL_ATTRIBUTES"})), "abcdglprsxy"),
+        (with(local, &json!({"AttributesToGet": ["l", "y"]})), "ly"),
+    ] {
+        let page = things.read("Scan", &parameters).unwrap();
+        let names: BTreeSet<_> = page["Items"][0].as_object().into_iter().flatten().map(|it| it.0.as_str()).collect();
+        assert_eq!((String::from_iter(names).as_str(), &page["ScannedCount"]), (expected, &json!(1)), "{parameters}");
+    }
+}
+
+#[test]
+fn invalid_reads_of_an_index_get_the_errors_of_aws() {
+    let things = Things::new();
+    let query = |index: &str, condition: &str, more: Json| {
+        let values = [(":v", text("g")), (":r", binary(b"r"))];
+        let values: Json = values.into_iter().filter(|(name, _)| condition.contains(name)).collect();
+        let query = json!({"KeyConditionExpression": condition, "ExpressionAttributeValues": values});
+        with(with(query, &more), &json!({"IndexName": index}))
+    };
+    let start = |key: Json| json!({"ExclusiveStartKey": key});
+    for (operation, parameters, message) in [
+        ("Scan", json!({"IndexName": "other"}), "The table does not have the specified index: other"),
+        ("Query", json!({"ConsistentRead": true}), "Consistent reads are not supported on global secondary indexes"),
+        ("Scan", json!({"IndexName": "multi", "Select": "ALL_ATTRIBUTES"}), "its projection type is not ALL"),
+        ("Scan", json!({"IndexName": "multi", "ProjectionExpression": "z.a, x, y"}), "multi does not project [y, z]"),
+        ("Query", query("local", "p = :v", json!({"FilterExpression": "y = s"})), "more filter attributes: [y]"),
+        ("Query", json!({"FilterExpression": "p = r"}), "Primary key attribute: r"),
+        ("Query", query("whole", "p = :v", json!({})), "Query condition missed key schema element: g"),
+        ("Query", start(key(1)), "The provided starting key is invalid"),
+        ("Scan", start(listed_everywhere()), "The provided starting key is invalid"),
+        ("Query", start(with(thing(1, b"r"), &json!({"g": text("h")}))), "based on provided conditions"),
+        ("Query", query("whole", "g = :v AND r > :r", start(thing(1, b"r"))), "does not match the range key predicate"),
+    ] {
+        let error = things.read(operation, &parameters).unwrap_err();
+        assert!(error.kind == ErrorKind::Validation && error.message.ends_with(message), "{parameters}: {error}");
+    }
+}
+
+#[test]
+fn invalid_index_key_is_refused_unless_the_item_already_had_it() {
+    let things = Things::new();
+    let update = |name: &str, value: &Json| {
+        let updates = json!({name: {"Value": value}});
+        things.cluster.call("UpdateItem", json!({"TableName": "things", "Key": key(1), "AttributeUpdates": updates}))
+    };
+    for (name, value, message) in [
+        ("g", json!({"NULL": true}), "Type mismatch for Index Key g Expected: S Actual: NULL IndexName: whole"),
+        ("l", text(""), "cannot contain an empty string value."),
+        ("r", binary(b""), "cannot contain an empty binary value."),
+        ("r", binary(&[1; 1_025]), "Index Key r Actual Size: 1025 bytes Max Size: 1024 bytes IndexName: whole"),
+        ("g", text(&"g".repeat(2_049)), "Actual Size: 2049 bytes Max Size: 2048 bytes"),
+    ] {
+        let invalid = with(thing(1, b"r"), &json!({name: value}));
+        for result in [things.cluster.call("PutItem", put(&invalid)), update(name, &value)] {
+            assert!(result.as_ref().is_err_and(|error| error.message.contains(message)), "{result:?}");
+        }
+        things.cluster.state().put(things.address(1), Envelope::of_image(1, item(&invalid)).encode());
+        update("x", &text("x")).unwrap();
+        assert_eq!(things.listed().is_empty(), name != "l", "{name}");
+        things.cluster.state().delete(things.address(1));
+    }
+}
+
+#[test]
+fn write_touches_an_index_only_if_its_key_changes() {
+    let things = Things::new();
+    let tables = [things.table.storage(), things.index().id.storage()];
+    let other = json!({"x": text("x"), "l": text("l")});
+    for (item, index_writes) in
+        [(thing(1, b"a"), 1), (with(thing(1, b"a"), &other), 0), (thing(1, b"b"), 2), (thing(1, b"a"), 2), (key(1), 1)]
+    {
+        assert_eq!(things.cost(tables, || things.put(&item)), [[0, 1, 1], [0, 0, index_writes]], "{item}");
+        assert_eq!(things.listed().len(), usize::from(item.get("g").is_some()));
+        assert_eq!(things.entries().len(), things.listed().len());
+    }
+}
+
+#[test]
+fn query_costs_one_range_and_one_get_for_each_result() {
+    let things = Things::new();
+    (0..100).for_each(|id| things.put(&thing(id, b"r")));
+    let tables = [things.table.storage(), things.index().id.storage()];
+    for (limit, results) in [(1, 1), (40, 40), (5_000, 100)] {
+        let query = || assert_eq!(things.read("Query", &json!({"Limit": limit})).unwrap()["Count"], results);
+        assert_eq!(things.cost(tables, query), [[0, results, 0], [1, 0, 0]]);
+    }
+}
+
+#[test]
+fn page_ends_after_large_items_of_which_it_shows_little() {
+    let things = Things::new();
+    (0..30).for_each(|id| things.put(&with(key(id), &json!({"l": text("l"), "y": text(&"y".repeat(400_000))}))));
+    let pages = things.pages("Scan", json!({"IndexName": "local"}));
+    assert_eq!((pages.len(), BTreeSet::from_iter(ids(&pages)).len(), ids(&pages).len()), (2, 30, 30));
+}
+
+#[test]
+fn dead_entries_neither_show_nor_shorten_a_page_and_are_removed() {
+    for operation in ["Query", "Scan"] {
+        let things = Things::new();
+        // The deletes of this node are lost.
+        things.cluster.set_hook(|it| {
+            (it.kind == RequestKind::Write && !it.is_for_caller).then_some(Fault::Fail(FailureCode::NotApplied))
+        });
+        for r in [b"a", b"z", b"b", b"z"] {
+            (0..20).for_each(|id| things.put(&thing(id, r)));
+        }
+        for id in 3..20 {
+            things.cluster.call("DeleteItem", json!({"TableName": "things", "Key": key(id)})).unwrap();
+        }
+        things.cluster.advance(REQUEST_TIMEOUT);
+        assert_eq!(things.entries().len(), 80);
+        let pages = things.pages(operation, json!({"Limit": 2}));
+        assert_eq!(pages.iter().map(|page| page["Count"].clone()).collect::<Vec<_>>(), [2, 1]);
+        assert_eq!(BTreeSet::from_iter(ids(&pages)), BTreeSet::from([0, 1, 2]));
+        things.cluster.advance(REQUEST_TIMEOUT);
+        things.cluster.set_hook(|_| None);
+        // One page starts only some of the fences.
+        for _ in 0..3 {
+            things.pages(operation, json!({}));
+            things.cluster.advance(SECOND);
+        }
+        assert_eq!(things.entries().len(), 3, "{operation}");
+    }
+}
+
+#[test]
+fn page_that_times_out_among_dead_entries_still_advances() {
+    let things = Things::new();
+    things.put(&thing(1, b"m"));
+    for (id, r) in (2..100).zip([b"a", b"z"].into_iter().cycle()) {
+        things.put_only_entry(&thing(id, r));
+    }
+    let table = things.table.storage().as_bytes().clone();
+    things.cluster.set_hook(move |it| match it.kind {
+        RequestKind::Write => Some(Fault::Fail(FailureCode::NotApplied)),
+        _ => (it.table == table).then_some(Fault::DelayReply(3 * SECOND)),
+    });
+    for (operation, parameters) in
+        [("Query", json!({})), ("Query", json!({"ScanIndexForward": false})), ("Scan", json!({}))]
+    {
+        let pages = things.pages(operation, parameters);
+        assert!(pages.len() > 3 && pages[0]["LastEvaluatedKey"]["QuorateStoredKey"].is_object());
+        assert_eq!(ids(&pages), [1]);
+    }
+}
+
+#[test]
+fn item_whose_key_changes_during_a_page_is_shown_once() {
+    let things = Things::new();
+    things.put(&thing(0, b"a"));
+    (1..20).for_each(|id| things.put(&thing(id, b"m")));
+    things.put_only_entry(&thing(0, b"z"));
+    things.set_fault(0, RequestKind::Get, things.table.storage(), Fault::DelayReply(SECOND / 2));
+    let change = async {
+        things.cluster.sleep(SECOND / 4).await;
+        things.cluster.nodes[1].call("PutItem", put(&thing(0, b"z"))).await.unwrap();
+    };
+    let (page, ()) = things.cluster.run(join(things.cluster.nodes[0].call("Query", read("Query", &json!({}))), change));
+    assert_eq!(page.unwrap()["Count"], 20);
+}
+
+/// The writer's item arrives long after its entry, and a query looks at the entry in between.
+#[test]
+fn stalled_writer_never_names_a_deleted_entry() {
+    for (bug, exists, query_at) in [None, Some(InjectedBug::NoFence)]
+        .into_iter()
+        .flat_map(|bug| [(bug, false, 1), (bug, true, 1), (bug, false, 11), (bug, true, 11)])
+    {
+        let things = Things::with_bug(bug);
+        if exists {
+            things.put(&key(1));
+        }
+        things.set_fault(1, RequestKind::Write, things.table.storage(), Fault::DelayRequest(12 * SECOND));
+        let query = async {
+            things.cluster.sleep(query_at * SECOND).await;
+            things.cluster.nodes[0].call("Query", read("Query", &json!({}))).await.unwrap()
+        };
+        let (written, page) =
+            things.cluster.run(join(things.cluster.nodes[1].call("PutItem", put(&thing(1, b"r"))), query));
+        assert_eq!(page["Count"], 0);
+        assert_eq!(written.is_ok(), query_at == 1 || bug.is_some(), "only an old entry's writer is fenced");
+        assert_eq!(things.listed().len() == usize::from(written.is_ok()), bug.is_none());
+        assert_eq!(things.entries().len(), things.listed().len());
+    }
+}
+
+#[test]
+fn changed_revision_of_an_absent_item_does_not_prove_an_entry_dead() {
+    for bug in [None, Some(InjectedBug::AbsentNotFenced)] {
+        let things = Things::with_bug(bug);
+        things.put_only_entry(&thing(1, b"r"));
+        things.cluster.state().delete(things.address(1));
+        assert_eq!(matches!(things.check_entry(&things.entries()[0]), EntryCheck::Undecided), bug.is_none());
+    }
+}
+
+#[test]
+fn entry_that_only_an_intent_names_is_kept() {
+    for bug in [None, Some(InjectedBug::IntentNonceNotNamed)] {
+        let things = Things::with_bug(bug);
+        things.put(&thing(1, b"r"));
+        let stored = things.cluster.run(things.lease().get(&things.address(1))).unwrap().envelope;
+        let intent = Intent { attempt: Attempt { record: "r".into(), id: 1 }, change: Some(stored.content) };
+        let envelope = Envelope { content: Content::default(), pending: Some(Pending::Intent(intent)), ..stored };
+        things.cluster.state().put(things.address(1), envelope.encode());
+        things.cluster.advance(REQUEST_TIMEOUT);
+        assert_eq!(matches!(things.check_entry(&things.entries()[0]), EntryCheck::Undecided), bug.is_none());
+    }
+}
+
+#[test]
+fn acknowledged_write_is_listed_although_an_old_delete_arrives_late() {
+    for bug in [None, Some(InjectedBug::EntryWithoutNonce), Some(InjectedBug::EntryAfterItem)] {
+        let things = Things::with_bug(bug);
+        things.cluster.set_hook(|it| {
+            (it.kind == RequestKind::Write && !it.is_for_caller).then_some(Fault::DelayRequest(SECOND / 2))
+        });
+        [b"a", b"b", b"a"].into_iter().for_each(|r| things.put(&thing(1, r)));
+        let at_once = things.listed();
+        things.cluster.advance(SECOND);
+        assert_eq!(at_once == [1] && things.listed() == [1], bug.is_none(), "{bug:?}");
+    }
+}
+
+#[test]
+fn failed_write_of_an_entry_reports_that_nothing_was_applied() {
+    for (fault, kind) in [
+        (Fault::LoseReply, ErrorKind::ServiceUnavailable),
+        (Fault::ApplyLate(SECOND), ErrorKind::ServiceUnavailable),
+        (Fault::Fail(FailureCode::OutcomeUnknown), ErrorKind::ServiceUnavailable),
+        (Fault::Fail(FailureCode::Overloaded), ErrorKind::Throttling),
+        (Fault::Fail(FailureCode::DiskFull), ErrorKind::InsufficientStorage),
+    ] {
+        let things = Things::new();
+        things.set_fault(0, RequestKind::Write, things.index().id.storage(), fault);
+        assert_eq!(things.cluster.call("PutItem", put(&listed_everywhere())).unwrap_err().kind, kind, "{fault:?}");
+        things.cluster.advance(REQUEST_TIMEOUT);
+        assert!(things.cluster.state().get(&things.address(1)).versions.is_empty());
+        assert!(things.listed().is_empty());
+    }
+}
+
+#[test]
+fn concurrent_writers_and_refused_deletes_leave_no_dead_entries() {
+    let things = Things::new();
+    let mut deletes = 0;
+    things.cluster.set_hook(move |it| {
+        let is_delete = it.kind == RequestKind::Write && !it.is_for_caller;
+        deletes += usize::from(is_delete);
+        (is_delete && deletes <= 50).then_some(Fault::Fail(FailureCode::Overloaded))
+    });
+    let writers = (0..3).zip(&things.cluster.nodes).flat_map(|(r, node)| {
+        (0..20).map(move |id| async move {
+            for round in 0..3 {
+                node.call("PutItem", put(&thing(id, &[r, round]))).await.unwrap();
+            }
+        })
+    });
+    things.cluster.run(join_all(writers));
+    assert_eq!(things.entries().len(), 20);
+    assert_eq!(things.listed().len(), 20);
+}
+
+#[test]
+fn corrupt_entry_or_item_fails_a_read_until_it_is_repaired() {
+    let things = Things::new();
+    things.put(&thing(1, b"r"));
+    let address = things.address(1);
+    let entry = things.entries().remove(0);
+    let stored = things.cluster.run(things.lease().get(&address)).unwrap();
+    let restore = || things.cluster.run(indexes::restore_entries(&things.lease(), &address, &stored)).unwrap();
+    let error = || things.read("Query", &json!({})).unwrap_err().message;
+    assert_eq!(restore(), 0);
+    for is_checked_first in [false, true] {
+        things.cluster.state().put(entry.clone(), "corrupt");
+        assert!(error().contains("run `quorate dynamodb verify things`"));
+        assert!(!is_checked_first || matches!(things.check_entry(&entry), EntryCheck::Deleted));
+        assert_eq!((restore(), things.listed()), (1, vec![1]));
+    }
+    assert!(matches!(things.check_entry(&entry), EntryCheck::Live { bytes: 9 }));
+
+    things.cluster.state().put(address.clone(), "corrupt");
+    assert!(error().contains("send an unconditional DeleteItem"));
+    assert!(matches!(things.check_entry(&entry), EntryCheck::Undecided));
+    things.cluster.call("DeleteItem", json!({"TableName": "things", "Key": key(1)})).unwrap();
+    things.cluster.advance(REQUEST_TIMEOUT);
+    assert!(things.listed().is_empty() && things.entries().is_empty());
+    assert_eq!(restore(), 0, "the item no longer names the entry");
+}
+
+#[test]
+fn index_is_read_as_soon_as_it_is_active_and_not_once_it_is_replaced() {
+    let things = Things::new();
+    let set_status = |status| {
+        things.cluster.run(things.edit(|table| table.indexes.iter_mut().for_each(|index| index.status = status)));
+    };
+    set_status(IndexStatus::Creating);
+    things.put(&thing(1, b"r"));
+    let error = things.read("Query", &json!({})).unwrap_err();
+    assert_eq!(error.message, "Cannot read from backfilling global secondary index: whole");
+    set_status(IndexStatus::Active);
+    assert_eq!(things.listed(), [1]);
+
+    things.set_fault(0, RequestKind::Range, things.index().id.storage(), Fault::DelayRequest(SECOND));
+    let replace = async {
+        things.cluster.sleep(10 * LATENCY).await;
+        things.edit(|table| table.indexes.iter_mut().for_each(|index| index.id = [7; 16].into())).await;
+    };
+    let (page, ()) =
+        things.cluster.run(join(things.cluster.nodes[0].call("Query", read("Query", &json!({}))), replace));
+    assert_eq!(page.unwrap_err().message, "The table does not have the specified index: whole");
+}
+
+#[test]
+fn consumed_capacity_follows_the_copies_that_aws_would_keep() {
+    let things = Things::new();
+    let units = |consumed: &Json| {
+        let global = &consumed["GlobalSecondaryIndexes"];
+        [consumed, &consumed["Table"], &global["whole"], &global["multi"], &consumed["LocalSecondaryIndexes"]["local"]]
+            .map(|share| share.get("CapacityUnits").map_or("-".to_owned(), ToString::to_string))
+            .join(" ")
+    };
+    let large = with(listed_everywhere(), &json!({"y": text(&"y".repeat(5_000))}));
+    let moved = with(large.clone(), &json!({"l": text("m")}));
+    let writes = json!([{"DeleteRequest": {"Key": key(1)}}, {"PutRequest": {"Item": thing(2, b"r")}}]);
+    let batch = json!({"RequestItems": {"things": writes}});
+    let fetch = json!({"IndexName": "local", "Select": "ALL_ATTRIBUTES", "ConsistentRead": true});
+    for (operation, request, mode, expected) in [
+        ("PutItem", put(&listed_everywhere()), "TOTAL", "4.0 - - - -"),
+        ("PutItem", put(&large), "INDEXES", "10.0 5.0 5.0 - -"),
+        ("PutItem", put(&moved), "INDEXES", "12.0 5.0 5.0 - 2.0"),
+        ("Query", read("Query", &json!({})), "INDEXES", "1.0 0.0 1.0 - -"),
+        ("Scan", read("Scan", &json!({"IndexName": "multi"})), "INDEXES", "0.5 0.0 - 0.5 -"),
+        ("Scan", read("Scan", &fetch), "INDEXES", "3.0 2.0 - - 1.0"),
+        ("BatchWriteItem", batch, "INDEXES", "14.0 6.0 6.0 1.0 1.0"),
+    ] {
+        let response = things.cluster.call(operation, with(request, &json!({"ReturnConsumedCapacity": mode}))).unwrap();
+        let consumed = &response["ConsumedCapacity"];
+        assert_eq!(units(consumed.get(0).unwrap_or(consumed)), expected, "{operation}");
+    }
+}
+
+#[test]
+fn only_tables_with_a_local_index_report_item_collections() {
+    let things = Things::new();
+    things.cluster.create_table("plain", ("p", "S"), Some(("s", "N")));
+    let metrics = |operation, request| {
+        let response = things.cluster.call(operation, with(request, &json!({"ReturnItemCollectionMetrics": "SIZE"})));
+        response.unwrap()["ItemCollectionMetrics"].to_string()
+    };
+    let expected = r#"{"ItemCollectionKey":{"p":{"S":"p"}},"SizeEstimateRangeGB":[0.0,1.0]}"#;
+    assert_eq!(metrics("PutItem", put(&key(1))), expected);
+    assert_eq!(metrics("DeleteItem", json!({"TableName": "plain", "Key": key(1)})), "null");
+    let writes = [1, 2].map(|id| json!({"PutRequest": {"Item": key(id)}}));
+    let batch = json!({"RequestItems": {"things": writes, "plain": writes}});
+    assert_eq!(metrics("BatchWriteItem", batch), format!(r#"{{"things":[{expected}]}}"#));
+    assert_eq!(things.cluster.call("PutItem", put(&key(1))).unwrap(), json!({}));
+}
