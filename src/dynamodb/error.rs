@@ -44,6 +44,10 @@ pub enum ErrorKind {
     TransactionInProgress,
     /// An earlier request has used the token with other parameters.
     IdempotentParameterMismatch,
+    /// The shard iterator is more than 15 minutes old.
+    ExpiredIterator,
+    /// The position in a stream is before its oldest record.
+    TrimmedDataAccess,
     /// The node is overloaded, or the principal has used up its rate or its share of memory. A retry is safe.
     Throttling,
     /// Too few owners replied, or a write did not get its turn in time. A retry is safe.
@@ -72,6 +76,8 @@ impl ErrorKind {
             Self::TransactionCanceled => "TransactionCanceledException",
             Self::TransactionInProgress => "TransactionInProgressException",
             Self::IdempotentParameterMismatch => "IdempotentParameterMismatchException",
+            Self::ExpiredIterator => "ExpiredIteratorException",
+            Self::TrimmedDataAccess => "TrimmedDataAccessException",
             Self::Throttling => "ThrottlingException",
             Self::ServiceUnavailable => "ServiceUnavailable",
             Self::InsufficientStorage => "InsufficientStorage",

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::tables::{self, TableName};
 use crate::transactions;
 use crate::value::decode_request;
-use crate::{Error, ErrorKind, Session, Store, items, queries, sweeper};
+use crate::{Error, ErrorKind, Session, Store, items, queries, streams, sweeper};
 
 /// The part of `X-Amz-Target` that precedes the name of an operation on tables or items.
 const TABLES_TARGET: &str = "DynamoDB_20120810";
@@ -126,6 +126,10 @@ operations! {
         queries::Scan,
         sweeper::DescribeTimeToLive,
         sweeper::UpdateTimeToLive,
+        streams::DescribeStream,
+        streams::GetRecords,
+        streams::GetShardIterator,
+        streams::ListStreams,
         tables::CreateTable,
         tables::DeleteTable,
         tables::DescribeContinuousBackups,
@@ -143,8 +147,6 @@ operations! {
         transactions::TransactWriteItems,
     }
     refused {
-        // Streams
-        DescribeStream, GetRecords, GetShardIterator, ListStreams,
         // PartiQL and vector indexes
         BatchExecuteStatement, ExecuteStatement, ExecuteTransaction, SearchVectors,
         // AWS's backups

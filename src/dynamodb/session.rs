@@ -7,6 +7,7 @@ use quorate_model::registers::SpawningStore;
 use quorate_protocol::access::AccessLevel;
 
 use crate::indexes::Removals;
+use crate::streams::{Batchers, NoticedEvents, StreamLimits};
 use crate::tables::{LeaseCache, TableName};
 use crate::transactions::Transactions;
 use crate::{Error, ErrorKind, InjectedBug, Stats};
@@ -65,6 +66,9 @@ pub struct Database {
     pub(crate) leases: LeaseCache,
     pub(crate) transactions: Transactions,
     pub(crate) removals: Removals,
+    pub(crate) batchers: Batchers,
+    pub(crate) noticed_events: NoticedEvents,
+    stream_limits: std::sync::OnceLock<StreamLimits>,
     /// The counters of the node.
     pub stats: Stats,
     #[cfg(any(test, feature = "fault-injection"))]
@@ -81,6 +85,9 @@ impl Database {
             leases: LeaseCache::default(),
             transactions: Transactions::default(),
             removals: Removals::default(),
+            batchers: Batchers::default(),
+            noticed_events: NoticedEvents::default(),
+            stream_limits: std::sync::OnceLock::new(),
             stats: Stats::default(),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: std::sync::OnceLock::new(),
@@ -102,6 +109,20 @@ impl Database {
     #[expect(clippy::unused_self, reason = "the signature is that of builds with injected bugs")]
     pub(crate) const fn has_bug(&self, _: InjectedBug) -> bool {
         false
+    }
+
+    /// Replaces the retention of 24 hours, and the 16 shards of new streams. Only the first call counts.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn set_stream_limits(&self, retention: std::time::Duration, shards: u8) {
+        self.stream_limits.get_or_init(|| StreamLimits { retention, shards });
+    }
+
+    pub(crate) fn stream_limits(&self) -> StreamLimits {
+        self.stream_limits.get().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn region(&self) -> &str {
+        &self.region
     }
 
     /// Returns the ARN of a table.

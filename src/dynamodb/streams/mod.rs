@@ -1,70 +1,41 @@
-//! Streams. SKELETON: the owner `streams` fills this folder.
-#![allow(dead_code, unused_variables, clippy::unused_async)]
+//! The logs of a table's changes, and the operations of DynamoDB Streams.
+//!
+//! The write that changes an item also stores an [event](crate::envelope::Event) in its envelope, as in the
+//! transactional outbox pattern. Any node that finds the event *publishes* it to the log of the item's shard, and the
+//! item does not change again until then. Each change is therefore in the log once, in the order of its item.
+//!
+//! A log is a sequence of *slots*, each of which is written once and holds a batch of records. Two rules keep it whole:
+//!
+//! - A slot is written only by a node that knows all earlier slots to exist, and that has searched them for its events.
+//! - The slots below the *trim point* may have been deleted and written again by a late publisher. A slot therefore
+//!   counts only if the trim point, read afterward, is not above it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `definition` | [`StreamDefinition`], its ARN, and the parameter `StreamSpecification` |
+//! | `slot` | The stored form of slots and records |
+//! | `log` | The reads and writes of one log, and the trim points |
+//! | `publish` | The creation and the publication of events |
+//! | `batcher` | The task that appends the records of one node to one log |
+//! | `maintenance` | The sweeper's part: trimming, sealing and expiry |
+//! | `iterator` | Shard iterators, shard IDs and sequence numbers |
+//! | `describe` | `ListStreams` and `DescribeStream` |
+//! | `read` | `GetShardIterator` and `GetRecords` |
 
-use std::sync::Arc;
+mod batcher;
+mod definition;
+mod describe;
+mod iterator;
+mod log;
+mod maintenance;
+mod publish;
+mod read;
+mod slot;
 
-use quorate_protocol::types::Address;
-use serde::{Deserialize, Serialize};
-
-use crate::envelope::{Cause, Event};
-use crate::tables::{LeasedTable, TableDefinition, TableId};
-use crate::value::Item;
-use crate::{Error, Store};
-
-/// A stream of a table.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamDefinition {
-    /// The random ID of the internal table that holds the logs.
-    pub id: TableId,
-}
-
-impl TableDefinition {
-    /// Returns the stream to which changes are published.
-    #[must_use]
-    pub fn open_stream(&self) -> Option<&StreamDefinition> {
-        self.streams.last()
-    }
-}
-
-/// Creates the event for a change of the item at `address`.
-pub(crate) async fn new_event<S: Store>(
-    table: &LeasedTable<S>,
-    stream: &StreamDefinition,
-    address: &Address,
-    old_image: Option<Arc<Item>>,
-    cause: Cause,
-) -> Result<Event, Error> {
-    todo!()
-}
-
-/// Returns once `event` is in its log, or its stream has ended. Any number of nodes may do this at the same time.
-pub(crate) async fn publish<S: Store>(
-    table: &LeasedTable<S>,
-    address: &Address,
-    event: &Event,
-    new_image: Option<&Arc<Item>>,
-) -> Result<(), Error> {
-    todo!()
-}
-
-/// Settles the item in the background if a reader has found an event that its writer seems to have abandoned.
-pub(crate) fn notice<S: Store>(table: &LeasedTable<S>, address: &Address, event: &Event) {}
-
-/// The state of a table's streams at the start of a pass of the sweeper.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct PassStart {}
-
-/// Returns whether the streams of `table` need repeated passes.
-pub(crate) fn needs_passes(table: &TableDefinition) -> bool {
-    !table.streams.is_empty()
-}
-
-/// Runs before a pass of the sweeper lists its first item.
-pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>) -> Result<PassStart, Error> {
-    Ok(PassStart {})
-}
-
-/// Runs after a pass has settled every item: trims the logs, and finishes changes of the streams' states.
-pub(crate) async fn end_pass<S: Store>(table: &LeasedTable<S>, start: PassStart) -> Result<(), Error> {
-    Ok(())
-}
+pub(crate) use batcher::Batchers;
+pub(crate) use definition::{OrphanedStream, StreamLimits, StreamSpecification, describe};
+pub use definition::{StreamDefinition, StreamStatus, StreamViewType};
+pub(crate) use describe::{DescribeStream, ListStreams};
+pub(crate) use maintenance::{PassStart, begin_pass, end_pass, finish_enabling, maintain, needs_passes};
+pub(crate) use publish::{NoticedEvents, new_event, notice, publish};
+pub(crate) use read::{GetRecords, GetShardIterator};

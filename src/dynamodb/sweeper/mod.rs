@@ -29,7 +29,6 @@ mod worker;
 
 pub use check::{Findings, Verification, verify};
 pub use schedule::SweepStats;
-#[cfg(test)]
 pub(crate) use state::state_address;
 pub use state::{BackfillProgress, Counts, SweepStatus, read_status};
 pub(crate) use ttl::{DescribeTimeToLive, UpdateTimeToLive, is_expired};

@@ -95,6 +95,8 @@ enum JobKind {
     Backfill,
     Sweep,
     Check,
+    /// The trimming, sealing and expiry of the streams of a name.
+    Streams,
     Purge,
 }
 
@@ -102,7 +104,7 @@ enum JobKind {
 pub(super) struct JobKey {
     pub(super) name: TableName,
     kind: JobKind,
-    /// The ID of the table or the dropped ID. It is 0 for [`JobKind::Read`].
+    /// The ID of the table or the dropped ID. It is 0 for the jobs of a whole name.
     pub(super) id: u128,
 }
 
@@ -119,6 +121,7 @@ pub(super) enum Task {
     Backfill(Box<Backfill>),
     Sweep(Box<Sweep>),
     Check(Box<Check>),
+    Streams,
     Purge(Box<Purge>),
 }
 
@@ -164,7 +167,7 @@ pub(super) struct Schedule {
     names: BTreeMap<TableName, ListedName>,
     jobs: BTreeMap<JobKey, Job>,
     /// The number of the latest claim of each [`JobKind`].
-    turns: [u64; 5],
+    turns: [u64; 6],
     /// The time at which the reads so far will have been paid for.
     reading_paid_at: Instant,
     /// The factor by which all delays are divided.
@@ -177,7 +180,7 @@ impl Schedule {
         Self {
             names: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            turns: [0; 5],
+            turns: [0; 6],
             reading_paid_at: Instant::default(),
             speed,
             stats: SweepStats::default(),
@@ -229,6 +232,10 @@ impl Schedule {
             let kinds = kinds.into_iter().filter(|(_, is_needed)| *is_needed);
             wanted.extend(kinds.map(|(kind, _)| (key(kind, &table.id), table.version)));
         }
+        if entry.streams().next().is_some() {
+            // The streams of deleted tables have no version, so every read of the entry counts as a change.
+            wanted.insert(JobKey::new(name, JobKind::Streams, 0), now.as_nanos());
+        }
         let own = JobKey::new(name, JobKind::Backfill, 0)..=JobKey::new(name, JobKind::Purge, u128::MAX);
         let ended: Vec<_> =
             self.jobs.range(own).map(|(key, _)| key).filter(|key| !wanted.contains_key(key)).cloned().collect();
@@ -241,6 +248,7 @@ impl Schedule {
                 JobKind::Backfill => (Task::Backfill(Box::default()), Duration::ZERO),
                 JobKind::Sweep => (Task::Sweep(Box::default()), Duration::ZERO),
                 JobKind::Check => (Task::Check(Box::default()), check::INTERVAL_MIN),
+                JobKind::Streams => (Task::Streams, Duration::ZERO),
                 JobKind::Purge => (Task::Purge(Box::new(Purge::new(now))), purge::FIRST_PASS_DELAY),
             };
             let due = now.after(delay / self.speed);
@@ -297,6 +305,7 @@ impl Schedule {
                 JobKind::Backfill => "backfill the indexes of",
                 JobKind::Sweep => "sweep",
                 JobKind::Check => "check",
+                JobKind::Streams => "trim or close the streams of",
                 JobKind::Purge => "purge the deleted data of",
             };
             self.record_error(Error::new(error.kind, format!("failed to {action} table {}: {error}", key.name)));

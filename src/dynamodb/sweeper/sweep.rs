@@ -70,7 +70,7 @@ impl Sweep {
         }
         if self.pass.is_none() && streams::needs_passes(table.definition()) {
             // A failure of the streams does not stop the expiry.
-            let streams = slice.note(streams::begin_pass(&table).await);
+            let streams = slice.note(streams::begin_pass(&table, cx.agreed_time()).await);
             self.pass = Some(SweepPass { is_partial: streams.is_none(), streams, cursor: Cursor::default() });
         }
         let pass = self.pass.get_or_insert_default();

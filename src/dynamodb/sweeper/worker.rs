@@ -12,7 +12,7 @@ use super::schedule::{Claim, Listing, Schedule, Slice, SweepStats, Task};
 use crate::tables::catalog::{self, Copies};
 use crate::tables::{LeasedTable, TableId};
 use crate::transactions::Recovery;
-use crate::{Database, Error, Store};
+use crate::{Database, Error, Store, streams};
 
 /// Maximum number of concurrent slices. A slice that waits for an unavailable table holds up only one worker.
 const WORKERS_MAX: usize = 4;
@@ -208,6 +208,9 @@ async fn run_slice<S: Store>(
         Task::Backfill(backfill) => backfill.run(cx, open.await?).await,
         Task::Sweep(sweep) => sweep.run(cx, open.await?).await,
         Task::Check(check) => check.run(cx, open.await?).await,
+        Task::Streams => {
+            streams::maintain(&cx.database, &cx.store, &key.name, cx.agreed_time()).await.map(Slice::after)
+        }
         Task::Purge(purge) => purge.run(cx, &key.name, &TableId::new(key.id)).await,
     }
 }

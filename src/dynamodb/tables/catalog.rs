@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::definition::{decode, encode};
 use super::lease::LEASE_WAIT;
 use super::{TableDefinition, TableId, TableName, TableStatus};
+use crate::streams::OrphanedStream;
 use crate::{Error, ErrorKind, InjectedBug, ResponseQuota, Session, Store};
 
 /// Maximum number of names that have a table or dropped IDs. It is the highest quota that AWS grants, and bounds the
@@ -31,7 +32,7 @@ pub(crate) const DROPPED_IDS_MAX: usize = 1_000;
 /// Maximum number of compare-and-sets for one change. Each one that fails means that another change was made.
 const WRITES_MAX: usize = 32;
 /// Maximum number of concurrent scans or gets of one listing.
-pub(super) const READS_MAX: usize = 16;
+pub(crate) const READS_MAX: usize = 16;
 /// The number of names in one reply to a scan.
 const PAGE_KEYS: u16 = 256;
 
@@ -41,6 +42,8 @@ pub(crate) struct CatalogEntry {
     pub(crate) table: Option<TableDefinition>,
     /// The IDs of the deleted tables, indexes and streams of this name that may not be purged yet, oldest first.
     pub(crate) dropped: Vec<TableId>,
+    /// The streams of the deleted tables of this name that can still be read, oldest first.
+    pub(crate) orphaned_streams: Vec<OrphanedStream>,
 }
 
 impl CatalogEntry {
@@ -64,7 +67,10 @@ impl CatalogEntry {
 
     /// Deletes the table, and returns its definition.
     pub(super) fn drop_table(&mut self) -> Option<TableDefinition> {
-        self.table.take().inspect(|table| self.dropped.extend(table.storage_ids().rev().cloned()))
+        let table = self.table.clone();
+        self.orphan_streams();
+        self.dropped.extend(self.table.take().iter().flat_map(|table| table.storage_ids().rev().cloned()));
+        table
     }
 }
 
@@ -238,7 +244,7 @@ pub(crate) fn partitions<S: Store>(store: &S) -> Result<Vec<PartitionId>, Error>
 }
 
 /// Returns the names that may have a table or dropped IDs. They take up to 4 MB, which is reserved from `quota`.
-pub(super) async fn list_names<S: Store>(
+pub(crate) async fn list_names<S: Store>(
     store: &S,
     quota: Option<&dyn ResponseQuota>,
 ) -> Result<BTreeSet<TableName>, Error> {

@@ -144,11 +144,11 @@ fn valid_indexes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Index
     if indexes::are_valid(&stored) { Ok(stored) } else { Err(de::Error::custom("invalid indexes")) }
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, vec![FORMAT]).expect("all lengths in a definition are known")
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     let reason = match bytes.split_first() {
         Some((&FORMAT, rest)) => match postcard::take_from_bytes(rest) {
             Ok((value, [])) => return Ok(value),

@@ -20,7 +20,7 @@ use crate::indexes::IndexDefinition;
 use crate::{Database, Error, ErrorKind, InjectedBug, Session, Store};
 
 /// The time for which a node may use a definition.
-const LEASE: Duration = Duration::from_millis(250);
+pub(crate) const LEASE: Duration = Duration::from_millis(250);
 /// The time after a change by which all older leases have ended, even on a node whose clock runs a sixth slower.
 pub(crate) const LEASE_WAIT: Duration = Duration::from_millis(300);
 /// The age from which the use of a lease starts a refresh in the background.

@@ -23,6 +23,7 @@ use super::{TableDefinition, TableId, TableName, TableStatus};
 use crate::error::Violations;
 use crate::indexes::{IndexKind, IndexStatus};
 use crate::operations::Request;
+use crate::streams::{self, StreamSpecification};
 use crate::sweeper::{Counts, SweepStatus, read_status};
 use crate::{Database, Error, Session, Store};
 
@@ -30,13 +31,6 @@ use crate::{Database, Error, Session, Store};
 const PAGE_NAMES_MAX: i64 = 100;
 /// The time limit for reading the counts of a table.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(1);
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-struct StreamSpecification {
-    stream_enabled: bool,
-    stream_view_type: Option<IgnoredAny>,
-}
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -78,6 +72,7 @@ fn describe(database: &Database, table: &TableDefinition, status: &str) -> Json 
         "TableSizeBytes": 0,
     });
     table.settings.describe(&mut description);
+    streams::describe(database, table, &mut description);
     for index in &table.indexes {
         indexes::describe(
             index,
@@ -146,7 +141,6 @@ impl CreateTable {
         let name = required(self.table_name.as_ref())?.without_arn();
         refuse_used(&[
             ("VectorIndexes", self.vector_indexes.is_some()),
-            ("An enabled StreamSpecification", self.stream_specification.as_ref().is_some_and(|it| it.stream_enabled)),
             ("An enabled SSESpecification", self.sse_specification.is_some_and(|it| it.is_enabled())),
             ("ResourcePolicy", self.resource_policy.is_some()),
             ("GlobalTableSourceArn", self.global_table_source_arn.is_some()),
@@ -165,11 +159,6 @@ impl CreateTable {
         key_schema::check_constraints(Some(&keys), &attributes)?;
         let settings = change.create(now)?;
         let key_schema = key_schema::parse(&keys, &attributes)?;
-        if self.stream_specification.is_some_and(|stream| stream.stream_view_type.is_some()) {
-            return Err(Error::invalid_parameter(
-                "Table is being created with a stream disabled, UpdateViewType should not be specified",
-            ));
-        }
         let tags = parse_tags(self.tags.unwrap_or_default())?;
         let mut table = TableDefinition {
             name,
@@ -201,7 +190,9 @@ impl Request for CreateTable {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let Session { database, store, .. } = session;
-        let table = self.into_definition(&|| TableId::new(store.random_id()), store.now())?;
+        let stream = self.stream_specification;
+        let mut table = self.into_definition(&|| TableId::new(store.random_id()), store.now())?;
+        stream.map_or(Ok(()), |stream| stream.create(&mut table, database, store))?;
         let table = catalog::create(store, table, &|bug| database.has_bug(bug)).await?;
         Ok(json!({"TableDescription": describe(database, &table, "CREATING")}))
     }
@@ -312,7 +303,6 @@ impl UpdateTable {
     fn into_change(self, index_id: &TableId) -> Result<(SettingsChange, IndexUpdates), Error> {
         refuse_used(&[
             ("VectorIndexUpdates", self.vector_index_updates.is_some()),
-            ("An enabled StreamSpecification", self.stream_specification.as_ref().is_some_and(|it| it.stream_enabled)),
             ("An enabled SSESpecification", self.sse_specification.as_ref().is_some_and(SseSpecification::is_enabled)),
             ("ReplicaUpdates", self.replica_updates.is_some()),
             ("MultiRegionConsistency", self.multi_region_consistency.is_some()),
@@ -357,18 +347,19 @@ impl Request for UpdateTable {
 
     async fn run<S: Store>(self, session: &Session<'_, S>) -> Result<Json, Error> {
         let name = required(self.table_name.as_ref())?.clone();
-        let disables_stream = self.stream_specification.is_some();
+        let stream = self.stream_specification;
         let (change, index_updates) = self.into_change(&TableId::new(session.store.random_id()))?;
         let now = session.store.now();
-        let update = |table: &mut TableDefinition| match disables_stream {
-            true => Err(Error::validation(format!("Table already has no stream: TableName: {name}"))),
-            false => {
-                change.update(&mut table.settings, now)?;
-                index_updates.apply(table)
-            }
+        let update = |table: &mut TableDefinition| {
+            stream.map_or(Ok(()), |stream| stream.update(table, session.database, &session.store))?;
+            change.update(&mut table.settings, now)?;
+            index_updates.apply(table)
         };
         let table = catalog::alter_table(session, &name, &update).await?;
-        let status = if change.is_gradual() || !index_updates.is_empty() { "UPDATING" } else { "ACTIVE" };
+        // The change is made, so it must not be reported as failed. The sweeper repeats this step.
+        streams::finish_enabling(&session.store, &table).await.unwrap_or_default();
+        let status =
+            if change.is_gradual() || !index_updates.is_empty() || stream.is_some() { "UPDATING" } else { "ACTIVE" };
         Ok(json!({"TableDescription": describe(session.database, &table, status)}))
     }
 }

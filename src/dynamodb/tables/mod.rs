@@ -15,9 +15,9 @@
 //! | `stubs` | The operations that report a feature as disabled |
 
 pub(crate) mod catalog;
-mod definition;
+pub(crate) mod definition;
 mod indexes;
-mod key_schema;
+pub(crate) mod key_schema;
 mod lease;
 mod lifecycle;
 mod name;
@@ -31,7 +31,7 @@ pub(crate) use catalog::{CatalogEntry, DROPPED_IDS_MAX, NAMES_MAX, catalog_addre
 pub use definition::{TableDefinition, TableId, TableStatus};
 #[cfg(test)]
 pub(crate) use lease::CACHE_MAX;
-pub(crate) use lease::{LEASE_WAIT, LeaseCache, LeasedTable};
+pub(crate) use lease::{LEASE, LEASE_WAIT, LeaseCache, LeasedTable};
 pub(crate) use lifecycle::{CreateTable, DeleteTable, DescribeTable, ListTables, UpdateTable};
 pub use name::TableName;
 pub use restore::{abort_restore, begin_restore, finish_restore, list_definitions, read_definition};

@@ -51,12 +51,12 @@ impl TableName {
     }
 
     /// Returns the name as if no ARN had been given.
-    pub(super) fn without_arn(&self) -> Self {
+    pub(crate) fn without_arn(&self) -> Self {
         Self { given: self.as_str().to_owned(), start: 0 }
     }
 
     /// Parses the ARN of a table.
-    pub(super) fn from_arn(arn: String) -> Result<Self, Error> {
+    pub(crate) fn from_arn(arn: String) -> Result<Self, Error> {
         let name = split_arn(&arn).map(|(_, name)| name).filter(|name| arn.len() <= ARN_BYTES_MAX && is_valid(name));
         match name.map(|name| arn.len() - name.len()) {
             Some(start) => Ok(Self { given: arn, start }),

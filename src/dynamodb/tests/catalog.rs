@@ -169,7 +169,7 @@ fn newer_version_forces_a_refresh_before_the_lease_ends() {
     let session = cluster.nodes[1].session(&ADMIN);
     let mut lease = cluster.run(session.table(&name("things"))).unwrap();
     let newer = TableDefinition { version: 2, ..cluster.definition("things") };
-    store_entry(&cluster, "things", &CatalogEntry { table: Some(newer), dropped: Vec::new() });
+    store_entry(&cluster, "things", &CatalogEntry { table: Some(newer), ..CatalogEntry::default() });
     for (wanted, found) in [(1, 1), (2, 2), (9, 2)] {
         cluster.run(lease.renew(wanted)).unwrap();
         assert_eq!(lease.definition().version, found);
@@ -184,7 +184,7 @@ fn cache_is_bounded_and_makes_room_once_leases_end() {
     let names: Vec<_> = (0..=CACHE_MAX).map(|number| name(&format!("table{number}"))).collect();
     for name in &names {
         let table = Some(TableDefinition { name: name.clone(), ..template.clone() });
-        store_entry(&cluster, name.as_str(), &CatalogEntry { table, dropped: Vec::new() });
+        store_entry(&cluster, name.as_str(), &CatalogEntry { table, ..CatalogEntry::default() });
     }
     let session = cluster.nodes[0].session(&ADMIN);
     assert!(cluster.run(join_all(names.iter().map(|name| session.table(name)))).iter().all(Result::is_ok));
@@ -278,7 +278,11 @@ fn limits_refuse_a_creation_but_never_a_deletion() {
     assert_eq!(cluster.call("CreateTable", create_request()).unwrap_err().kind, ErrorKind::LimitExceeded);
 
     for number in 2..NAMES_MAX {
-        store_entry(&cluster, &format!("table{number}"), &CatalogEntry { table: None, dropped: dropped(1) });
+        store_entry(
+            &cluster,
+            &format!("table{number}"),
+            &CatalogEntry { dropped: dropped(1), ..CatalogEntry::default() },
+        );
     }
     let create = |name| cluster.call("CreateTable", create_table_request(name, ("pk", "S"), None));
     create("last").unwrap();
@@ -310,7 +314,7 @@ fn restored_table_serves_requests_only_when_finished() {
     let aborted = begin("things").unwrap();
     assert_eq!(cluster.run(finish_restore(store, &deleted)).unwrap_err().kind, ErrorKind::ResourceNotFound);
     cluster.run(abort_restore(store, &aborted)).unwrap();
-    assert_eq!(entry(&cluster), CatalogEntry { table: None, dropped: vec![deleted.id, aborted.id] });
+    assert_eq!(entry(&cluster), CatalogEntry { dropped: vec![deleted.id, aborted.id], ..CatalogEntry::default() });
 
     let restored = begin("things").unwrap();
     cluster.run(finish_restore(store, &restored)).unwrap();

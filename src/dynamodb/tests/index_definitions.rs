@@ -264,7 +264,7 @@ fn large_definitions_take_more_room_in_the_cache() {
     let names: Vec<TableName> = (0..TABLES).map(|number| format!("table{number}").parse().unwrap()).collect();
     for name in &names {
         let table = Some(TableDefinition { name: name.clone(), ..template.clone() });
-        store_entry(&cluster, name.as_str(), &CatalogEntry { table, dropped: Vec::new() });
+        store_entry(&cluster, name.as_str(), &CatalogEntry { table, ..CatalogEntry::default() });
     }
     let session = cluster.nodes[0].session(&ADMIN);
     assert!(cluster.run(join_all(names.iter().map(|name| session.table(name)))).iter().all(Result::is_ok));

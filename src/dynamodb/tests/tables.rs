@@ -189,7 +189,7 @@ fn invalid_or_unsupported_definition_creates_nothing() {
         (json!({"Tags": [tag("AWS:k", "")]}), "cannot be prefixed"),
         (json!({"Tags": [tag("k", "1"), tag("k", "2")]}), "Duplicate"),
         (json!({"StreamSpecification": {"StreamEnabled": false, "StreamViewType": "KEYS_ONLY"}}), "stream disabled"),
-        (json!({"StreamSpecification": {"StreamEnabled": true}}), "StreamSpecification is not supported"),
+        (json!({"StreamSpecification": {"StreamEnabled": true}}), "StreamViewType must be specified"),
         (json!({"SSESpecification": {"Enabled": true}}), "SSESpecification is not supported"),
         (json!({"SSESpecification": {"KMSMasterKeyId": "k"}}), "SSESpecification is not supported"),
         (json!({"ResourcePolicy": "{}"}), "ResourcePolicy is not supported"),

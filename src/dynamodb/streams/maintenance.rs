@@ -1,0 +1,287 @@
+//! The sweeper's work on streams: trimming, sealing and expiry.
+//!
+//! Before a pass, the sweeper notes the time and the last slot of each log. It stores this *mark* once the pass has
+//! settled every item, because no envelope then has an event that is in an earlier slot. When a mark is older than the
+//! retention, its slots become the trim points. Only the sweeper's clock counts, and never that of a writer.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_model::registers::{self, Snapshot};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, WallTime};
+use serde::{Deserialize, Serialize};
+
+use super::log::{Log, TrimPoint, read_state, too_busy, write_error};
+use super::slot::Slot;
+use super::{StreamDefinition, StreamStatus};
+use crate::tables::catalog::{self, CatalogEntry};
+use crate::tables::{LEASE_WAIT, LeasedTable, TableDefinition, TableId, TableName, definition};
+use crate::{Database, Error, InjectedBug, Store};
+
+/// The number of marks within the retention, which is one every 15 minutes.
+const MARKS_PER_RETENTION: u32 = 96;
+/// Maximum number of stored marks. The oldest is superseded long before that.
+const MARKS_MAX: usize = 128;
+/// The number of slots of each log that are deleted before the progress is saved.
+const DELETES_PER_SAVE: u64 = 256;
+/// Maximum number of concurrent deletes. A stream gains at most one slot per shard at a time, so trimming keeps up.
+const DELETES_MAX: usize = 64;
+/// The time after which the deletion of slots yields to the sweeper's other work.
+const DELETE_TIME_MAX: Duration = Duration::from_secs(2);
+/// The bounds of the time between two calls of [`maintain`] that find nothing to do.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Maximum number of tries to seal a log. Each one that fails means that a late publisher has appended a slot.
+const SEAL_TRIES_MAX: usize = 32;
+
+/// The last slot of each log at one time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Mark {
+    time: WallTime,
+    slots: Vec<u64>,
+}
+
+/// The state of a table's streams at the start of a pass of the sweeper.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PassStart {
+    /// The ID of the open stream and its mark, if one was due.
+    mark: Option<(TableId, Mark)>,
+    /// The streams that no node wrote events for any more.
+    closed: Vec<TableId>,
+}
+
+fn is_older(time: WallTime, age: Duration, now: WallTime) -> bool {
+    now.as_millis().checked_sub(time.as_millis()).is_some_and(|millis| Duration::from_millis(millis) >= age)
+}
+
+fn marks_address(stream: &StreamDefinition) -> Address {
+    stream.address(Bytes::from_static(b"marks"))
+}
+
+/// Replaces the item that `basis` read. Returns the result, or `None` if another sweeper came first.
+async fn replace<S: Store>(
+    store: &S,
+    address: &Address,
+    basis: &Snapshot,
+    value: Vec<u8>,
+) -> Result<Option<Snapshot>, Error> {
+    let write = registers::write(store, address.clone(), Condition::Revision(basis.revision), Change::put(value));
+    let decision = write.await.map_err(|error| write_error::<S>(&error))?;
+    Ok(decision.outcome.is_applied().then(|| Snapshot::new(None, decision.revision)))
+}
+
+/// Returns whether the streams of `table` need repeated passes.
+pub(crate) fn needs_passes(table: &TableDefinition) -> bool {
+    table.streams.iter().any(|stream| stream.status != StreamStatus::Disabled)
+}
+
+/// Runs before a pass of the sweeper lists its first item. `now` is the time, if the cluster agrees on it.
+pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>, now: Option<WallTime>) -> Result<PassStart, Error> {
+    let store = &table.store;
+    let began = store.instant();
+    let definition = table.definition();
+    let closed = definition.streams.iter().filter(|stream| stream.status == StreamStatus::Disabling);
+    let mut start = PassStart { mark: None, closed: closed.map(|stream| stream.id.clone()).collect() };
+    if !start.closed.is_empty() {
+        store.sleep(LEASE_WAIT).await;
+    }
+    let Some((stream, now)) = definition.open_stream().zip(now) else { return Ok(start) };
+    let (marks, _) = read_state::<Vec<Mark>, S>(store, &marks_address(stream)).await?;
+    let interval = table.database.stream_limits().retention / MARKS_PER_RETENTION;
+    // A mark from the future must not stop later ones, which supersede it.
+    if marks.last().is_none_or(|last| is_older(last.time, interval, now) || is_older(now, interval, last.time)) {
+        let logs = stream.logs(&definition.name);
+        let slots = try_join_all(logs.iter().map(|log| mark_log(store, log))).await?;
+        if table.has_bug(InjectedBug::TrimWithoutSweep) {
+            trim_to(store, &definition.name, stream, &slots).await?;
+        }
+        let elapsed = u64::try_from(store.instant().since(began).as_millis()).unwrap_or(u64::MAX);
+        let time = WallTime::from_millis(now.as_millis().saturating_add(elapsed));
+        start.mark = Some((stream.id.clone(), Mark { time, slots }));
+    }
+    Ok(start)
+}
+
+/// Returns the last slot of a log. Appends an empty one if necessary, so that all current records can be trimmed.
+async fn mark_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
+    let end = log.find_end(store).await?;
+    if !end.has_records {
+        return Ok(end.next.saturating_sub(1));
+    }
+    log.put(store, end.next, &Slot::Records(Vec::new())).await.map(|_| end.next)
+}
+
+/// Runs after a pass has settled every item: stores its mark, and seals the streams that were closed before it.
+pub(crate) async fn end_pass<S: Store>(table: &LeasedTable<S>, start: PassStart) -> Result<(), Error> {
+    if start == PassStart::default() {
+        return Ok(());
+    }
+    // A pass can take so long that a stream has been purged.
+    let mut table = table.clone();
+    table.renew(0).await?;
+    let store = &table.store;
+    let name = &table.definition().name;
+    for stream in &table.definition().streams {
+        if let Some((_, mark)) = start.mark.as_ref().filter(|(id, _)| *id == stream.id) {
+            let address = marks_address(stream);
+            let (mut marks, basis) = read_state::<Vec<Mark>, S>(store, &address).await?;
+            marks.push(mark.clone());
+            marks.drain(..marks.len().saturating_sub(MARKS_MAX));
+            replace(store, &address, &basis, definition::encode(&marks)).await?;
+        }
+        if start.closed.contains(&stream.id) {
+            seal(store, name, stream).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Seals the logs of a stream, and makes it disabled.
+async fn seal<S: Store>(store: &S, name: &TableName, stream: &StreamDefinition) -> Result<(), Error> {
+    let logs = stream.logs(name);
+    let seals = try_join_all(logs.iter().map(|log| seal_log(store, log))).await?;
+    catalog::update(store, name, &mut |entry: &mut CatalogEntry| {
+        if let Some(sealed) = entry.streams_mut().find(|it| it.id == stream.id) {
+            sealed.status = StreamStatus::Disabled;
+            sealed.seals.clone_from(&seals);
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn seal_log<S: Store>(store: &S, log: &Log) -> Result<u64, Error> {
+    for _ in 0..SEAL_TRIES_MAX {
+        let end = log.find_end(store).await?;
+        let is_sealed = end.is_sealed || log.put(store, end.next, &Slot::Seal).await?.is_none();
+        if is_sealed && log.trim_point(store).await? <= end.next {
+            return Ok(end.next);
+        }
+    }
+    Err(too_busy())
+}
+
+/// Makes the open stream of `table` enabled. The caller has waited for the leases since it read or wrote `table`.
+pub(crate) async fn finish_enabling<S: Store>(store: &S, table: &TableDefinition) -> Result<(), Error> {
+    let Some(stream) = table.open_stream().filter(|it| it.status == StreamStatus::Enabling) else { return Ok(()) };
+    catalog::update(store, &table.name, &mut |entry: &mut CatalogEntry| {
+        if let Some(open) = entry.streams_mut().find(|it| it.id == stream.id && it.is_open()) {
+            open.status = StreamStatus::Enabled;
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Does the work on the streams of one name that needs no pass. Returns the time until it should run again.
+///
+/// `now` is the time, if the cluster agrees on it. Nothing is deleted without it.
+pub(crate) async fn maintain<S: Store>(
+    database: &Database,
+    store: &S,
+    name: &TableName,
+    now: Option<WallTime>,
+) -> Result<Duration, Error> {
+    let retention = database.stream_limits().retention;
+    let mut entry = CatalogEntry::default();
+    // This comes first, because it frees a disk that is too full for a seal.
+    catalog::update(store, name, &mut |current: &mut CatalogEntry| {
+        if let Some(now) = now {
+            expire(current, retention, now);
+        }
+        entry.clone_from(current);
+        Ok(())
+    })
+    .await?;
+    let mut pause = (retention / MARKS_PER_RETENTION).clamp(PAUSE_MIN, PAUSE_MAX);
+    if let Some((table, stream)) = entry.table.as_ref().and_then(|table| Some((table, table.open_stream()?))) {
+        if stream.status == StreamStatus::Enabling {
+            store.sleep(LEASE_WAIT).await;
+            finish_enabling(store, table).await?;
+        }
+        let address = marks_address(stream);
+        let (mut marks, basis) = read_state::<Vec<Mark>, S>(store, &address).await?;
+        if let Some(due) = marks.iter().rposition(|mark| now.is_some_and(|now| is_older(mark.time, retention, now))) {
+            // The mark stays until its slots are deleted, so that any node continues after an interruption.
+            if trim_to(store, name, stream, &marks[due].slots).await? {
+                marks.drain(..=due);
+                replace(store, &address, &basis, definition::encode(&marks)).await?;
+            } else {
+                pause = Duration::ZERO;
+            }
+        }
+    }
+    // The items of a deleted table cannot be settled, so its stream is sealed without a pass.
+    for orphan in entry.orphaned_streams.iter().filter(|orphan| orphan.stream.status == StreamStatus::Disabling) {
+        store.sleep(LEASE_WAIT).await;
+        seal(store, name, &orphan.stream).await?;
+    }
+    Ok(pause)
+}
+
+/// Starts the retention of the streams that were closed, and drops those whose retention has ended.
+fn expire(entry: &mut CatalogEntry, retention: Duration, now: WallTime) {
+    let is_expired = |stream: &StreamDefinition| stream.closed_at.is_some_and(|at| is_older(at, retention, now));
+    let orphaned = entry.orphaned_streams.extract_if(.., |orphan| is_expired(&orphan.stream));
+    entry.dropped.extend(orphaned.map(|orphan| orphan.stream.id));
+    if let Some(table) = &mut entry.table {
+        entry.dropped.extend(table.streams.extract_if(.., |stream| is_expired(stream)).map(|stream| stream.id));
+    }
+    for stream in entry.streams_mut().filter(|stream| !stream.is_open()) {
+        // A time far in the future came from a wrong clock, and must not keep the stream forever.
+        stream.closed_at = stream.closed_at.filter(|at| !is_older(now, retention, *at)).or(Some(now));
+    }
+}
+
+/// Raises the trim points to `slots`, and deletes below them for a limited time. Returns whether that has finished.
+async fn trim_to<S: Store>(
+    store: &S,
+    name: &TableName,
+    stream: &StreamDefinition,
+    slots: &[u64],
+) -> Result<bool, Error> {
+    let logs = stream.logs(name);
+    let address = stream.trim_points_address(name);
+    let (mut points, mut basis) = read_state::<Vec<TrimPoint>, S>(store, &address).await?;
+    points.resize(logs.len(), TrimPoint::default());
+    if points.iter().zip(slots).all(|(point, slot)| point.deleted >= *slot) {
+        return Ok(true);
+    }
+    for (point, slot) in points.iter_mut().zip(slots) {
+        point.first = point.first.max(*slot);
+    }
+    let mut deadline = None;
+    loop {
+        let Some(saved) = replace(store, &address, &basis, definition::encode(&points)).await? else {
+            return Ok(false);
+        };
+        basis = saved;
+        if points.iter().all(|point| point.deleted >= point.first) {
+            break;
+        }
+        if deadline.is_none() {
+            // Batchers use the old trim points until their leases end.
+            store.sleep(LEASE_WAIT).await;
+        }
+        if store.instant() >= *deadline.get_or_insert(store.instant().after(DELETE_TIME_MAX)) {
+            return Ok(false);
+        }
+        let mut deletes = Vec::new();
+        for (log, point) in logs.iter().zip(&mut points) {
+            let end = point.first.min(point.deleted.saturating_add(DELETES_PER_SAVE));
+            deletes.extend((point.deleted..end).map(|slot| log.delete(store, slot)));
+            point.deleted = end;
+        }
+        stream::iter(deletes).buffer_unordered(DELETES_MAX).try_collect::<()>().await?;
+    }
+    // A late publisher can write a slot again that was deleted earlier.
+    for (log, point) in logs.iter().zip(&points).filter(|(_, point)| point.deleted > 0) {
+        for slot in log.list_below(store, point.deleted).await? {
+            log.delete(store, slot).await?;
+        }
+    }
+    Ok(true)
+}
