@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_entry_keeps_its_format() {
+    fn stored_index_entry_keeps_its_format() {
         let item = Address::new(TABLE, "ab".into(), "c".into()).unwrap();
         let value = Entry::encode(Revision::new(258), &item);
         assert_eq!(value, b"\x01\0\0\0\0\0\0\x01\x02\x02abc"[..]);
