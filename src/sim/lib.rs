@@ -90,6 +90,7 @@ pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
 pub use report::{DynamoDbStats, RunReport, SimStats};
+pub use workload::dynamodb::changes::options::{ChangeOptions, Lifetime};
 pub use workload::dynamodb::options::{DynamoDbOptions, DynamoDbScenario};
 pub use workload::http::{HttpOptions, IdStyle};
 pub use workload::models::options::{Model, ModelOptions};

@@ -142,7 +142,7 @@ pub struct DynamoDbStats {
     pub unknown_writes: u64,
     /// The number of times that a whole table was read with `Query` or `Scan`.
     pub listings: u64,
-    /// The number of times that a table was created or deleted.
+    /// The number of times that a table, an index or a stream was created or deleted.
     pub table_changes: u64,
     /// The number of items that were purged from deleted tables.
     pub purged_items: u64,
@@ -158,6 +158,16 @@ pub struct DynamoDbStats {
     pub snapshots: u64,
     /// The number of times that the stored images of some items were copied.
     pub backups: u64,
+    /// The number of queries and scans of an index that were read to their end.
+    pub index_listings: u64,
+    /// The number of dead entries that verify passes deleted.
+    pub dead_entries: u64,
+    /// The number of stream records that consumers read.
+    pub stream_records: u64,
+    /// The number of those that are deletions by TTL.
+    pub expiry_records: u64,
+    /// The number of times that a consumer fell behind the trimming of its stream.
+    pub trimmed_reads: u64,
 }
 
 impl DynamoDbStats {
@@ -174,6 +184,11 @@ impl DynamoDbStats {
         self.unknown_transactions += run.unknown_transactions;
         self.snapshots += run.snapshots;
         self.backups += run.backups;
+        self.index_listings += run.index_listings;
+        self.dead_entries += run.dead_entries;
+        self.stream_records += run.stream_records;
+        self.expiry_records += run.expiry_records;
+        self.trimmed_reads += run.trimmed_reads;
     }
 }
 

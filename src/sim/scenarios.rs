@@ -152,7 +152,7 @@ fn dynamodb_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
             load.response_loss = 20_000;
             load.attempts_max = 1;
         }
-        _ => {}
+        _ => dynamodb::changes::options::expose(options, bug),
     }
 }
 

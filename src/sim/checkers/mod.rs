@@ -11,7 +11,9 @@
 //! | `deletes` | Checks of I8 (deletes are permanent) and I13 (pruning needs proof) |
 //! | `disk_state` | Checks that read disks directly |
 //! | `dynamodb` | Checks of the requests and responses of the DynamoDB API |
+//! | `dynamodb_streams` | Checks of the records of DynamoDB streams |
 //! | `dynamodb_transactions` | The check that DynamoDB transactions are strictly serializable |
+//! | `dynamodb_writes` | Checks of DynamoDB indexes and TTL against the writes of the table |
 //! | `models` | Checks of the calls on records, sets, rows, updates and locks |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `violation` | The description of a failed check |
@@ -22,7 +24,9 @@ pub(crate) mod convergence;
 pub(crate) mod deletes;
 pub(crate) mod disk_state;
 pub(crate) mod dynamodb;
+pub(crate) mod dynamodb_streams;
 pub(crate) mod dynamodb_transactions;
+pub(crate) mod dynamodb_writes;
 pub(crate) mod excuses;
 pub(crate) mod history;
 pub(crate) mod models;

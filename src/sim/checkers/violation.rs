@@ -88,6 +88,12 @@ pub enum Checker {
     DynamoDbTransactions,
     /// Checker 26: the stored images of DynamoDB items, which a backup copies, show every acknowledged write.
     DynamoDbBackups,
+    /// Checker 27: a DynamoDB index shows no stale item, misses none whose key is stable, and ends equal to its table.
+    DynamoDbIndexes,
+    /// Checker 28: a DynamoDB stream has each change once and in order, from the time at which its write is answered.
+    DynamoDbStreams,
+    /// Checker 29: the TTL of a DynamoDB table deletes all items that have expired, and no others.
+    DynamoDbTtl,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -142,6 +148,9 @@ impl Checker {
             Self::DynamoDbTables => "a DynamoDB table shows no item of a deleted table, and loses none of its own",
             Self::DynamoDbTransactions => "DynamoDB transactions are strictly serializable, and apply a token once",
             Self::DynamoDbBackups => "a backup of a DynamoDB table has every write that was acknowledged before it",
+            Self::DynamoDbIndexes => "a DynamoDB index shows no stale item, and misses none whose key is stable",
+            Self::DynamoDbStreams => "a DynamoDB stream has each change once and in order when its write is answered",
+            Self::DynamoDbTtl => "the TTL of a DynamoDB table deletes all items that have expired, and no others",
         }
     }
 }

@@ -452,6 +452,20 @@ fn i27_i28_i29_dynamodb_transactions_keep_their_guarantees_under_faults() {
 }
 
 #[test]
+fn i30_dynamodb_indexes_equal_their_tables_under_faults() {
+    let stats = assert_dynamodb_passes(DynamoDbScenario::Indexes, 10);
+    assert!(stats.writes > 200 && stats.unknown_writes > 10 && stats.table_changes > 2, "{stats:?}");
+    assert!(stats.index_listings > 100 && stats.dead_entries > 0, "{stats:?}");
+}
+
+#[test]
+fn i31_i32_dynamodb_streams_and_ttl_keep_their_guarantees_under_faults() {
+    let stats = assert_dynamodb_passes(DynamoDbScenario::Streams, 10);
+    assert!(stats.writes > 200 && stats.unknown_writes > 10 && stats.table_changes > 2, "{stats:?}");
+    assert!(stats.stream_records > 500 && stats.expiry_records > 10 && stats.trimmed_reads > 0, "{stats:?}");
+}
+
+#[test]
 fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Items, 15);
     assert!(stats.writes > 1_000 && stats.refused_writes > 100 && stats.unknown_writes > 20, "{stats:?}");
@@ -669,6 +683,23 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::CommittedRecordExpires), &[Checker::DynamoDbTransactions], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::AnswerBeforeInstall), &[Checker::DynamoDbBackups], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::RepeatAnswersAtOnce), &[Checker::DynamoDbBackups], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoFence), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::AbsentNotFenced), &[Checker::DynamoDbIndexes], 9, 200),
+    (SimBug::DynamoDb(DynamoDbBug::EntryWithoutNonce), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::EntryAfterItem), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::IntentNonceNotNamed), &[Checker::DynamoDbIndexes], 1, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoWaitForLeases), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoCheckAfterWrite), &[Checker::DynamoDbIndexes], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoChangeSkipsSettle), &[Checker::DynamoDbIndexes], 15, 200),
+    (SimBug::DynamoDb(DynamoDbBug::NoSearch), &[Checker::DynamoDbStreams], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::ConflictCountsAsPublished), &[Checker::DynamoDbStreams], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::WriteOverEvent), &[Checker::DynamoDbStreams], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoTrimCheck), &[Checker::DynamoDbStreams], 1, 100),
+    (SimBug::DynamoDb(DynamoDbBug::NoRereadAfterTrim), &[Checker::DynamoDbStreams], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::TrimCheckOnlyAtTheEnd), &[Checker::DynamoDbStreams], 1, 100),
+    (SimBug::DynamoDb(DynamoDbBug::TrimWithoutSweep), &[Checker::DynamoDbStreams], 2, 100),
+    (SimBug::DynamoDb(DynamoDbBug::ReaderSkipsGap), &[Checker::DynamoDbStreams], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::ReaderIgnoresTrimPoint), &[Checker::DynamoDbStreams], 0, 100),
 ];
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.

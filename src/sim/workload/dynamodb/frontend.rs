@@ -14,13 +14,14 @@ use quorate_dynamodb::{Database, Error, Requester};
 use quorate_model::item_store::ItemStore as _;
 use quorate_protocol::access::AccessLevel;
 use quorate_protocol::replica::ScanOrder;
+use quorate_protocol::types::WallTime;
 use quorate_protocol::view::View;
 use serde_json::Value;
 
 use super::Task;
 use super::client::Shared;
 use crate::bugs::SimBug;
-use crate::cluster::SimCluster;
+use crate::cluster::{RunPhase, SimCluster};
 use crate::node::{SimNode, owners_of};
 use crate::rng::SimRng;
 use crate::workload::item_store::{SimItemStore, WakeFlag};
@@ -68,6 +69,8 @@ pub(super) struct Frontend {
     pub(super) incarnation: u32,
     pub(super) store: SimItemStore,
     database: Arc<Database>,
+    /// The milliseconds by which the wall clock of `store` is ahead of the node's.
+    clock_error_ms: u64,
     /// The node's view of the cluster.
     view: Rc<RefCell<Arc<View>>>,
     calls: Vec<(Rc<Connection>, Call)>,
@@ -85,11 +88,29 @@ impl Frontend {
         let store = SimItemStore::new(rng.next_u64(), sim.options.n);
         store.state().scan_order = Some(ScanOrder::of(&node.view.layout));
         let view = Rc::new(RefCell::new(node.view.clone()));
-        let interval = Duration::from_millis(sim.options.load.dynamodb.sweep_ms);
-        let sweeper = Sweeper::new(database.clone(), store.clone());
+        let options = &sim.options.load.dynamodb;
+        if options.changes.shards > 0 {
+            database.set_stream_limits(Duration::from_millis(options.changes.retention_ms), options.changes.shards);
+        }
+        let interval = Duration::from_millis(options.sweep_ms);
+        let clock_error_ms = if index == 0 && sim.phase == RunPhase::Load { options.changes.wrong_clock_ms } else { 0 };
+        let clock = store.clone();
+        // The server corrects a wrong clock by those of the other members.
+        let agreed_time = move || Some(WallTime::from_millis(clock.now().as_millis() - clock_error_ms));
+        let sweeper =
+            Sweeper::new(database.clone(), store.clone()).with_speed(options.sweep_speed).with_clock(agreed_time);
         let tasks = vec![sweep(sweeper, store.clone(), interval, index, view.clone(), shared).boxed_local()];
         let is_woken = WakeFlag::new();
-        Self { incarnation: node.incarnation, store, database, view, calls: Vec::new(), tasks, is_woken }
+        Self {
+            incarnation: node.incarnation,
+            store,
+            database,
+            clock_error_ms,
+            view,
+            calls: Vec::new(),
+            tasks,
+            is_woken,
+        }
     }
 
     pub(super) fn accept(&mut self, connection: Rc<Connection>) {
@@ -108,7 +129,7 @@ impl Frontend {
     /// Polls all tasks in a fixed order until none can continue.
     pub(super) fn poll(&mut self, node: &SimNode, now: u64) {
         let clocks = node.clocks(now);
-        self.store.set_time(clocks.instant, clocks.wall_time);
+        self.store.set_time(clocks.instant, WallTime::from_millis(clocks.wall_time.as_millis() + self.clock_error_ms));
         self.view.borrow_mut().clone_from(&node.view);
         // The HTTP server cancels the request of a client that has left.
         self.calls.retain(|(connection, _)| !connection.is_closed());

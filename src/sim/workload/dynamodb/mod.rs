@@ -4,6 +4,7 @@
 //! the clocks of its node, and is paused and killed with it. Clients send JSON requests to random ones. A run has one
 //! [`Scenario`], which supplies the clients, an audit after the faults have ended, and the checks.
 
+pub(crate) mod changes;
 mod client;
 mod frontend;
 mod items;
@@ -78,6 +79,9 @@ impl DynamoDbWorkload {
             scenario: match options.scenario {
                 DynamoDbScenario::Items => Box::new(items::Items::default()),
                 DynamoDbScenario::Transactions => Box::new(transactions::Transactions::default()),
+                DynamoDbScenario::Indexes | DynamoDbScenario::Streams => {
+                    Box::new(changes::Changes::new(&options.changes))
+                }
             },
             clients: Vec::new(),
             shared: Rc::default(),

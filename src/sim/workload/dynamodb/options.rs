@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::changes::{self, options::ChangeOptions};
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::workload::models::options::ModelOptions;
@@ -15,11 +16,15 @@ pub enum DynamoDbScenario {
     Items,
     /// Transactions across two tables, together with single reads and writes and with backups.
     Transactions,
+    /// Reads of indexes, which may be created and deleted under load.
+    Indexes,
+    /// Consumers of streams, which may be enabled and disabled under load, and items that expire.
+    Streams,
 }
 
 impl DynamoDbScenario {
     /// All scenarios.
-    pub const ALL: &[Self] = &[Self::Items, Self::Transactions];
+    pub const ALL: &[Self] = &[Self::Items, Self::Transactions, Self::Indexes, Self::Streams];
 }
 
 /// The parameters of the clients of the DynamoDB API. Probabilities are in parts per million.
@@ -33,12 +38,16 @@ pub struct DynamoDbOptions {
     pub table_clients: u16,
     /// Whether transactions have a `ClientRequestToken`.
     pub uses_tokens: bool,
+    /// The parameters of [`DynamoDbScenario::Indexes`] and [`DynamoDbScenario::Streams`].
+    pub changes: ChangeOptions,
     /// The time at which the clients stop, in milliseconds.
     pub duration_ms: u64,
     /// The times at which the clients start no request, so that the longer delays of the API can pass at little cost.
     pub lull_ms: Range<u64>,
     /// The pause between two rounds of a sweeper, in milliseconds.
     pub sweep_ms: u64,
+    /// The factor by which a sweeper shortens the pauses between its passes.
+    pub sweep_speed: u32,
     /// The probability that a client closes its connection within milliseconds, which cancels its request.
     pub impatience: u32,
     /// The probability that a front end cancels one of its requests just after it has sent a store request.
@@ -47,6 +56,8 @@ pub struct DynamoDbOptions {
     pub restarts: u32,
     /// The probability that a store request stalls before it is sent, and again that its response does.
     pub stalls: u32,
+    /// The probability that a write to the store stalls before it is sent, usually for much longer than those.
+    pub write_stalls: u32,
     /// The longest stall, in milliseconds.
     pub stall_ms_max: u64,
     /// The probability that a store request fails before it is sent, and again that its response is lost.
@@ -62,6 +73,7 @@ impl DynamoDbOptions {
         self.cancellations = 0;
         self.restarts = 0;
         self.stalls = 0;
+        self.write_stalls = 0;
         self.failures = 0;
         self.torn_ranges = 0;
     }
@@ -110,12 +122,15 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
         } else {
             (40_000 / u64::from(options.nodes)).clamp(3_000, 10_000)
         },
+        changes: ChangeOptions::default(),
         lull_ms: 0..0,
         sweep_ms: rng.pick(&[300, 1_000]),
+        sweep_speed: 1,
         impatience: rng.pick(&[0, 0, 20_000]),
         cancellations: rng.pick(&[0, 0, 5_000]),
         restarts: rng.pick(&[0, 0, 0, 5_000, 20_000]),
         stalls: rng.pick(&[0, 5_000, 30_000]),
+        write_stalls: 0,
         stall_ms_max: rng.pick(&[100, 1_000, 8_000]),
         failures: rng.pick(&[0, 0, 5_000, 30_000]),
         torn_ranges: rng.pick(&[0, 300_000]),
@@ -123,6 +138,7 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
     options.load.registers = RegisterOptions { stalled: rng.pick(&[0, 20_000, 200_000]), ..RegisterOptions::default() };
     let dynamodb = &mut options.load.dynamodb;
     match scenario {
+        DynamoDbScenario::Indexes | DynamoDbScenario::Streams => changes::options::generate(options, scenario),
         DynamoDbScenario::Transactions => {}
         DynamoDbScenario::Items => {
             dynamodb.table_clients = rng.pick(&[0, 3, 4]);

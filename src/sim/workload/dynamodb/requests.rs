@@ -54,7 +54,10 @@ impl StoreRequests {
             let cause = RequestFailed(FailureCode::QuorumNotMet);
             if is_refused { ItemResponse::Update(Err(WriteError::NotApplied(cause))) } else { timeout(&request) }
         });
-        let time = now + self.stall();
+        let time = match matches!(request, RegisterRequest::Update(..)) && self.rng.chance(self.options.write_stalls) {
+            true => now + self.rng.between(0, self.options.stall_ms_max * MS),
+            false => now + self.stall(),
+        };
         let request = StoreRequest { store: store.clone(), id, node, request, earlier_page: None };
         self.delayed.entry(time).or_default().push((request, failure));
     }
