@@ -69,13 +69,26 @@ fn stored_entry_keeps_its_format() {
         // The version, the status and the time of creation.
         b"\x07\x01\xe8\x07",
         b"\x02pk\x00\x01\x02sk\x01",
-        // The capacity, the time of the last switch to on-demand, the maximums, the warm throughput and the class.
-        b"\x01\x05\x06\x01\xd0\x0f\x00\x01\x09\x0a\x0b\x01\x01",
+        b"\x01\x03idx",
+        &[0xcc; 16],
+        // The kind, the status, the key, the projection and the throughput of the index.
+        b"\x00\x00\x01\x01a\x02\x01\x01b\x01\x02\x01\x01c\x01\x01\x02\x00\x00\x03\x04",
+        b"\x01",
+        &[0xdd; 16],
+        // The view, the status, the creation, the shards and the iterator key of the stream, its closing and its seals.
+        b"\x02\x03\x64\x02",
+        &[0xee; 16],
+        b"\x01\x65\x02\x08\x09",
+        b"\x01\x03ttl",
+        // The capacity, the maximums, the warm throughput, the time of the last switch to on-demand and the class.
+        b"\x01\x05\x06\x00\x01\x09\x0a\x0b\x01\xd0\x0f\x01\x01",
         b"\x01\x01\x01k\x01v",
         // The origin of the restore.
         b"\x01\x03b/t",
         b"\x01",
         &[0xbb; 16],
+        // No orphaned streams.
+        b"\x00",
     ];
     let golden = golden.concat();
     let cluster = TestCluster::new();
@@ -89,8 +102,20 @@ fn stored_entry_keeps_its_format() {
             "name": "things", "id": ([0xaa; 16]), "version": 7, "status": "Restoring", "created_at": 1_000,
             "restored_from": "b/t",
             "key_schema": {"partition": {"name": "pk", "kind": "B"}, "sort": {"name": "sk", "kind": "N"}},
+            "indexes": [{
+                "name": "idx", "id": ([0xcc; 16]), "kind": "Global", "status": "Creating",
+                "partition": [{"name": "a", "kind": "S"}], "sort": [{"name": "b", "kind": "N"}],
+                "projection": {"Include": ["c"]},
+                "throughput": {"provisioned": [1, 2], "on_demand_max": [null, null], "warm": [3, 4]},
+            }],
+            "streams": [{
+                "id": ([0xdd; 16]), "view": "NEW_AND_OLD_IMAGES", "status": "DISABLED", "created_at": 100, "shards": 2,
+                "iterator_key": ([0xee; 16]), "closed_at": 101, "seals": [8, 9],
+            }],
+            "ttl_attribute": "ttl",
             "settings": {
-                "provisioned": [5, 6], "on_demand_since": 2_000, "on_demand_max": [null, 9], "warm": [10, 11],
+                "throughput": {"provisioned": [5, 6], "on_demand_max": [null, 9], "warm": [10, 11]},
+                "on_demand_since": 2_000,
                 "class": "STANDARD_INFREQUENT_ACCESS", "deletion_protection": true,
             },
             "tags": {"k": "v"},
@@ -99,7 +124,7 @@ fn stored_entry_keeps_its_format() {
     assert_eq!(decoded.dropped, [TableId::from([0xbb; 16])]);
 
     let saved = table.encode();
-    assert_eq!(saved, [b"\x01", &golden[2..golden.len() - 17]].concat());
+    assert_eq!(saved, [b"\x01", &golden[2..golden.len() - 18]].concat());
     assert_eq!(TableDefinition::decode(&saved), Ok(table));
     let truncated = (0..saved.len()).map(|length| saved[..length].to_vec());
     for bytes in truncated.chain([[&saved[..], b"\0"].concat(), [b"\x02", &saved[1..]].concat()]) {
