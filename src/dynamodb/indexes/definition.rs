@@ -29,7 +29,7 @@ pub struct IndexDefinition {
 impl IndexDefinition {
     /// Estimates the memory that the definition takes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let keys = self.partition.iter().chain(&self.sort).map(|key| &key.name);
+        let keys = self.key_attributes().map(|key| &key.name);
         let names = keys.chain(self.projection.included()).chain([&self.name]);
         size_of::<Self>() + names.map(|name| 2 * size_of::<String>() + name.len()).sum::<usize>()
     }

@@ -12,8 +12,10 @@ use super::options::{ReturnOptions, ReturnValues};
 use crate::capacity::{Capacity, IndexCapacity, ReturnConsumedCapacity};
 use crate::envelope::Cause;
 use crate::expression::{Condition, Update};
+use crate::indexes::IndexDefinition;
+use crate::streams::StreamViewType;
 use crate::tables::TableDefinition;
-use crate::value::{Item, item_size, json_size};
+use crate::value::{Item, Value, item_size, json_size};
 use crate::{Error, ErrorKind, ResponseQuota, StorageQuota, indexes, sweeper};
 
 /// The total size of the items after which a batch takes no more writes: ten of the largest. An update copies its item,
@@ -151,13 +153,27 @@ impl ItemQuota {
         Self { table, overhead: RECORD_BYTES + address.key().len() + address.sort().len(), admitted: 0 }
     }
 
-    /// Admits a change of the item's size. Only growth counts, so that clients can still shrink items and renew locks
-    /// in a full table.
-    fn admit(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), Error> {
-        let growth = match (old_bytes, new_bytes.saturating_sub(old_bytes)) {
-            (0, growth @ 1..) => growth + self.overhead,
-            (_, growth) => growth,
-        };
+    /// Estimates the bytes that an item takes with its index entries.
+    fn stored_bytes(&self, table: &TableDefinition, item: &Item) -> usize {
+        let indexes = table.indexes.iter().filter(|index| index.lists(item));
+        let keys = indexes.clone().flat_map(IndexDefinition::key_attributes).filter_map(|key| item.get(&key.name));
+        item_size(item) + (1 + indexes.count()) * self.overhead + keys.map(Value::size).sum::<usize>()
+    }
+
+    /// Admits a change that leaves an item. Only growth counts, so that clients can still shrink items and renew locks
+    /// in a full table. With a stream, every change is growth.
+    fn admit(&mut self, table: &TableDefinition, old: Option<&Item>, new: &Item) -> Result<(), Error> {
+        let record_bytes = table.open_stream().map_or(0, |stream| {
+            let images = match stream.view {
+                StreamViewType::KeysOnly => [None, None],
+                StreamViewType::NewImage => [None, Some(new)],
+                StreamViewType::OldImage => [old, None],
+                StreamViewType::NewAndOldImages => [old, Some(new)],
+            };
+            self.overhead + images.into_iter().flatten().map(item_size).sum::<usize>()
+        });
+        let old_bytes = old.map_or(0, |old| self.stored_bytes(table, old));
+        let growth = self.stored_bytes(table, new).saturating_sub(old_bytes) + record_bytes;
         if growth > self.admitted {
             self.table.admit((growth - self.admitted) as u64)?;
             self.admitted = growth;
@@ -227,12 +243,14 @@ impl ItemDraft {
         // Once the write is applied, it is too late to refuse it.
         reserve_response(response, attributes.as_ref())?;
         let new_bytes = new.as_deref().map_or(0, item_size);
-        quota.map_or(Ok(()), |quota| quota.admit(self.bytes, new_bytes))?;
+        let is_change = self.image.is_err() || new.as_deref() != old;
+        if let (true, Some(quota), Some(new)) = (is_change, quota, &new) {
+            quota.admit(table, old, new)?;
+        }
         let index_capacity = match write.options.capacity {
             None | Some(ReturnConsumedCapacity::None) => IndexCapacity::default(),
             Some(_) => IndexCapacity::write(table, old, new.as_deref()),
         };
-        let is_change = self.image.is_err() || new.as_deref() != old;
         if is_change {
             self.is_changed = true;
             self.cause = if matches!(write.action, Action::Expire { .. }) { Cause::Ttl } else { Cause::User };

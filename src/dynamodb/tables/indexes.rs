@@ -219,7 +219,7 @@ impl NewIndex {
                 IndexStatus::Creating => Error::validation("Attempting to create an index which already exists"),
             });
         }
-        for key in index.partition.iter().chain(&index.sort) {
+        for key in index.key_attributes() {
             if let Some(old) = table.key_attributes().find(|old| old.name == key.name && old.kind != key.kind) {
                 return Err(Error::invalid_parameter(format!(
                     "Attribute {} is already defined with type {}, and cannot be defined with type {}",

@@ -396,6 +396,32 @@ fn write_that_is_repeated_after_a_conflict_counts_once_toward_the_quota() {
 }
 
 #[test]
+fn index_entries_and_stream_records_are_admitted_by_the_quota() {
+    let cluster = warm_cluster();
+    let admitted_kilobytes = |operation, request| {
+        let requester = MeteredRequester::default();
+        cluster.run(cluster.nodes[0].call_as(&requester, operation, request)).unwrap();
+        requester.0.load(Ordering::Relaxed) / 1_000
+    };
+    let put = |text: &str| {
+        admitted_kilobytes("PutItem", put_request(&with(key("a"), &json!({"pad": {"S": text.repeat(2_000)}}))))
+    };
+    let update_table = |change| cluster.call("UpdateTable", with(json!({"TableName": "things"}), &change)).unwrap();
+    let index = json!({
+        "IndexName": "by-pad",
+        "KeySchema": [{"AttributeName": "pad", "KeyType": "HASH"}],
+        "Projection": {"ProjectionType": "ALL"},
+    });
+    update_table(json!({
+        "AttributeDefinitions": [{"AttributeName": "pad", "AttributeType": "S"}],
+        "GlobalSecondaryIndexUpdates": [{"Create": index}],
+    }));
+    assert_eq!([put("x"), put("y")], [4, 0]);
+    update_table(json!({"StreamSpecification": {"StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES"}}));
+    assert_eq!([put("y"), put("z"), admitted_kilobytes("DeleteItem", key_request("a"))], [0, 4, 0]);
+}
+
+#[test]
 fn batch_waits_for_a_slow_catalog_only_a_few_times() {
     let cluster = cluster();
     let names: Vec<_> = (0..25).map(|number| format!("table{number}")).collect();
