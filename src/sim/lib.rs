@@ -107,7 +107,6 @@ use self::scenarios::apply_scenario;
 pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
     let mut options = SimOptions::generate(seed, overrides);
     apply_scenario(&mut options, overrides);
-    tune(&mut options); // TEMPORARY
     options.bug.take_if(|_| overrides.control);
     let mut run = Simulation::new(options);
     run.sim.trace_enabled = overrides.trace;
@@ -124,36 +123,6 @@ pub fn run(seed: u64, overrides: &Overrides) -> RunReport {
         hash,
         violation: sim.violation,
         recent_events: sim.recent_events.into(),
-    }
-}
-
-// TEMPORARY
-fn tune(options: &mut SimOptions) {
-    if std::env::var("SIM_HASH").is_ok() {
-        let format = |seed| format!("{:?}\n", SimOptions::generate(seed, &Overrides::default()));
-        println!("{:#x}", xxhash_rust::xxh3::xxh3_64((0..200).map(format).collect::<String>().as_bytes()));
-    }
-    for pair in std::env::var("SIM_SET").unwrap_or_default().split(',').filter(|it| !it.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap();
-        let value: u64 = value.parse().unwrap();
-        let load = &mut options.load.dynamodb;
-        match name {
-            "clients" => load.clients = value as u16,
-            "duration" => load.duration_ms = value,
-            "lull_start" => load.lull_ms.start = value,
-            "lull_end" => load.lull_ms.end = value,
-            "sweep" => load.sweep_ms = value,
-            "impatience" => load.impatience = value as u32,
-            "cancel" => load.cancellations = value as u32,
-            "restarts" => load.restarts = value as u32,
-            "stalls" => load.stalls = value as u32,
-            "stall_ms" => load.stall_ms_max = value,
-            "failures" => load.failures = value as u32,
-            "torn" => load.torn_ranges = value as u32,
-            "stalled" => options.load.registers.stalled = value as u32,
-            "skew" => options.nemesis.clock_skew_ms_max = value,
-            _ => panic!("{name}"),
-        }
     }
 }
 

@@ -441,7 +441,7 @@ impl FromStr for FaultSet {
 }
 
 /// The largest clock skew in most runs, which is close to the limit that the server tolerates.
-const CLOCK_SKEW_MS_MAX: u64 = 6 * 60 * 1000;
+pub(crate) const CLOCK_SKEW_MS_MAX: u64 = 6 * 60 * 1000;
 /// The clock skew in runs that model a clock set to the wrong day.
 const CLOCK_SKEW_DAYS_MS: u64 = 3 * 24 * 3_600 * 1000;
 

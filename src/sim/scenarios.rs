@@ -167,14 +167,28 @@ fn transaction_scenario(options: &mut SimOptions, bug: DynamoDbBug) {
     options.load.registers.stalled = 0;
     let load = &mut options.load.dynamodb;
     load.clients = 5;
+    load.readers = 0;
     load.uses_tokens = true;
     load.duration_ms = 4_000;
     load.stalls = 100_000;
     load.stall_ms_max = 100;
-    // A node stops after a commit, and no sweeper comes before the record has expired.
-    if bug == DynamoDbBug::CommittedRecordExpires {
-        load.restarts = 30_000;
-        load.sweep_ms = 6_000;
+    match bug {
+        DynamoDbBug::NoReread => {
+            load.clients = 9;
+            load.readers = 6;
+        }
+        // A node stops after a commit, and no sweeper comes before the record has expired.
+        DynamoDbBug::CommittedRecordExpires => {
+            load.restarts = 30_000;
+            load.sweep_ms = 6_000;
+        }
+        // A node stops after a commit, and its client repeats the request.
+        DynamoDbBug::RepeatAnswersAtOnce => {
+            load.clients = 4;
+            load.stalls = 0;
+            load.restarts = 60_000;
+        }
+        _ => {}
     }
 }
 

@@ -6,7 +6,7 @@
 
 use quorate_protocol::merkle::MerkleTree;
 use quorate_protocol::replica::{ItemRange, KeyKind, decode_verified};
-use quorate_protocol::types::PartitionId;
+use quorate_protocol::types::{DYNAMODB_TRANSACTIONS_TABLE, PartitionId, WallTime};
 use quorate_protocol::version::Siblings;
 use quorate_shard::Shard;
 
@@ -15,6 +15,7 @@ use super::violation::Checker;
 use crate::cluster::SimCluster;
 use crate::event::MS;
 use crate::node::{owners_of, shard_of};
+use crate::options::CLOCK_SKEW_MS_MAX_WITH_TTL;
 use crate::report::SimStats;
 
 /// The time within which replicas must converge after all faults are healed. It allows for a few rounds of the longest
@@ -252,6 +253,13 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
     sim.report_violation(Checker::Termination, message);
 }
 
+/// Returns whether the record of a transaction was to be deleted soon after the faults. Unlike other values, records
+/// have long TTLs, and exist under any clock skew. An expired value is kept for as long as the tolerated skew.
+fn is_record_due(sim: &SimCluster, end: WallTime) -> bool {
+    sim.options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX_WITH_TTL
+        && end.as_millis() < sim.required_horizon.wall_time().as_millis() + 15_000
+}
+
 /// Describes a value with a TTL that an owner has not yet turned into a tombstone, if there is one.
 fn unexpired_value(sim: &SimCluster) -> Option<String> {
     sim.oracle.items.iter().find_map(|item| {
@@ -259,6 +267,9 @@ fn unexpired_value(sim: &SimCluster) -> Option<String> {
             let node = &sim.nodes[usize::from(*owner)];
             let record = node.disk.stored(item.partition, item.key.as_bytes())?;
             let end = decode_verified(&item.address, record).ok()?.due_times().expiry?;
+            if item.address.table().as_str() == DYNAMODB_TRANSACTIONS_TABLE && !is_record_due(sim, end) {
+                return None;
+            }
             let remaining_ms = i128::from(end.as_millis()) - i128::from(sim.wall_clock());
             Some(format!("{:?} still has a value on n{} that expires in {remaining_ms} ms", item.address, owner + 1))
         })

@@ -10,8 +10,8 @@ use super::dynamodb::{Effect, Period, State};
 
 /// The number of items in a group.
 pub(crate) const GROUP_ITEMS: usize = 4;
-/// The number of writes at which the clients move to another group.
-const WRITES_MAX: usize = 40;
+/// The number of calls at which the clients move to another group.
+const CALLS_MAX: usize = 200;
 /// The number of writes without an outcome at which they do so. The search may try every order of those.
 const UNKNOWN_MAX: usize = 6;
 
@@ -89,8 +89,8 @@ pub(crate) struct GroupHistory {
 
 impl GroupHistory {
     pub(crate) fn is_full(&self) -> bool {
-        let writes = |status| self.calls.iter().filter(|call| call.status == status && !call.is_read()).count();
-        writes(Status::Acknowledged) >= WRITES_MAX || writes(Status::Unknown) >= UNKNOWN_MAX
+        self.calls.len() >= CALLS_MAX
+            || self.calls.iter().filter(|call| call.status == Status::Unknown).count() >= UNKNOWN_MAX
     }
 
     /// Returns whether some order of the calls respects real time and explains all responses (Wing and Gong, 1993).

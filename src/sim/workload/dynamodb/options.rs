@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::changes::{self, options::ChangeOptions};
-use crate::options::{Fault, Overrides, SimOptions};
+use crate::options::{CLOCK_SKEW_MS_MAX, Fault, Overrides, SimOptions};
 use crate::rng::SimRng;
 use crate::workload::models::options::ModelOptions;
 use crate::workload::registers::options::RegisterOptions;
@@ -36,6 +36,8 @@ pub struct DynamoDbOptions {
     pub clients: u16,
     /// The number of those that delete and create tables, in [`DynamoDbScenario::Items`].
     pub table_clients: u16,
+    /// The number of those that only read, in [`DynamoDbScenario::Transactions`].
+    pub readers: u16,
     /// Whether transactions have a `ClientRequestToken`.
     pub uses_tokens: bool,
     /// The parameters of [`DynamoDbScenario::Indexes`] and [`DynamoDbScenario::Streams`].
@@ -115,8 +117,9 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
         scenario,
         clients: rng.pick(&[3, 6, 8]),
         table_clients: 0,
+        readers: 0,
         // A token is remembered for ten minutes, by the clock of any node.
-        uses_tokens: options.nemesis.clock_skew_ms_max < 600_000,
+        uses_tokens: options.nemesis.clock_skew_ms_max <= CLOCK_SKEW_MS_MAX,
         duration_ms: if options.nemesis.lull_ms > 0 {
             12_000
         } else {
@@ -139,7 +142,10 @@ pub(crate) fn add_clients(options: &mut SimOptions, scenario: DynamoDbScenario) 
     let dynamodb = &mut options.load.dynamodb;
     match scenario {
         DynamoDbScenario::Indexes | DynamoDbScenario::Streams => changes::options::generate(options, scenario),
-        DynamoDbScenario::Transactions => {}
+        DynamoDbScenario::Transactions => {
+            dynamodb.readers = dynamodb.clients / 3;
+            dynamodb.write_stalls = rng.pick(&[0, 0, 10_000]);
+        }
         DynamoDbScenario::Items => {
             dynamodb.table_clients = rng.pick(&[0, 3, 4]);
             dynamodb.clients += dynamodb.table_clients;

@@ -7,9 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::try_join_all;
 use quorate_dynamodb::envelope::Envelope;
 use quorate_dynamodb::queries::TableWalk;
-use quorate_dynamodb::tables::{TableName, read_definition};
+use quorate_dynamodb::tables::{TableDefinition, TableName, read_definition};
 use quorate_dynamodb::value::ItemParameter;
 use quorate_dynamodb::{Error, ErrorKind, Operation};
 use quorate_model::item_store::ItemStore as _;
@@ -28,7 +29,7 @@ use crate::workload::item_store::SimItemStore;
 
 const TABLES: [&str; 2] = ["left", "right"];
 /// The number of times that a client sends a transaction whose outcome it does not learn.
-const SENDS_MAX: u32 = 3;
+const SENDS_MAX: u32 = 6;
 /// The number of failures of one step after which the final audit reports a violation.
 const AUDIT_FAILURES_MAX: u32 = 30;
 /// The pause after such a failure.
@@ -39,8 +40,8 @@ const AUDIT_PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Transactions(Rc<RefCell<Records>>);
 
 impl Scenario for Transactions {
-    fn client(&self, _: u16, client: Client) -> Task {
-        User { client, records: self.0.clone() }.run().boxed_local()
+    fn client(&self, index: u16, client: Client) -> Task {
+        User { client, records: self.0.clone() }.run(index).boxed_local()
     }
 
     fn audit(&self, client: Client) -> Task {
@@ -70,6 +71,8 @@ struct Records {
     /// The state of each item of the last group as a client has last seen it, for use in conditions.
     last_seen: [State; GROUP_ITEMS],
     last_value: u64,
+    /// The definitions of [`TABLES`], once a backup has read them.
+    definitions: Vec<TableDefinition>,
 }
 
 /// One client of the scenario.
@@ -79,7 +82,7 @@ struct User {
 }
 
 impl User {
-    async fn run(mut self) {
+    async fn run(mut self, index: u16) {
         for table in TABLES {
             self.client.ensure_table(&create_table(table)).await;
         }
@@ -87,9 +90,15 @@ impl User {
             let group = self.active_group();
             let places = self.pick_places();
             match self.client.rng.below(16) {
+                // Only a reader that keeps at one item notices that it has gone back for a moment.
+                _ if index < self.client.options.readers => {
+                    for _ in 0..4 {
+                        self.read_item(group, places[0]).await;
+                    }
+                }
                 0..3 => _ = self.read_snapshot(group, &places).await,
-                3..7 => self.read_item(group, places[0]).await,
-                7..9 => self.write_item(group, places[0]).await,
+                3..5 => self.read_item(group, places[0]).await,
+                5..8 => self.write_item(group, places[0]).await,
                 _ => self.transact(group, &places).await,
             }
             self.client.pause().await;
@@ -109,8 +118,9 @@ impl User {
         self.insist("the record of a committed transaction is left", step).await;
         for group in 0..groups {
             self.insist("an item cannot be read", async |user| user.read_snapshot(group, &places).await).await;
-            let step =
-                async |user: &mut Self| user.send_transaction(group, &accesses, None).await == Status::Acknowledged;
+            let step = async |user: &mut Self| {
+                matches!(user.send_transaction(group, &accesses, None).await, Reply::Success(_))
+            };
             self.insist("an item cannot be written", step).await;
             self.insist("an item cannot be copied", async |user| user.back_up(group).await).await;
         }
@@ -162,7 +172,8 @@ impl User {
     /// Copies the items of a group, and returns whether that has succeeded.
     async fn back_up(&mut self, group: usize) -> bool {
         let began = self.client.now();
-        let job = Box::new(move |_, store| copy_images(store, group).boxed_local());
+        let records = self.records.clone();
+        let job = Box::new(move |_, store| copy_images(store, records, group).boxed_local());
         let Reply::Success(images) = self.client.run(job).await else { return false };
         for place in 0..GROUP_ITEMS {
             self.record_read(group, began, vec![Access::read(place, state(&images[place]))], Status::Copied);
@@ -212,18 +223,22 @@ impl User {
         };
         for _ in 0..SENDS_MAX {
             match self.send_transaction(group, &accesses, token).await {
-                Status::Acknowledged if self.client.rng.chance(300_000) => {
+                Reply::Success(_) if self.client.rng.chance(500_000) => {
                     self.back_up(group).await;
                     return;
                 }
-                Status::Unknown if token.is_some() && self.client.rng.chance(700_000) => self.client.pause().await,
+                Reply::Unknown(_) | Reply::Refused(ErrorKind::TransactionInProgress, _)
+                    if token.is_some() && self.client.rng.chance(800_000) =>
+                {
+                    self.client.pause().await
+                }
                 _ => return,
             }
         }
     }
 
     /// Sends one `TransactWriteItems`.
-    async fn send_transaction(&mut self, group: usize, accesses: &[Access], token: Option<u64>) -> Status {
+    async fn send_transaction(&mut self, group: usize, accesses: &[Access], token: Option<u64>) -> Reply {
         let actions = accesses.iter().map(|access| action(group, *access)).map(|(kind, action)| json!({kind: action}));
         let request = json!({
             "TransactItems": actions.collect::<Vec<_>>(),
@@ -265,7 +280,8 @@ impl User {
         if !is_explained {
             self.client.report(Checker::DynamoDbTransactions, format!("{request} fails with {reply:?}"));
         }
-        self.end_write(group, call, &reply)
+        self.end_write(group, call, &reply);
+        reply
     }
 
     /// Returns the last group, and adds one first if that is full.
@@ -309,7 +325,7 @@ impl User {
         calls.len() - 1
     }
 
-    fn end_write(&self, group: usize, call: usize, reply: &Reply) -> Status {
+    fn end_write(&self, group: usize, call: usize, reply: &Reply) {
         let Records { groups, last_seen, .. } = &mut *self.records.borrow_mut();
         let is_active = group + 1 == groups.len();
         let call = &mut groups[group].calls[call];
@@ -324,7 +340,6 @@ impl User {
                 last_seen[*place] = effect.apply(found.unwrap_or(last_seen[*place]));
             }
         }
-        call.status
     }
 
     /// Records the item on which the condition of `access` has failed as a read.
@@ -380,21 +395,23 @@ fn action(group: usize, Access { place, found, effect }: Access) -> (&'static st
     (kind, request)
 }
 
-/// Returns the stored images of a group's items. Like a backup, it reads them one by one and ignores their intents.
-async fn copy_images(store: SimItemStore, group: usize) -> Result<Value, Error> {
-    let mut images = Vec::new();
-    for place in 0..GROUP_ITEMS {
-        let request = item_request(group, place);
-        let name: TableName = serde_json::from_value(request["TableName"].clone()).expect("the name is valid");
-        let table = read_definition(&store, &name).await?.expect("the table was created");
-        let ItemParameter(key) = serde_json::from_value(request["Key"].clone()).expect("the key is valid");
+/// Returns the stored images of a group's items. Like a backup, it ignores their intents.
+async fn copy_images(store: SimItemStore, records: Rc<RefCell<Records>>, group: usize) -> Result<Value, Error> {
+    if records.borrow().definitions.is_empty() {
+        let names: [TableName; 2] = serde_json::from_value(json!(TABLES)).expect("the names are valid");
+        let definitions = try_join_all(names.iter().map(|name| read_definition(&store, name))).await?;
+        records.borrow_mut().definitions = definitions.into_iter().map(|it| it.expect("it was created")).collect();
+    }
+    let copy = async |place: usize| {
+        let table = records.borrow().definitions[place / 2].clone();
+        let ItemParameter(key) = serde_json::from_value(key(group * GROUP_ITEMS + place)).expect("the key is valid");
         let address = table.key_schema.encode_key(&key)?.address(table.storage());
         let stored = Snapshot::read(&store, &address).await;
         let stored = stored.map_err(|error| Error::new(ErrorKind::ServiceUnavailable, error.to_string()))?;
         let envelope = stored.value.as_ref().map(Envelope::decode).transpose()?.unwrap_or_default();
-        images.push(json!(envelope.content.image.as_deref()));
-    }
-    Ok(images.into())
+        Ok::<_, Error>(json!(envelope.content.image.as_deref()))
+    };
+    Ok(try_join_all((0..GROUP_ITEMS).map(copy)).await?.into())
 }
 
 /// Counts the records that never expire, which are those of committed transactions that are not finished.
