@@ -405,6 +405,27 @@ fn slow_commit_fails_once_another_node_has_aborted_it() {
 }
 
 #[test]
+fn retry_after_a_conflict_replaces_its_own_record_whose_abort_has_failed() {
+    let cluster = bank();
+    let mut numbers = [0.., 0.., 0..];
+    cluster.set_hook(move |request| {
+        let number =
+            (is_record(request) && request.kind == RequestKind::Write).then(|| numbers[request.node].next())?;
+        [OUTAGE, Fault::DelayRequest(Duration::from_millis(200))]
+            .get(request.node)
+            .copied()
+            .filter(|_| number == Some(1))
+    });
+    let second = async {
+        cluster.sleep(Duration::from_millis(100)).await;
+        cluster.nodes[0].call(WRITE, transfer_with_token()).await
+    };
+    let results = cluster.run(join(cluster.nodes[1].call(WRITE, transfer(0, 1)), second));
+    assert_eq!(results, (Ok(json!({})), Ok(json!({}))));
+    assert_eq!(cluster.balances(), [-2, 2]);
+}
+
+#[test]
 fn condition_check_holds_its_item_until_the_commit() {
     let cluster = bank();
     cluster.fail_write(3, Fault::DelayRequest(Duration::from_secs(1)), None);

@@ -93,9 +93,12 @@ fn not_applied(reason: &str) -> Error {
 }
 
 /// Creates the pending `record` of an attempt on `targets`, unless its token is in use.
+///
+/// `aborted` is the ID of the request's previous attempt, whose record may have survived its abort.
 pub(super) async fn begin<S: Store>(
     session: &Session<'_, S>,
     record: Record,
+    aborted: Option<u128>,
     targets: Vec<Target<S>>,
     deadline: Instant,
 ) -> Result<Beginning, Error> {
@@ -103,7 +106,7 @@ pub(super) async fn begin<S: Store>(
     let permit = session.database.transactions.open_actions.clone().try_acquire_many_owned(count);
     let permit = permit.map_err(|_| Error::new(ErrorKind::Throttling, "too many transactions are running; retry"))?;
     let store = session.node_store.with_timeout(STEP_TIMEOUT);
-    let driver = Driver { database: session.database.clone(), store, record, deadline, _permit: permit };
+    let driver = Driver { database: session.database.clone(), store, record, aborted, deadline, _permit: permit };
     let (begun, beginning) = oneshot::channel();
     session.node_store.spawn(driver.run(session.store.with_timeout(STEP_TIMEOUT), targets, begun));
     let beginning = receive(&session.store, beginning, deadline).await;
@@ -114,6 +117,7 @@ struct Driver<S> {
     database: Arc<Database>,
     store: S,
     record: Record,
+    aborted: Option<u128>,
     /// The end of the request, after which no step is tried again.
     deadline: Instant,
     _permit: OwnedSemaphorePermit,
@@ -173,6 +177,10 @@ impl<S: Store> Driver<S> {
             let stored = Snapshot::from_reply::<S>(current).map_err(|error| Error::from_store::<S>(&error))?;
             let Some(value) = stored.value else { continue };
             let earlier = Record::decode(&address, &value)?;
+            if self.aborted == Some(earlier.attempt.id) {
+                record::abort(&self.store, &earlier, stored.revision).await;
+                continue;
+            }
             if earlier.phase == Phase::Pending
                 && record::abort_if_overdue(&self.database, &self.store, &earlier, stored.revision).await
             {

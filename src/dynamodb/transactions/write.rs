@@ -124,6 +124,8 @@ struct Transaction<'a, S> {
     options: ReturnOptions,
     /// The positions of the contended actions, in the order of their addresses.
     contended: Vec<usize>,
+    /// The ID of the latest attempt.
+    attempt_id: Option<u128>,
     deadlines: UpdateDeadlines,
     wait_end: Instant,
 }
@@ -160,6 +162,7 @@ async fn run_attempts<S: Store>(
         token,
         options,
         contended: Vec::new(),
+        attempt_id: None,
         deadlines: deadlines(started),
         wait_end: started.after(WAIT_TIMEOUT),
     };
@@ -194,6 +197,7 @@ impl<S: Store> Transaction<'_, S> {
         let store = &self.session.store;
         let deadline = self.deadlines.resolve;
         let id = store.random_id();
+        let aborted = self.attempt_id.replace(id);
         let key = self.token.as_ref().map_or_else(|| Bytes::copy_from_slice(&id.to_be_bytes()), |it| it.key.clone());
         let attempt = Attempt { record: key, id };
         let digest = self.token.as_ref().map(|token| token.digest);
@@ -204,7 +208,7 @@ impl<S: Store> Transaction<'_, S> {
             intent: None,
         };
         let targets = self.items.iter().map(target).collect();
-        let Beginning::Open(open) = driver::begin(self.session, record, targets, deadline).await? else {
+        let Beginning::Open(open) = driver::begin(self.session, record, aborted, targets, deadline).await? else {
             return Ok(AttemptOutcome::Repeat);
         };
         let mut results = match self.store_intents(&attempt).await {
