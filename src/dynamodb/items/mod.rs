@@ -26,7 +26,7 @@ pub(crate) use draft::{Action, ItemWrite, Written};
 pub(crate) use options::{ReturnOptions, ReturnParameters};
 use quorate_protocol::types::Address;
 pub(crate) use read::{BatchGetItem, GetItem};
-pub(crate) use settle::{Purpose, Replacement, StoredItem};
+pub(crate) use settle::{Purpose, StoredItem};
 pub(crate) use single::{DeleteItem, PutItem, UpdateItem};
 pub use write::REQUEST_TIMEOUT;
 pub(crate) use write::deadlines;

@@ -261,7 +261,7 @@ impl<S: Store> AppendTask<S> {
         let resume_at = self.store.instant().after(PAUSE_MAX);
         let mut batcher = lock(&self.batcher);
         batcher.resume_at = resume_at;
-        let is_final = error.kind != ErrorKind::ServiceUnavailable;
+        let is_final = !matches!(error.kind, ErrorKind::ServiceUnavailable | ErrorKind::Throttling);
         for waiter in batcher.waiting.extract_if(.., |waiter| is_final || waiter.deadline <= resume_at) {
             drop(waiter.reply.send(Err(error.clone())));
         }

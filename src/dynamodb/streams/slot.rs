@@ -169,6 +169,14 @@ mod tests {
     }
 
     #[test]
+    fn stored_slot_keeps_its_format() {
+        let golden: &[&[u8]] =
+            &[b"\x01\x00", &7_u128.to_be_bytes(), b"\x0d\x09\x01\x02\x01\x01k\x00\x01\x01\x01k\x00\x00"];
+        assert_eq!(sample(), golden.concat());
+        assert_eq!(Slot::Seal.encode(), b"\x01\x01");
+    }
+
+    #[test]
     fn slot_with_too_many_records_is_refused() {
         for (count, is_valid) in [(0, true), (SLOT_RECORDS_MAX, true), (SLOT_RECORDS_MAX + 1, false)] {
             let slot = Slot::Records(vec![SlotEntry { id: 1, record: Bytes::new() }; count]);

@@ -9,6 +9,7 @@ mod indexes;
 mod items;
 mod queries;
 mod store;
+mod streams;
 mod sweeper;
 mod tables;
 mod transactions;

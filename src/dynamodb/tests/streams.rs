@@ -1,0 +1,650 @@
+//! Tests of streams: records, iterators, publishing under faults, trimming and the life cycle.
+
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use quorate_model::item_store::ItemStore as _;
+use quorate_protocol::access::AccessLevel;
+use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE};
+use quorate_protocol::wire::FailureCode;
+use serde_json::{Value as Json, json};
+
+use super::write_path::LimitedRequester;
+use super::{Fault, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
+use crate::streams::{PassStart, begin_pass, end_pass, maintain};
+use crate::sweeper::Sweeper;
+use crate::tables::LeasedTable;
+use crate::{Error, ErrorKind, InjectedBug};
+
+const BOTH: &str = "NEW_AND_OLD_IMAGES";
+const RETENTION: Duration = Duration::from_secs(60);
+
+/// A cluster with the table `things`, whose stream has one shard unless a test asks for more.
+struct Fixture {
+    cluster: TestCluster,
+    arn: Json,
+}
+
+fn specification(view: Option<&str>) -> Json {
+    json!({"StreamEnabled": view.is_some(), "StreamViewType": view})
+}
+
+fn create(cluster: &TestCluster, name: &str, view: &str) -> Json {
+    let mut request = create_table_request(name, ("k", "S"), None);
+    request["StreamSpecification"] = specification(Some(view));
+    cluster.call("CreateTable", request).unwrap()["TableDescription"]["LatestStreamArn"].take()
+}
+
+fn key(k: impl ToString) -> Json {
+    json!({"TableName": "things", "Key": {"k": {"S": k.to_string()}}})
+}
+
+/// Returns an update that increments `n`.
+fn increment(k: impl ToString) -> Json {
+    let mut request = key(k);
+    request["AttributeUpdates"] = json!({"n": {"Action": "ADD", "Value": {"N": "1"}}});
+    request
+}
+
+/// Returns the new value of `n` in each record.
+fn counts(records: &[Json]) -> Vec<u64> {
+    records.iter().map(|record| record["dynamodb"]["NewImage"]["n"]["N"].as_str().unwrap().parse().unwrap()).collect()
+}
+
+fn kind<T: std::fmt::Debug>(result: Result<T, Error>) -> ErrorKind {
+    result.unwrap_err().kind
+}
+
+impl Fixture {
+    fn new(view: &str, shards: u8, bug: Option<InjectedBug>) -> Self {
+        let cluster = TestCluster::new();
+        for node in &cluster.nodes {
+            node.database.set_stream_limits(RETENTION, shards);
+            bug.into_iter().for_each(|bug| node.database.inject_bug(bug));
+        }
+        Self { arn: create(&cluster, "things", view), cluster }
+    }
+
+    fn increment(&self, node: usize, k: impl ToString) -> Result<Json, Error> {
+        self.cluster.run(self.cluster.nodes[node].call("UpdateItem", increment(k)))
+    }
+
+    fn set_stream(&self, view: Option<&str>) -> Result<Json, Error> {
+        let request = json!({"TableName": "things", "StreamSpecification": specification(view)});
+        self.cluster.call("UpdateTable", request).map(|mut reply| reply["TableDescription"].take())
+    }
+
+    fn describe(&self) -> Result<Json, Error> {
+        self.cluster.call("DescribeStream", json!({"StreamArn": self.arn})).map(|mut it| it["StreamDescription"].take())
+    }
+
+    fn iterator_at(&self, shard: usize, kind: &str, number: &Json) -> Result<Json, Error> {
+        let shard = &self.describe()?["Shards"][shard]["ShardId"];
+        let request =
+            json!({"StreamArn": self.arn, "ShardId": shard, "ShardIteratorType": kind, "SequenceNumber": number});
+        self.cluster.call("GetShardIterator", request).map(|mut reply| reply["ShardIterator"].take())
+    }
+
+    fn iterator(&self, kind: &str) -> Json {
+        self.iterator_at(0, kind, &Json::Null).unwrap()
+    }
+
+    /// Reads a page through the last node, and advances `iterator`.
+    fn page(&self, iterator: &mut Json, limit: u64) -> Result<Vec<Json>, Error> {
+        let request = json!({"ShardIterator": iterator, "Limit": limit});
+        let mut reply = self.cluster.run(self.cluster.nodes[2].call("GetRecords", request))?;
+        *iterator = reply["NextShardIterator"].take();
+        Ok(reply["Records"].as_array().unwrap().clone())
+    }
+
+    fn records(&self) -> Vec<Json> {
+        self.page(&mut self.iterator("TRIM_HORIZON"), 1_000).unwrap()
+    }
+
+    /// Returns the number of live items in the internal table of the latest stream.
+    fn stored_items(&self) -> usize {
+        let table = self.cluster.definition("things");
+        let state = self.cluster.state();
+        let items = state.items.keys().filter(|at| at.table() == table.streams.last().unwrap().id.storage());
+        items.filter(|at| !state.get(at).versions.is_empty()).count()
+    }
+
+    fn sweeper(&self) -> Sweeper<TestStore> {
+        let node = &self.cluster.nodes[1];
+        Sweeper::new(node.database.clone(), node.store.clone())
+    }
+
+    async fn rounds(&self, mut sweeper: Sweeper<TestStore>, seconds: u64) {
+        for _ in 0..4 * seconds {
+            sweeper.run_round(&|_| true).await;
+            self.cluster.sleep(Duration::from_millis(250)).await;
+        }
+    }
+
+    fn sweep(&self, seconds: u64) {
+        self.cluster.run(self.rounds(self.sweeper(), seconds));
+    }
+
+    /// Fails every request of the first node from its `step`th on, as if it had crashed.
+    fn crash_at(&self, step: usize) {
+        let mut steps = 0..;
+        self.cluster.set_hook(move |request| {
+            (request.node == 0 && steps.next() >= Some(step)).then_some(Fault::Fail(FailureCode::Stopping))
+        });
+    }
+
+    /// Increments an item through the first node, which fails after it has made `writes` writes.
+    fn abandon(&self, k: &str, writes: usize) {
+        let mut done = 0;
+        self.cluster.set_hook(move |request| {
+            done += usize::from(request.kind == RequestKind::Write);
+            (done > writes).then_some(Fault::Fail(FailureCode::Stopping))
+        });
+        assert_eq!(kind(self.increment(0, k)), ErrorKind::InternalServerError);
+        self.cluster.set_hook(|_| None);
+    }
+
+    /// Returns the number of requests to the store since the last call, apart from those to the catalog.
+    fn requests(&self) -> usize {
+        self.cluster.take_requests().iter().filter(|request| request.table != DYNAMODB_CATALOG_TABLE).count()
+    }
+}
+
+#[test]
+fn records_have_the_images_of_their_view_type() {
+    for (view, has_old, has_new) in
+        [(BOTH, true, true), ("OLD_IMAGE", true, false), ("NEW_IMAGE", false, true), ("KEYS_ONLY", false, false)]
+    {
+        let fixture = Fixture::new(view, 1, None);
+        let image = |n: &str| json!({"k": {"S": "a"}, "n": {"N": n}});
+        fixture.increment(0, "a").unwrap();
+        fixture.increment(1, "a").unwrap();
+        // Writes that change nothing have no record.
+        fixture.cluster.call("PutItem", json!({"TableName": "things", "Item": image("2")})).unwrap();
+        for _ in 0..2 {
+            fixture.cluster.call("DeleteItem", key("a")).unwrap();
+        }
+        let records = fixture.records();
+        let changes = [("INSERT", None, Some("1")), ("MODIFY", Some("1"), Some("2")), ("REMOVE", Some("2"), None)];
+        assert_eq!(records.len(), changes.len());
+        for (slot, (record, (name, old, new))) in records.iter().zip(changes).enumerate() {
+            let mut change = json!({
+                "ApproximateCreationDateTime": fixture.cluster.nodes[0].store.now().as_millis() / 1_000,
+                "Keys": {"k": {"S": "a"}},
+                "SequenceNumber": format!("1{slot:015}00100"),
+                "StreamViewType": view,
+            });
+            let mut bytes = 2;
+            for (field, n) in [("OldImage", old.filter(|_| has_old)), ("NewImage", new.filter(|_| has_new))] {
+                if let Some(n) = n {
+                    change[field] = image(n);
+                    bytes += 5;
+                }
+            }
+            change["SizeBytes"] = bytes.into();
+            let expected = json!({
+                "eventID": record["eventID"].as_str().filter(|id| id.len() == 32), "eventName": name,
+                "eventVersion": "1.1", "eventSource": "aws:dynamodb", "awsRegion": "us-east-1", "dynamodb": change,
+            });
+            assert_eq!(*record, expected);
+        }
+        assert_eq!(fixture.cluster.nodes[0].database.stats.stream_records.get(), 2);
+        assert_eq!(fixture.cluster.nodes[2].database.stats.stream_reads.get(), 1);
+    }
+}
+
+#[test]
+fn expiry_is_recorded_as_a_deletion_by_the_service() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let ttl = json!({"TableName": "things", "TimeToLiveSpecification": {"Enabled": true, "AttributeName": "t"}});
+    fixture.cluster.call("UpdateTimeToLive", ttl).unwrap();
+    let past = (fixture.cluster.nodes[0].store.now().as_millis() / 1_000 - 1).to_string();
+    let put = json!({"TableName": "things", "Item": {"k": {"S": "a"}, "t": {"N": past}}});
+    fixture.cluster.call("PutItem", put).unwrap();
+    fixture.sweep(3);
+    let identities: Vec<_> = fixture.records().iter().map(|record| record["userIdentity"].clone()).collect();
+    assert_eq!(identities, [Json::Null, json!({"Type": "Service", "PrincipalId": "dynamodb.amazonaws.com"})]);
+}
+
+#[test]
+fn iterators_and_limits_address_each_record_of_a_shared_slot() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let start = fixture.describe().unwrap()["Shards"][0]["SequenceNumberRange"]["StartingSequenceNumber"].take();
+    let writes = (0..7).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
+    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    assert!(fixture.stored_items() <= 2);
+    let mut latest = fixture.iterator("LATEST");
+    fixture.increment(1, "last").unwrap();
+    let records = fixture.records();
+    assert_eq!(records.len(), 8);
+    assert_eq!(fixture.page(&mut latest, 10).unwrap(), records[7..]);
+    let from = |kind, number: &Json| fixture.page(&mut fixture.iterator_at(0, kind, number).unwrap(), 10).unwrap();
+    assert_eq!(from("AFTER_SEQUENCE_NUMBER", &start), records);
+    for (index, record) in records.iter().enumerate() {
+        let number = &record["dynamodb"]["SequenceNumber"];
+        assert_eq!(from("AT_SEQUENCE_NUMBER", number), records[index..]);
+        assert_eq!(from("AFTER_SEQUENCE_NUMBER", number), records[index + 1..]);
+    }
+    let mut iterator = fixture.iterator("TRIM_HORIZON");
+    for expected in records.chunks(3) {
+        assert_eq!(fixture.page(&mut iterator, 3).unwrap(), expected);
+    }
+    // An empty shard costs one range read.
+    fixture.requests();
+    assert!(fixture.page(&mut iterator, 3).unwrap().is_empty());
+    assert_eq!(fixture.cluster.take_requests().len(), 1);
+}
+
+#[test]
+fn page_ends_at_one_megabyte_or_at_the_memory_quota() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    for letter in ["a", "b", "c"] {
+        let item = json!({"k": {"S": "a"}, "v": {"S": letter.repeat(300_000)}});
+        fixture.cluster.call("PutItem", json!({"TableName": "things", "Item": item})).unwrap();
+    }
+    let mut iterator = fixture.iterator("TRIM_HORIZON");
+    let limited = |bytes| {
+        let requester = LimitedRequester(bytes);
+        let call = fixture.cluster.nodes[0].call_as(&requester, "GetRecords", json!({"ShardIterator": iterator}));
+        fixture.cluster.run(call).map(|reply| reply["Records"].as_array().unwrap().len()).map_err(|error| error.kind)
+    };
+    assert_eq!([100_000, 500_000].map(limited), [Err(ErrorKind::Throttling), Ok(1)]);
+    assert_eq!([(); 3].map(|()| fixture.page(&mut iterator, 10).unwrap().len()), [2, 1, 0]);
+}
+
+#[test]
+fn bad_iterators_and_parameters_get_the_errors_of_aws() {
+    use ErrorKind::{AccessDenied, ExpiredIterator, LimitExceeded, ResourceNotFound, Validation};
+    let fixture = Fixture::new(BOTH, 2, None);
+    create(&fixture.cluster, "others", BOTH);
+    let iterator = fixture.iterator("LATEST");
+    let text = iterator.as_str().unwrap();
+    let read = |text: String| fixture.page(&mut text.into(), 1);
+    for at in "things|".len()..text.len() {
+        let mut forged = text.to_owned();
+        forged.replace_range(at..=at, if &text[at..=at] == "A" { "B" } else { "A" });
+        assert!(matches!(kind(read(forged)), Validation | ResourceNotFound), "{at}");
+    }
+    for (text, expected) in [
+        (String::new(), Validation),
+        (text.repeat(100), Validation),
+        (text.replace("things|", "others|"), ResourceNotFound),
+        (text.replace("things|", "absent|"), ResourceNotFound),
+    ] {
+        assert_eq!(kind(read(text)), expected);
+    }
+    assert_eq!([0, 1_001].map(|limit| kind(fixture.page(&mut iterator.clone(), limit))), [Validation, LimitExceeded]);
+    for (kind_name, number) in [
+        ("AT_SEQUENCE_NUMBER", Json::Null),
+        ("LATEST", json!("100000000000000000000")),
+        // A number of the other shard, one beyond the end, and one that is none.
+        ("AT_SEQUENCE_NUMBER", json!("100000000000000000001")),
+        ("AT_SEQUENCE_NUMBER", json!("100000000000000100100")),
+        ("AT_SEQUENCE_NUMBER", json!("x".repeat(21))),
+    ] {
+        assert_eq!(kind(fixture.iterator_at(0, kind_name, &number)), Validation, "{number}");
+    }
+    let arn = fixture.arn.as_str().unwrap();
+    for (arn, expected) in [
+        (format!("{arn}0"), ResourceNotFound),
+        (arn.replace("123456789012", "210987654321"), AccessDenied),
+        (arn.replace("/stream/", "/index/"), Validation),
+    ] {
+        assert_eq!(kind(fixture.cluster.call("DescribeStream", json!({"StreamArn": arn}))), expected);
+    }
+
+    let outsider = TestRequester { prefix: "others", level: AccessLevel::Admin };
+    let call =
+        |operation, request| fixture.cluster.run(fixture.cluster.nodes[0].call_as(&outsider, operation, request));
+    let unknown_shard = json!({"StreamArn": arn, "ShardId": "s".repeat(28), "ShardIteratorType": "LATEST"});
+    assert_eq!(kind(fixture.cluster.call("GetShardIterator", unknown_shard.clone())), ResourceNotFound);
+    fixture.cluster.take_requests();
+    for (operation, request) in [
+        ("GetRecords", json!({"ShardIterator": iterator})),
+        ("GetShardIterator", unknown_shard),
+        ("DescribeStream", json!({"StreamArn": arn})),
+        ("ListStreams", json!({"TableName": "things"})),
+    ] {
+        assert_eq!(kind(call(operation, request)), AccessDenied);
+    }
+    assert!(fixture.cluster.take_requests().is_empty());
+    assert_eq!(call("ListStreams", json!({})).unwrap()["Streams"].as_array().unwrap().len(), 1);
+
+    fixture.cluster.advance(Duration::from_mins(14));
+    let mut renewed = iterator.clone();
+    fixture.page(&mut renewed, 1).unwrap();
+    fixture.cluster.advance(Duration::from_mins(2));
+    assert_eq!(kind(read(text.to_owned())), ExpiredIterator);
+    fixture.page(&mut renewed, 1).unwrap();
+}
+
+#[test]
+fn streams_and_shards_are_listed_in_pages() {
+    let fixture = Fixture::new(BOTH, 16, None);
+    let other = create(&fixture.cluster, "others", BOTH);
+    fixture.set_stream(None).unwrap();
+    let second = fixture.set_stream(Some("KEYS_ONLY")).unwrap()["LatestStreamArn"].take();
+    let mut cursor = Json::Null;
+    for (arn, has_more) in [(&other, true), (&fixture.arn, true), (&second, false)] {
+        let mut page =
+            fixture.cluster.call("ListStreams", json!({"Limit": 1, "ExclusiveStartStreamArn": cursor})).unwrap();
+        cursor = page["LastEvaluatedStreamArn"].take();
+        assert_eq!((&page["Streams"][0]["StreamArn"], !cursor.is_null()), (arn, has_more));
+    }
+    assert_eq!(kind(fixture.cluster.call("ListStreams", json!({"TableName": "absent"}))), ErrorKind::ResourceNotFound);
+    let all = fixture.describe().unwrap()["Shards"].take();
+    for expected in all.as_array().unwrap().chunks(8) {
+        let request = json!({"StreamArn": fixture.arn, "Limit": 8, "ExclusiveStartShardId": cursor});
+        let mut page = fixture.cluster.call("DescribeStream", request).unwrap()["StreamDescription"].take();
+        cursor = page["LastEvaluatedShardId"].take();
+        assert_eq!(page["Shards"], json!(expected));
+    }
+    assert!(cursor.is_null());
+    let children =
+        json!({"StreamArn": fixture.arn, "ShardFilter": {"Type": "CHILD_SHARDS", "ShardId": all[0]["ShardId"]}});
+    assert_eq!(fixture.cluster.call("DescribeStream", children).unwrap()["StreamDescription"]["Shards"], json!([]));
+}
+
+#[test]
+fn fault_at_any_step_of_a_write_leaves_each_change_once() {
+    let late = Fault::ApplyLate(Duration::from_millis(30));
+    let faults = [None, Some(Fault::LoseReply), Some(late), Some(Fault::Fail(FailureCode::Overloaded))];
+    let is_once = |bug, fault: Option<Fault>, step| {
+        let fixture = Fixture::new(BOTH, 1, bug);
+        fixture.increment(0, "a").unwrap();
+        fixture.increment(1, "a").unwrap();
+        let mut steps = 0..;
+        match fault {
+            Some(fault) => fixture.cluster.set_hook(move |_| (steps.next() == Some(step)).then_some(fault)),
+            None => fixture.crash_at(step),
+        }
+        let result = fixture.increment(0, "a");
+        fixture.cluster.set_hook(|_| None);
+        let published = fixture.records().len();
+        fixture.cluster.advance(Duration::from_secs(1));
+        fixture.increment(1, "a").unwrap();
+        let item = fixture.cluster.call("GetItem", key("a")).unwrap();
+        let n: u64 = item["Item"]["n"]["N"].as_str().unwrap().parse().unwrap();
+        let is_truthful = match result {
+            Ok(_) => published == 3,
+            Err(error) => error.kind == ErrorKind::InternalServerError || n == 3,
+        };
+        is_truthful && counts(&fixture.records()) == Vec::from_iter(1..=n)
+    };
+    for (fault, step) in faults.into_iter().flat_map(|fault| (0..8).map(move |step| (fault, step))) {
+        assert!(is_once(None, fault, step), "{fault:?} at step {step}");
+    }
+    for bug in [InjectedBug::NoSearch, InjectedBug::ConflictCountsAsPublished, InjectedBug::WriteOverEvent] {
+        assert!(!(0..8).all(|step| is_once(Some(bug), None, step)), "{bug:?}");
+    }
+}
+
+#[test]
+fn reader_publishes_an_abandoned_event() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    fixture.abandon("a", 1);
+    fixture.cluster.advance(Duration::from_secs(1));
+    assert!(fixture.records().is_empty());
+    fixture.cluster.call("GetItem", key("a")).unwrap();
+    fixture.cluster.advance(Duration::from_secs(1));
+    assert_eq!(counts(&fixture.records()), [1]);
+}
+
+#[test]
+fn search_for_an_old_event_resumes_and_delays_no_other_write() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    fixture.abandon("old", 1);
+    let log = cluster.definition("things").streams[0].id.storage().as_bytes().clone();
+    for slot in 0..6_000_u64 {
+        let address = Address::new(log.clone(), vec![0].into(), slot.to_be_bytes().to_vec().into());
+        cluster.state().put(address.unwrap(), vec![1, 0]);
+    }
+    // No request gets further than nine of the twelve pages.
+    for is_done in [false, true] {
+        let mut pages = 0;
+        cluster.set_hook(move |request| {
+            pages += usize::from(request.kind == RequestKind::Range);
+            (pages > 10).then_some(Fault::Fail(FailureCode::TimedOut))
+        });
+        let began = cluster.elapsed();
+        let other = async { cluster.nodes[1].call("UpdateItem", increment("new")).await.map(|_| cluster.elapsed()) };
+        let (old, other) = cluster.run(join(cluster.nodes[1].call("UpdateItem", increment("old")), other));
+        assert_eq!(
+            old.map(drop).map_err(|error| error.kind),
+            is_done.then_some(()).ok_or(ErrorKind::ServiceUnavailable)
+        );
+        assert!(other.unwrap() < began + Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn busy_nodes_share_slots_and_none_starves() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    let writer = |k: usize| async move {
+        for _ in 0..20 {
+            let began = cluster.elapsed();
+            // The last node has one writer, and the others have thirty each.
+            cluster.nodes[k / 30].call("UpdateItem", increment(k)).await.unwrap();
+            assert!(cluster.elapsed() < began + Duration::from_millis(100));
+        }
+    };
+    cluster.run(join_all((0..61).map(writer)));
+    assert!(fixture.requests() < 61 * 20 * 7 / 2);
+    let mut iterator = fixture.iterator("TRIM_HORIZON");
+    let records = [(); 2].map(|()| fixture.page(&mut iterator, 1_000).unwrap()).concat();
+    for k in 0..61 {
+        let own: Vec<_> = records.iter().filter(|it| it["dynamodb"]["Keys"] == key(k)["Key"]).cloned().collect();
+        assert_eq!(counts(&own), Vec::from_iter(1..=20));
+    }
+}
+
+/// A write without a stream takes two requests.
+#[test]
+fn write_with_a_stream_takes_at_most_eight_requests() {
+    for (nodes, pause) in [(1, 0), (3, 0), (3, 10_000)] {
+        let fixture = Fixture::new(BOTH, 16, None);
+        fixture.cluster.take_requests();
+        for k in 0..300 {
+            fixture.increment(k % nodes, k).unwrap();
+            fixture.cluster.advance(Duration::from_millis(pause));
+        }
+        let requests = fixture.cluster.take_requests().len();
+        assert!(requests <= 300 * 8, "{requests} requests through {nodes} nodes");
+    }
+}
+
+#[test]
+fn old_records_are_trimmed_only_by_an_agreed_clock() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    for _ in 0..3 {
+        fixture.increment(0, "a").unwrap();
+    }
+    let mut early = fixture.iterator("TRIM_HORIZON");
+    let mut current = fixture.iterator("LATEST");
+    let number = fixture.records()[2]["dynamodb"]["SequenceNumber"].take();
+    fixture.sweep(50);
+    assert_eq!(counts(&fixture.records()), [1, 2, 3]);
+    fixture.cluster.run(fixture.rounds(fixture.sweeper().with_clock(|| None), 100));
+    assert_eq!(counts(&fixture.records()), [1, 2, 3]);
+    fixture.increment(0, "a").unwrap();
+    fixture.sweep(3);
+    assert_eq!(counts(&fixture.records()), [4]);
+    assert_eq!(counts(&fixture.page(&mut current, 1).unwrap()), [4]);
+    assert_eq!(kind(fixture.page(&mut early, 1)), ErrorKind::TrimmedDataAccess);
+    assert_eq!(kind(fixture.iterator_at(0, "AT_SEQUENCE_NUMBER", &number)), ErrorKind::TrimmedDataAccess);
+    // An idle log keeps only an empty slot and the marks.
+    fixture.sweep(65);
+    assert_eq!((fixture.records(), fixture.stored_items()), (Vec::new(), 2));
+}
+
+#[test]
+fn interrupted_trimming_resumes_even_on_a_full_disk() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    for _ in 0..600 {
+        fixture.increment(0, "a").unwrap();
+    }
+    fixture.sweep(3);
+    cluster.advance(RETENTION);
+    let node = &cluster.nodes[0];
+    // No attempt gets further than 400 deletes.
+    for _ in 0..3 {
+        let mut writes = 0;
+        cluster.set_hook(move |request| {
+            writes += usize::from(request.kind == RequestKind::Write);
+            let is_refused = request.value_bytes > 0 && request.table != DYNAMODB_CATALOG_TABLE;
+            (is_refused || writes > 400).then_some(Fault::Fail(FailureCode::DiskFull))
+        });
+        let name = "things".parse().unwrap();
+        drop(cluster.run(maintain(&node.database, &node.store, &name, Some(node.store.now()))));
+    }
+    assert_eq!(fixture.stored_items(), 2);
+}
+
+#[test]
+fn publisher_that_stalls_past_a_trim_adds_no_duplicate_and_loses_nothing() {
+    // The request of the first node that is delayed: the write of its item, of its slot, or a read of the log.
+    let is_once = |bug, (kind, skipped, is_abandoned)| {
+        let fixture = Fixture::new(BOTH, 1, bug);
+        let cluster = &fixture.cluster;
+        fixture.increment(1, "b").unwrap();
+        if is_abandoned {
+            fixture.abandon("a", 1);
+        }
+        let mut seen = 0..;
+        cluster.set_hook(move |request| {
+            let is_chosen = request.node == 0 && request.kind == kind && seen.next() == Some(skipped);
+            is_chosen.then_some(Fault::DelayRequest(Duration::from_secs(70)))
+        });
+        let (operation, request) = if is_abandoned { ("GetItem", key("a")) } else { ("UpdateItem", increment("a")) };
+        let stalled = cluster.nodes[0].call(operation, request);
+        let others = async {
+            cluster.sleep(Duration::from_secs(1)).await;
+            cluster.nodes[1].call("UpdateItem", increment("b")).await.unwrap();
+            fixture.rounds(fixture.sweeper(), 75).await;
+        };
+        drop(cluster.run(join(stalled, others)));
+        // If the item was written in time, the sweeper has published its event, and that has been trimmed.
+        let expected = usize::from(kind == RequestKind::Write && skipped == 0);
+        fixture.records().len() == expected
+    };
+    let stalls = [(RequestKind::Write, 0, false), (RequestKind::Write, 1, false), (RequestKind::Range, 0, true)];
+    for stall in stalls {
+        assert!(is_once(None, stall), "{stall:?}");
+    }
+    for bug in [InjectedBug::NoTrimCheck, InjectedBug::NoRereadAfterTrim, InjectedBug::TrimCheckOnlyAtTheEnd] {
+        assert!(!stalls.into_iter().all(|stall| is_once(Some(bug), stall)), "{bug:?}");
+    }
+}
+
+#[test]
+fn mark_counts_only_after_its_pass() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    fixture.increment(0, "a").unwrap();
+    let node = &cluster.nodes[0];
+    let name = "things".parse().unwrap();
+    let table = cluster.run(LeasedTable::open(&node.database, &node.store, &node.store, &name)).unwrap();
+    let start = cluster.run(begin_pass(&table, Some(node.store.now()))).unwrap();
+    cluster.advance(2 * RETENTION);
+    for (start, records) in [(PassStart::default(), 1), (start, 0)] {
+        cluster.run(end_pass(&table, start)).unwrap();
+        cluster.run(maintain(&node.database, &node.store, &name, Some(node.store.now()))).unwrap();
+        assert_eq!(fixture.records().len(), records);
+    }
+}
+
+#[test]
+fn closed_stream_ends_and_stays_readable_for_the_retention() {
+    for is_deleted in [false, true] {
+        let fixture = Fixture::new(BOTH, 2, None);
+        let id = fixture.cluster.definition("things").streams[0].id.clone();
+        fixture.increment(0, "a").unwrap();
+        fixture.abandon("a", 1);
+        if is_deleted {
+            fixture.cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
+            create(&fixture.cluster, "things", BOTH);
+        } else {
+            let table = fixture.set_stream(None).unwrap();
+            assert_eq!((&table["LatestStreamArn"], table.get("StreamSpecification")), (&fixture.arn, None));
+        }
+        assert_eq!(fixture.describe().unwrap()["StreamStatus"], "DISABLING");
+        fixture.sweep(50);
+        fixture.increment(0, "a").unwrap();
+        let stream = fixture.describe().unwrap();
+        assert_eq!(stream["StreamStatus"], "DISABLED");
+        let mut records = Vec::new();
+        for shard in 0..2 {
+            let last = &stream["Shards"][shard]["SequenceNumberRange"]["EndingSequenceNumber"];
+            for (kind, number) in [("TRIM_HORIZON", &Json::Null), ("LATEST", &Json::Null), ("AT_SEQUENCE_NUMBER", last)]
+            {
+                let mut iterator = fixture.iterator_at(shard, kind, number).unwrap();
+                records.extend(fixture.page(&mut iterator, 10).unwrap());
+                assert!(iterator.is_null());
+            }
+        }
+        // The abandoned event of a deleted table is lost with its item. Its write was never acknowledged.
+        assert_eq!(counts(&records), if is_deleted { vec![1] } else { vec![1, 2] });
+        fixture.sweep(90);
+        assert_eq!(kind(fixture.describe()), ErrorKind::ResourceNotFound);
+        let state = fixture.cluster.state();
+        assert!(state.items.keys().all(|at| at.table() != id.storage() || state.get(at).versions.is_empty()));
+    }
+}
+
+#[test]
+fn late_publisher_appends_nothing_after_the_seal() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    let mut writes = 0..;
+    cluster.set_hook(move |request| {
+        let is_slot = request.node == 0 && request.kind == RequestKind::Write && writes.next() == Some(1);
+        is_slot.then_some(Fault::DelayRequest(Duration::from_secs(3)))
+    });
+    let delete = async {
+        cluster.sleep(Duration::from_millis(100)).await;
+        cluster.nodes[1].call("DeleteTable", json!({"TableName": "things"})).await.unwrap();
+        fixture.rounds(fixture.sweeper(), 5).await;
+    };
+    cluster.run(join(cluster.nodes[0].call("UpdateItem", increment("a")), delete)).0.unwrap();
+    assert_eq!(cluster.nodes[0].database.stats.stream_records.get(), 0);
+    assert_eq!(fixture.describe().unwrap()["StreamStatus"], "DISABLED");
+}
+
+#[test]
+fn stream_is_enabled_only_after_the_leases_even_if_its_node_crashes() {
+    let mut fixture = Fixture::new(BOTH, 1, None);
+    assert!(fixture.set_stream(Some(BOTH)).unwrap_err().message.contains("already has an enabled stream"));
+    for (crashes, status) in [(false, "ENABLED"), (true, "ENABLING")] {
+        fixture.set_stream(None).unwrap();
+        fixture.increment(1, "a").unwrap();
+        fixture.crash_at(if crashes { 2 } else { usize::MAX });
+        let mut table = fixture.set_stream(Some("NEW_IMAGE")).unwrap();
+        fixture.cluster.set_hook(|_| None);
+        assert_eq!(table["StreamSpecification"], specification(Some("NEW_IMAGE")));
+        fixture.arn = table["LatestStreamArn"].take();
+        assert_eq!(fixture.describe().unwrap()["StreamStatus"], status);
+        fixture.increment(1, "a").unwrap();
+        assert_eq!(fixture.records().len(), 1);
+    }
+    fixture.sweep(2);
+    assert_eq!(fixture.describe().unwrap()["StreamStatus"], "ENABLED");
+}
+
+#[test]
+fn name_keeps_eight_streams_of_its_table_and_eight_of_deleted_ones() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    for _ in 0..10 {
+        fixture.cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
+        create(&fixture.cluster, "things", BOTH);
+    }
+    for view in [None, Some(BOTH)].repeat(10) {
+        fixture.set_stream(view).unwrap();
+    }
+    let listed = fixture.cluster.call("ListStreams", json!({"TableName": "things"})).unwrap();
+    assert_eq!(listed["Streams"].as_array().unwrap().len(), 16);
+    // Ten tables, two of their streams and three of the last table's.
+    assert_eq!(super::catalog::entry(&fixture.cluster).dropped.len(), 15);
+}
