@@ -376,7 +376,7 @@ def check_indexes():
         settings = provisioned(1, 2) if is_provisioned else on_demand(1, 2) | warm(13000, 5000)
         added[kind] = table, index("added", "pk size", kind) | settings
         create(table, provisioned(5, 5) if is_provisioned else ON_DEMAND)
-        update(table, "Create", added[kind][1], AttributeDefinitions=sizes)
+        update(table, "Create", added[kind][1], **definitions)
     for kind, (table, one) in added.items():
         describe(table, [one])
         check_reads(table, "added", kind)

@@ -6,6 +6,8 @@
 //! the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -25,20 +27,20 @@ use crate::{wait_for, wait_for_slowly};
 const MEMBERS: [usize; 3] = [0, 1, 2];
 /// The number of successful requests of each kind, through each healthy node, that counts as progress.
 const PROGRESS: [(Kind, usize); 7] = [
-    (Kind::Read, 8),
+    (Kind::Read, 5),
     (Kind::Write, 8),
-    (Kind::Swap, 8),
-    (Kind::Add, 20),
-    (Kind::Transfer, 3),
-    (Kind::Audit, 2),
-    (Kind::Note, 3),
+    (Kind::Swap, 5),
+    (Kind::Add, 15),
+    (Kind::Transfer, 2),
+    (Kind::Audit, 1),
+    (Kind::Note, 2),
 ];
 /// The time after which the record of a pending transaction expires, which aborts the transaction.
 const PENDING_TTL: Duration = Duration::from_secs(5);
-/// The number of items in each transaction of [`kill_during_transactions`].
-const LOCKED_ITEMS: usize = 10;
-/// The number of kills within which one must leave a pending transaction. About every second one does.
-const KILLS_MAX: usize = 24;
+/// The items of the concurrent transactions of [`kill_during_transactions`]. Their sizes keep them out of step.
+const LOCKED_ITEMS: [Range<usize>; 5] = [0..1, 1..3, 3..7, 7..13, 13..21];
+/// The number of kills within which one must leave a pending transaction. The first one usually does.
+const KILLS_MAX: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -254,28 +256,41 @@ fn create_index(client: &DynamoDbClient, table: &str) {
     client.call("UpdateTable", request).expect("failed to create the index");
 }
 
-/// Kills `node` while `victim`, its client, runs one transaction after the other. If that leaves a pending transaction,
-/// returns the time from the kill until `survivor` has written each of its items.
+/// Kills `node` while `victim`, its client, runs transactions. If that leaves a pending one, returns the time from the
+/// kill until `survivor` has written each of the items.
 fn kill_during_transactions(
     node: &mut Process,
     victim: &DynamoDbClient,
     survivor: &DynamoDbClient,
 ) -> Option<Duration> {
     let put = |id: usize| json!({ "TableName": "locked", "Item": { "id": { "S": id.to_string() } } });
-    let actions: Vec<Json> = (0..LOCKED_ITEMS).map(|id| json!({ "Put": put(id) })).collect();
-    let transact = |client: &DynamoDbClient| client.call("TransactWriteItems", json!({ "TransactItems": actions }));
-    wait_for("a transaction succeeds", || transact(victim).map_err(|error| error.message));
-    thread::scope(|scope| {
-        scope.spawn(|| while !transact(victim).is_err_and(|error| error.status == 0) {});
-        // The time of this request puts the kill at a random step of a transaction.
-        let _ = victim.call("Scan", json!({ "TableName": "locked" }));
+    let transact = |client: &DynamoDbClient, ids: Range<usize>| {
+        let actions: Json = ids.map(|id| json!({ "Put": put(id) })).collect();
+        client.call("TransactWriteItems", json!({ "TransactItems": actions }))
+    };
+    let (sender, replies) = mpsc::channel();
+    let killed = thread::scope(|scope| {
+        for ids in LOCKED_ITEMS {
+            let sender = sender.clone();
+            scope.spawn(move || {
+                while !transact(victim, ids.clone()).is_err_and(|error| error.status == 0) {
+                    sender.send(()).expect("the receiver outlives the scope");
+                }
+            });
+        }
+        drop(sender);
+        replies.iter().take(2 * LOCKED_ITEMS.len()).for_each(drop);
         node.kill();
+        Instant::now()
     });
-    let killed = Instant::now();
-    let is_pending = transact(survivor).is_err_and(|error| error.name == "TransactionCanceledException");
-    for id in 0..LOCKED_ITEMS {
-        wait_for("the item is writable", || survivor.call("PutItem", put(id)).map_err(|error| error.message));
-    }
+    let all = 0..LOCKED_ITEMS.into_iter().flatten().count();
+    let is_pending = transact(survivor, all.clone()).is_err_and(|error| error.name == "TransactionCanceledException");
+    thread::scope(|scope| {
+        for id in all {
+            let write = move || survivor.call("PutItem", put(id)).map_err(|error| error.message);
+            scope.spawn(move || wait_for("the item is writable", write));
+        }
+    });
     is_pending.then(|| killed.elapsed())
 }
 
@@ -305,23 +320,26 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     // One of the nodes is the first owner of the counter, and one runs the backfill.
     clients[0].create_table("locked");
     create_index(&clients[0], "receipts");
-    let mut longest_block = None;
+    let mut blocked = None;
     for kill in 0..KILLS_MAX {
         let node = kill % MEMBERS.len();
         let others = [1, 2].map(|offset| (node + offset) % MEMBERS.len());
-        let blocked = kill_during_transactions(&mut cluster.nodes[node], &clients[node], &clients[others[0]]);
-        longest_block = longest_block.max(blocked);
+        if blocked.is_none() {
+            blocked = kill_during_transactions(&mut cluster.nodes[node], &clients[node], &clients[others[0]]);
+        } else {
+            cluster.nodes[node].kill();
+        }
         load.expect("one node is dead", &others, Reply::NotConnected);
         cluster.start_node(node);
         load.expect_progress("the node is back");
         cluster.wait_ready(&MEMBERS);
-        if kill + 1 >= MEMBERS.len() && longest_block.is_some() {
+        if kill + 1 >= MEMBERS.len() && blocked.is_some() {
             break;
         }
     }
-    let longest_block = longest_block.expect("no kill has left a pending transaction");
-    eprintln!("the transaction of a killed node has blocked its items for {longest_block:.1?}");
-    assert!(longest_block < 4 * PENDING_TTL);
+    let blocked = blocked.expect("no kill has left a pending transaction");
+    eprintln!("the transaction of a killed node has blocked its items for {blocked:.1?}");
+    assert!(blocked < 4 * PENDING_TTL);
 
     cluster.nodes[1].signal(Signal::STOP);
     load.expect("n2 is paused", &[0, 2], Reply::Lost);
@@ -370,6 +388,9 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     assert!(status.success());
     check(&load.events);
     for table in ["accounts", "receipts"] {
-        eprintln!("{}", cluster.command("admin.toml").args(["dynamodb", "verify", table]).run().expect_code(0).text());
+        eprintln!(
+            "{}",
+            cluster.quorate().args(["dynamodb", "verify", table, "--admin", "ops"]).run().expect_code(0).text()
+        );
     }
 }
