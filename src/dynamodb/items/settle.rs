@@ -11,6 +11,7 @@ use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant, backoff};
 
 use crate::envelope::{Attempt, Cause, Content, Envelope, Event, Intent, Pending};
+use crate::streams::StreamStatus;
 use crate::tables::LeasedTable;
 use crate::transactions::{self, AttemptState};
 use crate::{Error, ErrorKind, InjectedBug, Store, indexes, streams};
@@ -54,12 +55,6 @@ pub(crate) enum Purpose<'a> {
     Clean,
     /// Like `Clean`, for a caller that knows the outcome of this attempt, and so need not read its record.
     Finish(&'a Attempt, AttemptState),
-}
-
-/// Returns the write that stores `envelope`.
-pub(super) fn change_to(envelope: &Envelope) -> Change {
-    // Unlike an empty envelope, a delete is accepted over a storage quota and on a full disk.
-    if envelope.is_empty() { Change::Delete } else { Change::put(envelope.encode()) }
 }
 
 /// Returns the time at which a writer that has waited `waits` times for a transaction tries again.
@@ -121,6 +116,21 @@ impl<S: Store> LeasedTable<S> {
         Err(too_many_changes())
     }
 
+    /// Returns the write that stores `envelope`, once it may be sent.
+    pub(super) async fn change_to(&self, envelope: &Envelope) -> Change {
+        if !envelope.is_empty() {
+            return Change::put(envelope.encode());
+        }
+        // An absent item names no version. A node with an older lease could change it next, and leave a gap among the
+        // item's records in a stream that only one of the two nodes writes to.
+        let is_changing = |status| matches!(status, StreamStatus::Enabling | StreamStatus::Disabling);
+        if self.definition().streams.iter().any(|stream| is_changing(stream.status)) {
+            Box::pin(self.store.sleep_until(self.older_leases_end())).await;
+        }
+        // Unlike an empty envelope, a delete is accepted over a storage quota and on a full disk.
+        Change::Delete
+    }
+
     /// Stores `envelope` if the item still has the revision `basis`.
     pub(crate) async fn replace(
         &self,
@@ -128,7 +138,8 @@ impl<S: Store> LeasedTable<S> {
         basis: Revision,
         envelope: Envelope,
     ) -> Result<Replacement, Error> {
-        match registers::write(&self.store, address.clone(), Condition::Revision(basis), change_to(&envelope)).await {
+        let change = self.change_to(&envelope).await;
+        match registers::write(&self.store, address.clone(), Condition::Revision(basis), change).await {
             Ok(decision) => match decision.current.map(Snapshot::from_reply::<S>) {
                 None => Ok(Replacement::Applied(StoredItem { revision: decision.revision, envelope })),
                 Some(Ok(current)) => self.decode(address, &current).map(Replacement::Conflict),

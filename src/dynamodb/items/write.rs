@@ -22,7 +22,7 @@ use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::{Failure, FailureCode};
 
 use super::draft::{ItemDraft, ItemQuota, ItemWrite, Written};
-use super::settle::{Purpose, Replacement, StoredItem, change_to, next_try};
+use super::settle::{Purpose, Replacement, StoredItem, next_try};
 use crate::envelope::{Attempt, Content, Envelope, Intent, Pending};
 use crate::tables::LeasedTable;
 use crate::value::Item;
@@ -177,7 +177,7 @@ impl<S: Store> Draft<S> for WriteBatch<S> {
         } else {
             Condition::Revision(self.basis.revision)
         };
-        let change = change_to(&envelope);
+        let change = self.table.change_to(&envelope).await;
         if self.attempt.is_some() {
             self.stored_intent = Some(Snapshot::new(change.value().cloned(), self.basis.revision));
         }

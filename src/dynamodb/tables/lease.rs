@@ -39,6 +39,8 @@ struct Lease {
     definition: Arc<TableDefinition>,
     /// The start of the read that returned the definition.
     start: Instant,
+    /// The end of an earlier read that returned the same version, or else of this one.
+    known_since: Instant,
 }
 
 impl Lease {
@@ -80,11 +82,14 @@ impl LeaseCache {
         self.lock().tables.get(name).cloned()
     }
 
-    /// Records the result of a read that began at `start`, and returns its lease if the table is active.
-    fn record(&self, name: &TableName, start: Instant, table: Option<TableDefinition>) -> Option<Lease> {
-        let table = table.filter(|table| table.status == TableStatus::Active);
-        let lease = table.map(|table| Lease { definition: Arc::new(table), start });
+    /// Records the result of a read from `start` to `end`, and returns its lease if the table is active.
+    fn record(&self, name: &TableName, start: Instant, end: Instant, table: Option<TableDefinition>) -> Option<Lease> {
         let CachedTables { tables, bytes } = &mut *self.lock();
+        let lease = table.filter(|table| table.status == TableStatus::Active).map(|table| {
+            let cached = tables.get(name).map(|cached| &cached.lease);
+            let same = cached.filter(|it| it.definition.id == table.id && it.definition.version == table.version);
+            Lease { definition: Arc::new(table), start, known_since: same.map_or(end, |same| same.known_since) }
+        });
         if lease.is_some() && tables.get(name).is_some_and(|cached| cached.lease.start > start) {
             return lease;
         }
@@ -113,7 +118,7 @@ impl LeaseCache {
 async fn read<S: Store>(database: &Database, store: &S, name: &TableName) -> Result<Option<Lease>, Error> {
     let start = store.instant();
     let entry = catalog::read(store, name).await?;
-    Ok(database.leases.record(name, start, entry.table))
+    Ok(database.leases.record(name, start, store.instant(), entry.table))
 }
 
 /// Refreshes a cached definition. `failure` is the content of its [`RefreshLock`].
@@ -225,6 +230,11 @@ impl<S: Store> LeasedTable<S> {
     /// Returns whether a change of the table may have been answered by `now` without the definition showing it.
     pub(crate) fn has_ended(&self, now: Instant) -> bool {
         self.lease.has_ended(now)
+    }
+
+    /// Returns a time by which all leases on older definitions have ended.
+    pub(crate) fn older_leases_end(&self) -> Instant {
+        self.lease.known_since.after(LEASE_WAIT)
     }
 
     pub(crate) fn has_bug(&self, bug: InjectedBug) -> bool {

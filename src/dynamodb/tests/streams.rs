@@ -10,7 +10,7 @@ use quorate_protocol::wire::FailureCode;
 use serde_json::{Value as Json, json};
 
 use super::write_path::LimitedRequester;
-use super::{Fault, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
+use super::{Fault, LATENCY, RequestKind, TestCluster, TestRequester, TestStore, create_table_request};
 use crate::streams::{PassStart, begin_pass, end_pass, maintain};
 use crate::sweeper::Sweeper;
 use crate::tables::LeasedTable;
@@ -631,6 +631,28 @@ fn stream_is_enabled_only_after_the_leases_even_if_its_node_crashes() {
     }
     fixture.sweep(2);
     assert_eq!(fixture.describe().unwrap()["StreamStatus"], "ENABLED");
+}
+
+/// The last node deletes an item under the new definition, and the second still has a lease on the old one.
+#[test]
+fn item_that_is_deleted_and_created_while_a_stream_changes_has_no_gap() {
+    for (view, expected) in [(None, &["INSERT"][..]), (Some(BOTH), &["REMOVE", "INSERT"])] {
+        let mut fixture = Fixture::new(BOTH, 1, None);
+        if view.is_some() {
+            fixture.set_stream(None).unwrap();
+        }
+        fixture.increment(1, "a").unwrap();
+        let cluster = &fixture.cluster;
+        let request = json!({"TableName": "things", "StreamSpecification": specification(view)});
+        let (reply, ()) = cluster.run(join(cluster.nodes[0].call("UpdateTable", request), async {
+            cluster.sleep(10 * LATENCY).await;
+            cluster.nodes[2].call("DeleteItem", key("a")).await.unwrap();
+            cluster.nodes[1].call("UpdateItem", increment("a")).await.unwrap();
+        }));
+        fixture.arn = reply.unwrap()["TableDescription"]["LatestStreamArn"].take();
+        let names: Vec<_> = fixture.records().iter().map(|record| record["eventName"].clone()).collect();
+        assert_eq!(names, expected);
+    }
 }
 
 #[test]
