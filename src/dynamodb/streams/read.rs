@@ -39,6 +39,7 @@ enum ShardIteratorType {
     Latest,
     AtSequenceNumber,
     TrimHorizon,
+    AtTimestamp,
 }
 
 #[derive(Debug, Deserialize)]
@@ -53,6 +54,10 @@ pub(crate) struct GetShardIterator {
 impl GetShardIterator {
     fn validate(&self) -> Result<(), Error> {
         use ShardIteratorType::{AfterSequenceNumber, AtSequenceNumber};
+        if self.shard_iterator_type == ShardIteratorType::AtTimestamp {
+            // A log is not in the order of its records' times, so a search for a time could skip later records.
+            return Err(Error::not_supported("The ShardIteratorType AT_TIMESTAMP"));
+        }
         check_shard_id(&self.shard_id, "shardId")?;
         let mut violations = Violations::default();
         self.sequence_number.iter().for_each(|number| violations.check_text(number, "sequenceNumber", 21..=40));

@@ -284,6 +284,8 @@ fn bad_iterators_and_parameters_get_the_errors_of_aws() {
     ] {
         assert_eq!(kind(fixture.iterator_at(0, kind_name, &number)), Validation, "{number}");
     }
+    let refusal = fixture.iterator_at(0, "AT_TIMESTAMP", &Json::Null).unwrap_err();
+    assert_eq!(refusal.to_string(), "The ShardIteratorType AT_TIMESTAMP is not supported by Quorate");
     let arn = fixture.arn.as_str().unwrap();
     for (arn, expected) in [
         (format!("{arn}0"), ResourceNotFound),
