@@ -78,6 +78,11 @@ pub(crate) fn needs_passes(table: &TableDefinition) -> bool {
     table.streams.iter().any(|stream| stream.status != StreamStatus::Disabled)
 }
 
+/// Returns whether a stream of `table` is closed, and its consumers wait for the pass after which its shards end.
+pub(crate) fn awaits_seal(table: &TableDefinition) -> bool {
+    table.streams.iter().any(|stream| stream.status == StreamStatus::Disabling)
+}
+
 /// Runs before a pass of the sweeper lists its first item. `now` is the time, if the cluster agrees on it.
 pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>, now: Option<WallTime>) -> Result<PassStart, Error> {
     let store = &table.store;

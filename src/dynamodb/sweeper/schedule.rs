@@ -15,7 +15,7 @@ use super::purge::{self, Purge};
 use super::sweep::{Sweep, is_swept};
 use crate::tables::catalog::CatalogEntry;
 use crate::tables::{TableId, TableName, TableStatus};
-use crate::{Error, ErrorKind, Stats};
+use crate::{Error, ErrorKind, Stats, streams};
 
 /// The time that passes for each unit of time spent on reads that change nothing, which makes their share 2%.
 const READING_FACTOR: u32 = 50;
@@ -59,7 +59,7 @@ pub(super) struct Slice {
     pub(super) pause: Option<Duration>,
     /// The time that counts toward the budget of reads, unless the slice is productive.
     pub(super) reading: Duration,
-    /// Whether the slice has changed so many of its items that the job goes on at full speed.
+    /// Whether the slice has changed many items, or clients wait for its pass, so the job goes on at full speed.
     pub(super) is_productive: bool,
     pub(super) is_pass_complete: bool,
     pub(super) purged_items: u64,
@@ -252,7 +252,9 @@ impl Schedule {
                 JobKind::Purge => (Task::Purge(Box::new(Purge::new(now))), purge::FIRST_PASS_DELAY),
             };
             let due = now.after(delay / self.speed);
+            let is_awaited = key.kind == JobKind::Sweep && table.is_some_and(streams::awaits_seal);
             let job = self.jobs.entry(key).or_insert_with(|| Job::new(task, due, now));
+            job.is_productive |= is_awaited;
             if std::mem::replace(&mut job.version, version) != version {
                 job.due = job.due.min(due);
             }

@@ -83,6 +83,7 @@ impl Sweep {
         let deleted = visits.results.iter().filter(|is_deleted| **is_deleted).count();
         cx.database.stats.expired_items.add(deleted as u64);
         slice.is_productive = deleted > 0 && deleted * PRODUCTIVE_SHARE >= visits.results.len();
+        slice.is_productive |= streams::awaits_seal(table.definition());
         slice.warning = slice.warning.or_else(|| visits.undecodable.pop());
         if let Some(error) = visits.failures.pop() {
             self.tries += 1;

@@ -597,6 +597,19 @@ fn closed_stream_ends_and_stays_readable_for_the_retention() {
 }
 
 #[test]
+fn pass_that_ends_a_stream_is_not_held_to_the_budget_of_reads() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let writes = (0..1_000).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
+    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    fixture.set_stream(None).unwrap();
+    // Within the budget, the slices would be more than 12 seconds apart.
+    let slow = Fault::DelayReply(Duration::from_millis(250));
+    fixture.cluster.set_hook(move |request| (request.kind == RequestKind::Scan).then_some(slow));
+    fixture.sweep(20);
+    assert_eq!(fixture.describe().unwrap()["StreamStatus"], "DISABLED");
+}
+
+#[test]
 fn late_publisher_appends_nothing_after_the_seal() {
     let fixture = Fixture::new(BOTH, 1, None);
     let cluster = &fixture.cluster;

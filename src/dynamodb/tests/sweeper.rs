@@ -488,9 +488,15 @@ fn pass_that_left_an_item_behind_does_not_count_for_streams() {
 fn pass_that_another_node_finishes_counts_for_streams() {
     let cluster = TestCluster::new();
     let table = create_with_closed_stream(&cluster, 1_500);
-    cluster.set_hook(|it| (it.kind == RequestKind::Scan).then_some(Fault::DelayReply(Duration::from_millis(200))));
-    Runner::new(&cluster, 1).run(68);
-    cluster.advance(Duration::from_secs(2));
+    // One slice past the middle takes so long that its cursor is saved, and the sweeper is dropped during it.
+    let storage = table.storage().as_bytes().clone();
+    let mut gets = 0..;
+    cluster.set_hook(move |it| {
+        let is_slow = it.kind == RequestKind::Get && it.table == storage && gets.next() == Some(900);
+        is_slow.then_some(Fault::DelayReply(Duration::from_secs(61)))
+    });
+    Runner::new(&cluster, 1).run(5);
+    cluster.advance(Duration::from_secs(62));
     assert!(!is_sealed(&cluster));
     cluster.set_hook(|_| None);
     cluster.take_requests();
