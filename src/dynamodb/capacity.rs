@@ -7,6 +7,7 @@ use std::ops::{Add, AddAssign};
 use serde::{Deserialize, Serialize, Serializer, ser};
 use serde_json::value::RawValue;
 
+use crate::error::Violations;
 use crate::indexes::{IndexDefinition, IndexKind};
 use crate::tables::{TableDefinition, TableName};
 use crate::value::Item;
@@ -23,6 +24,14 @@ pub(crate) enum ReturnConsumedCapacity {
     Total,
     #[default]
     None,
+}
+
+impl ReturnConsumedCapacity {
+    /// Parses the parameter of a request that reports all of its invalid parameters in one error.
+    pub(crate) fn parse(given: Option<&str>, violations: &mut Violations) -> Option<Self> {
+        let choices = [("INDEXES", Self::Indexes), ("TOTAL", Self::Total), ("NONE", Self::None)];
+        violations.choose(given, "returnConsumedCapacity", &choices)
+    }
 }
 
 /// The consistency that a read asks for. It changes only the reported capacity, because every read is linearizable.

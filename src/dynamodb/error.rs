@@ -232,6 +232,17 @@ impl Violations {
         self.0.push(describe_violation(Some(&value), path, &rule));
     }
 
+    /// Returns the choice that `given` names, and adds a violation if there is none.
+    pub(crate) fn choose<T: Copy>(&mut self, given: Option<&str>, path: &str, choices: &[(&str, T)]) -> Option<T> {
+        let given = given?;
+        let chosen = choices.iter().find(|(name, _)| *name == given);
+        if chosen.is_none() {
+            let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
+            self.add(given, path, format_args!("satisfy enum value set: [{}]", names.join(", ")));
+        }
+        chosen.map(|(_, choice)| *choice)
+    }
+
     /// Checks the `length` of a string, a list or a map, which the message shows as `value`.
     pub(crate) fn check_length(
         &mut self,

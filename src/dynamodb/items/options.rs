@@ -39,21 +39,20 @@ pub(crate) struct ReturnOptions {
 
 impl ReturnParameters {
     pub(crate) fn parse(self) -> Result<ReturnOptions, Error> {
-        use ReturnConsumedCapacity::{Indexes, Total};
         use ReturnValues::{AllNew, AllOld, UpdatedNew, UpdatedOld};
         let none = ("NONE", ReturnValues::None);
         let mut violations = Violations::default();
 
-        let choices = [("INDEXES", Indexes), ("TOTAL", Total), ("NONE", ReturnConsumedCapacity::None)];
-        let capacity = choose(&mut violations, "returnConsumedCapacity", self.consumed_capacity, &choices);
+        let capacity = ReturnConsumedCapacity::parse(self.consumed_capacity.as_deref(), &mut violations);
         let choices = [("SIZE", true), ("NONE", false)];
-        let metrics = choose(&mut violations, "returnItemCollectionMetrics", self.item_collection_metrics, &choices);
+        let metrics =
+            violations.choose(self.item_collection_metrics.as_deref(), "returnItemCollectionMetrics", &choices);
         let choices =
             [("ALL_NEW", AllNew), ("UPDATED_OLD", UpdatedOld), ("ALL_OLD", AllOld), none, ("UPDATED_NEW", UpdatedNew)];
-        let values = choose(&mut violations, "returnValues", self.values, &choices).unwrap_or_default();
+        let values = violations.choose(self.values.as_deref(), "returnValues", &choices).unwrap_or_default();
         let path = "returnValuesOnConditionCheckFailure";
         let choices = [("ALL_OLD", AllOld), none];
-        let on_failure = choose(&mut violations, path, self.values_on_condition_check_failure, &choices);
+        let on_failure = violations.choose(self.values_on_condition_check_failure.as_deref(), path, &choices);
 
         violations.finish()?;
         Ok(ReturnOptions {
@@ -63,14 +62,4 @@ impl ReturnParameters {
             values_on_failure: on_failure.unwrap_or_default(),
         })
     }
-}
-
-fn choose<T: Copy>(violations: &mut Violations, path: &str, given: Option<String>, choices: &[(&str, T)]) -> Option<T> {
-    let given = given?;
-    let chosen = choices.iter().find(|(name, _)| *name == given);
-    if chosen.is_none() {
-        let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
-        violations.add(given, path, format_args!("satisfy enum value set: [{}]", names.join(", ")));
-    }
-    chosen.map(|(_, choice)| *choice)
 }

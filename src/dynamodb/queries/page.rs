@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_model::registers::Snapshot;
 use quorate_protocol::types::{self, Address};
 use quorate_protocol::wire::GetReply;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::capacity::{Capacity, ConsumedCapacity, ReturnConsumedCapacity};
@@ -31,8 +31,7 @@ pub(super) const PAGE_TIME: Duration = Duration::from_secs(2);
 const STORED_KEY_ATTRIBUTE: &str = "QuorateStoredKey";
 
 /// The contents of a page.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Select {
     SpecificAttributes,
     Count,
@@ -40,13 +39,23 @@ pub(super) enum Select {
     AllProjectedAttributes,
 }
 
+impl Select {
+    /// The order is that of AWS's error message.
+    const CHOICES: [(&str, Self); 4] = [
+        ("SPECIFIC_ATTRIBUTES", Self::SpecificAttributes),
+        ("COUNT", Self::Count),
+        ("ALL_ATTRIBUTES", Self::AllAttributes),
+        ("ALL_PROJECTED_ATTRIBUTES", Self::AllProjectedAttributes),
+    ];
+}
+
 /// The parameters of both operations, before their validation.
 pub(super) struct PageParameters {
     pub(super) index_name: Option<String>,
-    pub(super) select: Option<Select>,
+    pub(super) select: Option<String>,
     pub(super) limit: Option<i64>,
     pub(super) consistent_read: Option<bool>,
-    pub(super) return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    pub(super) return_consumed_capacity: Option<String>,
     pub(super) expressions: Parameters,
 }
 
@@ -89,10 +98,14 @@ pub(super) struct PageBuilder {
 impl PageBuilder {
     /// Makes every check that needs no table, and starts an empty page.
     pub(super) fn new(parameters: PageParameters) -> Result<Self, Error> {
-        check_constraints(&parameters)?;
-        check_select(&parameters)?;
+        let mut violations = Violations::default();
+        let capacity = ReturnConsumedCapacity::parse(parameters.return_consumed_capacity.as_deref(), &mut violations);
+        let select = violations.choose(parameters.select.as_deref(), "select", &Select::CHOICES);
+        check_constraints(&parameters, &mut violations);
+        violations.finish()?;
+        check_select(select, &parameters)?;
         let expressions = parameters.expressions.parse()?;
-        let items = (parameters.select != Some(Select::Count)).then(Vec::new);
+        let items = (select != Some(Select::Count)).then(Vec::new);
         let limit = parameters.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
         Ok(Self {
             page: Page { items, count: 0, scanned_count: 0, last_evaluated_key: None, consumed_capacity: None },
@@ -102,9 +115,9 @@ impl PageBuilder {
             definition_version: 0,
             limit,
             index_name: parameters.index_name,
-            select: parameters.select,
+            select,
             consistent_read: parameters.consistent_read,
-            return_consumed_capacity: parameters.return_consumed_capacity,
+            return_consumed_capacity: capacity,
             projection: expressions.projection,
             filter: expressions.condition,
             key_condition: expressions.key_condition,
@@ -221,8 +234,7 @@ pub(super) fn invalid_start_key(detail: impl std::fmt::Display) -> Error {
 }
 
 /// Checks the parameters that have a range or a pattern.
-fn check_constraints(parameters: &PageParameters) -> Result<(), Error> {
-    let mut violations = Violations::default();
+fn check_constraints(parameters: &PageParameters, violations: &mut Violations) {
     if let Some(name) = &parameters.index_name {
         if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte)) {
             violations.add(name, "indexName", "satisfy regular expression pattern: [a-zA-Z0-9_.-]+");
@@ -232,15 +244,14 @@ fn check_constraints(parameters: &PageParameters) -> Result<(), Error> {
     if let Some(limit) = parameters.limit {
         violations.check_range(limit, "limit", 1..=i64::MAX);
     }
-    violations.finish()
 }
 
 /// Checks `Select` against the other parameters.
-fn check_select(parameters: &PageParameters) -> Result<(), Error> {
+fn check_select(select: Option<Select>, parameters: &PageParameters) -> Result<(), Error> {
     let legacy = parameters.expressions.attributes_to_get.as_ref().map(|_| "AttributesToGet");
     let projection = parameters.expressions.projection_expression.as_ref().map(|_| "ProjectionExpression");
     let conflict = |name, choice| format!("Cannot specify the {name} when choosing to get {choice}");
-    let message = match (parameters.select, legacy.or(projection)) {
+    let message = match (select, legacy.or(projection)) {
         (Some(Select::Count), Some(name)) => conflict(name, "only the Count"),
         (Some(Select::AllAttributes), Some(name)) => conflict(name, "ALL_ATTRIBUTES"),
         (Some(Select::AllProjectedAttributes), Some(name)) => conflict(name, "ALL_PROJECTED_ATTRIBUTES"),

@@ -8,9 +8,8 @@ use quorate_protocol::access::AccessLevel;
 use serde::Deserialize;
 
 use super::index::IndexRead;
-use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key};
+use super::page::{PAGE_TIME, Page, PageBuilder, PageParameters, encode_start_key};
 use super::range::{KeyRange, Position, invalid_sort_key};
-use crate::capacity::ReturnConsumedCapacity;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, SortCondition, Values};
 use crate::key::KeySchema;
 use crate::operations::Request;
@@ -24,12 +23,12 @@ use crate::{Error, InjectedBug, Session, Store};
 pub(crate) struct Query {
     table_name: TableName,
     index_name: Option<String>,
-    select: Option<Select>,
+    select: Option<String>,
     limit: Option<i64>,
     consistent_read: Option<bool>,
     scan_index_forward: Option<bool>,
     exclusive_start_key: Option<UniqueMap<String, Value>>,
-    return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    return_consumed_capacity: Option<String>,
     key_condition_expression: Option<String>,
     filter_expression: Option<String>,
     projection_expression: Option<String>,

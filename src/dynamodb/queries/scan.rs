@@ -13,10 +13,9 @@ use serde::Deserialize;
 use super::TableWalk;
 use super::index::IndexRead;
 use super::page::{
-    PAGE_TIME, Page, PageBuilder, PageParameters, Select, encode_start_key, invalid_start_key, parse_stored_key_cursor,
+    PAGE_TIME, Page, PageBuilder, PageParameters, encode_start_key, invalid_start_key, parse_stored_key_cursor,
     stored_key_cursor,
 };
-use crate::capacity::ReturnConsumedCapacity;
 use crate::error::Violations;
 use crate::expression::{ConditionalOperator, LegacyCondition, Names, Parameters, Values};
 use crate::operations::Request;
@@ -33,13 +32,13 @@ const SEGMENTS_MAX: i64 = 1_000_000;
 pub(crate) struct Scan {
     table_name: TableName,
     index_name: Option<String>,
-    select: Option<Select>,
+    select: Option<String>,
     limit: Option<i64>,
     consistent_read: Option<bool>,
     segment: Option<i64>,
     total_segments: Option<i64>,
     exclusive_start_key: Option<UniqueMap<String, Value>>,
-    return_consumed_capacity: Option<ReturnConsumedCapacity>,
+    return_consumed_capacity: Option<String>,
     filter_expression: Option<String>,
     projection_expression: Option<String>,
     expression_attribute_names: Option<Names>,

@@ -228,6 +228,7 @@ fn invalid_requests_get_the_errors_of_aws() {
         (json!({"Select": "ALL_PROJECTED_ATTRIBUTES"}), "only when Querying using an IndexName"),
         (json!({"IndexName": "by-name"}), "The table does not have the specified index: by-name"),
         (json!({"IndexName": "?"}), "2 validation errors detected"),
+        (json!({"Select": "SOME", "ReturnConsumedCapacity": "SOME"}), "2 validation errors detected"),
         (json!({"Unknown": 1}), "Unknown"),
         (json!({"ExclusiveStartKey": {}}), "The provided starting key is invalid"),
         (json!({"ExclusiveStartKey": {"p": {"S": "a"}, "s": {"S": "1"}}}), "The provided starting key is invalid"),
