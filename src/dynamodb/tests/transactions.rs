@@ -112,6 +112,11 @@ impl TestCluster {
         });
     }
 
+    /// Refuses every later write of a value, as a node with a full disk does.
+    fn fill_disks(&self) {
+        self.set_hook(|request| (request.value_bytes > 0).then_some(Fault::Fail(FailureCode::DiskFull)));
+    }
+
     /// Runs a pass of the recovery on the third node, once all commits are old enough.
     fn recover(&self) -> Result<u64, Error> {
         self.advance(Duration::from_secs(6));
@@ -354,6 +359,31 @@ fn repeat_after_a_crash_at_any_write_applies_once_and_installs_everything() {
         assert_eq!(cluster.intent_count(), 0, "{crash}");
         assert_eq!(cluster.balances(), [-1, 1], "{crash}");
     }
+}
+
+#[test]
+fn repeat_of_a_committed_transaction_never_claims_that_it_was_not_applied() {
+    let stall: fn(&TestCluster) = |cluster| {
+        cluster.set_hook(|it| it.table.starts_with(b"quorate.ddb.").then_some(Fault::TimeOut(Duration::from_secs(4))));
+    };
+    let lose_replies: fn(&TestCluster) = |cluster| cluster.set_hook(|it| is_record(it).then_some(Fault::LoseReply));
+    for (crash, setback, expected) in [
+        (4, stall, Some(ErrorKind::InternalServerError)),
+        (4, lose_replies, Some(ErrorKind::InternalServerError)),
+        (4, TestCluster::fill_disks, Some(ErrorKind::InternalServerError)),
+        (7, TestCluster::fill_disks, None),
+    ] {
+        let cluster = bank();
+        cluster.fail_write(crash, Fault::LoseReply, Some(OUTAGE));
+        drop(cluster.call(WRITE, transfer_with_token()));
+        cluster.advance(Duration::from_secs(1));
+        setback(&cluster);
+        let result = cluster.run(cluster.nodes[1].call(WRITE, transfer_with_token()));
+        assert_eq!(result.err().map(|error| error.kind), expected, "{crash}");
+    }
+    let cluster = bank();
+    cluster.fill_disks();
+    assert_eq!(cluster.call(WRITE, transfer_with_token()).unwrap_err().kind, ErrorKind::InsufficientStorage);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant, backoff};
-use quorate_protocol::wire::{Decision, UpdateRequest};
+use quorate_protocol::wire::{Decision, FailureCode, UpdateRequest};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::CONCURRENCY_MAX;
@@ -69,9 +69,7 @@ impl OpenAttempt {
         deadline: Instant,
     ) -> Result<(), Error> {
         self.verdict.send(Verdict::Commit(intents)).unwrap_or_default();
-        let message = "the outcome of the transaction is unknown; repeat it with the same ClientRequestToken";
-        let result = receive(store, self.ended, deadline).await;
-        result.unwrap_or_else(|| Err(Error::new(ErrorKind::InternalServerError, message)))
+        receive(store, self.ended, deadline).await.unwrap_or_else(|| Err(outcome_unknown()))
     }
 
     /// Frees the token and the items. The attempt never commits, even if that fails.
@@ -92,6 +90,16 @@ fn not_applied(reason: &str) -> Error {
     Error::new(ErrorKind::ServiceUnavailable, format!("the transaction was not applied, because {reason}; retry"))
 }
 
+fn outcome_unknown() -> Error {
+    let message = "the outcome of the transaction is unknown; repeat it with the same ClientRequestToken";
+    Error::new(ErrorKind::InternalServerError, message)
+}
+
+/// Returns the error of an attempt that could not begin. An earlier request with its token may have committed.
+fn not_begun(has_token: bool) -> Error {
+    if has_token { outcome_unknown() } else { not_applied("its record could not be created in time") }
+}
+
 /// Creates the pending `record` of an attempt on `targets`, unless its token is in use.
 ///
 /// `aborted` is the ID of the request's previous attempt, whose record may have survived its abort.
@@ -105,12 +113,12 @@ pub(super) async fn begin<S: Store>(
     let count = u32::try_from(targets.len()).expect("the number of actions was checked");
     let permit = session.database.transactions.open_actions.clone().try_acquire_many_owned(count);
     let permit = permit.map_err(|_| Error::new(ErrorKind::Throttling, "too many transactions are running; retry"))?;
+    let has_token = record.digest.is_some();
     let store = session.node_store.with_timeout(STEP_TIMEOUT);
     let driver = Driver { database: session.database.clone(), store, record, aborted, deadline, _permit: permit };
     let (begun, beginning) = oneshot::channel();
     session.node_store.spawn(driver.run(session.store.with_timeout(STEP_TIMEOUT), targets, begun));
-    let beginning = receive(&session.store, beginning, deadline).await;
-    beginning.unwrap_or_else(|| Err(not_applied("its record could not be created in time")))
+    receive(&session.store, beginning, deadline).await.unwrap_or_else(|| Err(not_begun(has_token)))
 }
 
 struct Driver<S> {
@@ -168,13 +176,18 @@ impl<S: Store> Driver<S> {
         for _ in 0..2 {
             // This condition saves a read. If the write applies late, it only makes the token busy until it expires.
             let change = self.record.change_to(&Phase::Pending);
-            let decision = match self.write(requester_store, Condition::Absent, change).await {
-                Ok(decision) => decision,
-                Err(WriteError::NotApplied(error)) => return Err(Error::from_store::<S>(&error)),
+            let stored = match self.write(requester_store, Condition::Absent, change).await {
+                Ok(Decision { current: None, revision, .. }) => return Ok(Some(revision)),
+                Ok(Decision { current: Some(current), .. }) => Snapshot::from_reply::<S>(current),
+                // A full disk refuses the write before its condition is checked, and SDKs take that error as final.
+                Err(WriteError::NotApplied(error)) if S::failure_code(&error) == Some(FailureCode::DiskFull) => {
+                    let stored = Snapshot::read(requester_store, &address).await;
+                    stored.and_then(|stored| if stored.value.is_some() { Ok(stored) } else { Err(error) })
+                }
+                Err(WriteError::NotApplied(error)) => Err(error),
                 Err(WriteError::OutcomeUnknown { .. }) => break,
             };
-            let Some(current) = decision.current else { return Ok(Some(decision.revision)) };
-            let stored = Snapshot::from_reply::<S>(current).map_err(|error| Error::from_store::<S>(&error))?;
+            let stored = stored.map_err(|error| Error::from_store::<S>(&error))?;
             let Some(value) = stored.value else { continue };
             let earlier = Record::decode(&address, &value)?;
             if self.aborted == Some(earlier.attempt.id) {
@@ -188,7 +201,7 @@ impl<S: Store> Driver<S> {
             }
             return self.repeat(&earlier, stored.revision).await.map(|()| None);
         }
-        Err(not_applied("its record could not be created"))
+        Err(not_begun(self.record.digest.is_some()))
     }
 
     /// Answers a request whose token has the record `earlier`.
