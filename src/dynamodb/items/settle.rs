@@ -258,7 +258,16 @@ impl<S: Store> LeasedTable<S> {
             // If the transaction has committed and ended, it has changed the revision, and the write fails.
             (_, change) => (old, change.unwrap_or_default(), None),
         };
-        let replacement = self.replace(address, item.revision, self.envelope(kept.clone(), event)).await?;
+        let may_stay = matches!(purpose, Purpose::Write) && event.is_none();
+        let replacement = match self.replace(address, item.revision, self.envelope(kept.clone(), event)).await {
+            // A delete needs no space, and replaces the intent too. The read stands in for the write's condition.
+            Err(error) if may_stay && error.kind == ErrorKind::InsufficientStorage => {
+                let current = self.get(address).await?;
+                let resolved = StoredItem { revision: item.revision, envelope: self.envelope(kept, None) };
+                return Ok(if current.revision == item.revision { resolved } else { current });
+            }
+            result => result?,
+        };
         if matches!(replacement, Replacement::Applied(_)) {
             indexes::delete_entries(self, address, &dropped, &kept);
         }

@@ -405,6 +405,23 @@ fn single_fault_at_any_write_gets_a_definite_answer() {
 }
 
 #[test]
+fn items_of_an_unfinished_transaction_can_be_deleted_on_a_full_disk() {
+    for (crash, expected) in [(3, 10), (4, 9)] {
+        let cluster = bank();
+        cluster.call("UpdateItem", add(0, 10)).unwrap();
+        cluster.fail_write(crash, OUTAGE, Some(OUTAGE));
+        cluster.call(WRITE, transfer(0, 1)).unwrap_err();
+        cluster.fill_disks();
+        assert_eq!(cluster.call("UpdateItem", add(0, 1)).unwrap_err().kind, ErrorKind::InsufficientStorage);
+        let deleted = cluster.call("DeleteItem", with(key(0), json!({"ReturnValues": "ALL_OLD"}))).unwrap();
+        assert_eq!(deleted["Attributes"]["balance"]["N"], expected.to_string());
+        cluster.set_hook(|_| None);
+        cluster.recover().unwrap();
+        assert_eq!(cluster.balances(), [0, 10 - expected]);
+    }
+}
+
+#[test]
 fn disconnect_at_any_time_finishes_or_aborts_at_once() {
     let mut outcomes = std::collections::BTreeSet::new();
     for millis in 0..16 {
