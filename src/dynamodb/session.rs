@@ -28,10 +28,8 @@ pub trait Requester: Send + Sync {
     /// Returns the host and port to which the requester sent the request, for `DescribeEndpoints`.
     fn endpoint(&self) -> &str;
 
-    /// Returns the name of the principal, which is the scope of its transaction tokens. By default, there is only one.
-    fn principal(&self) -> String {
-        String::new()
-    }
+    /// Returns the name of the principal, which is the scope of its transaction tokens.
+    fn principal(&self) -> String;
 
     /// Returns the storage quota of a table, if it has one. By default, no table does.
     fn storage_quota(&self, _table: &TableName) -> Option<Arc<dyn StorageQuota>> {

@@ -166,6 +166,10 @@ fn transaction_of_n_items_costs_n_gets_and_2n_plus_3_writes() {
         cluster.call("TransactGetItems", gets(n)).unwrap();
         assert_eq!([count(RequestKind::Get), count(RequestKind::Write)], [2 * n, 0]);
     }
+    cluster.call(WRITE, actions([put(0, 20_000)])).unwrap();
+    cluster.take_requests();
+    cluster.call(WRITE, actions([json!({"Delete": key(0)})])).unwrap();
+    assert_eq!(count(RequestKind::Get), 2, "a large envelope is not kept in memory");
 }
 
 #[test]
@@ -269,6 +273,24 @@ fn overload_of_one_item_is_a_reason_only_next_to_other_failures() {
     assert_eq!(cluster.call(WRITE, transfer(0, 1)).unwrap_err().kind, ErrorKind::Throttling);
     let error = cluster.call(WRITE, actions([check(0, "attribute_exists(id)"), put(1, 1)])).unwrap_err();
     assert_eq!(codes(&error), ["ConditionalCheckFailed", "ThrottlingError"]);
+}
+
+#[test]
+fn one_principal_cannot_use_up_the_transactions_of_a_node() {
+    let cluster = bank();
+    let node = &cluster.nodes[0];
+    // Each transaction waits for its record, and then fails.
+    cluster.set_hook(|request| is_record(request).then_some(Fault::Fail(FailureCode::NotApplied)));
+    let large = actions((0..100).map(|it| json!({"Delete": key(2 * it)})));
+    let other = TestRequester { prefix: "even", level: AccessLevel::Write };
+    for _ in 0..2 {
+        cluster.call("GetItem", key(0)).unwrap();
+        let flood = join_all((0..170).map(|_| node.call(WRITE, large.clone())));
+        let (flood, other) = cluster.run(join(flood, node.call_as(&other, WRITE, large.clone())));
+        let admitted = flood.into_iter().filter(|it| it.as_ref().unwrap_err().kind != ErrorKind::Throttling);
+        assert!((81..=82).contains(&admitted.count()));
+        assert_eq!(other.unwrap_err().kind, ErrorKind::ServiceUnavailable);
+    }
 }
 
 #[test]

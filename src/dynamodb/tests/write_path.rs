@@ -375,6 +375,10 @@ impl Requester for MeteredRequester {
         true
     }
 
+    fn principal(&self) -> String {
+        ADMIN.principal()
+    }
+
     fn endpoint(&self) -> &str {
         ADMIN.endpoint()
     }
@@ -460,6 +464,10 @@ impl Requester for LimitedRequester {
 
     fn may_read(&self, _: &TableName) -> bool {
         true
+    }
+
+    fn principal(&self) -> String {
+        ADMIN.principal()
     }
 
     fn endpoint(&self) -> &str {

@@ -3,6 +3,7 @@
 //! The request only stores the intents. If its client disconnects, the task aborts the attempt at once, or finishes it
 //! if it was told to commit. After the creation of the record, the task depends on none of the requester's quotas.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,10 @@ use quorate_model::registers::{self, Snapshot, WriteError};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Address, Instant, backoff};
 use quorate_protocol::wire::{Decision, FailureCode, UpdateRequest};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
-use super::CONCURRENCY_MAX;
 use super::record::{self, AttemptState, PENDING_TTL, Phase, Record};
+use super::{ActionPermit, CONCURRENCY_MAX};
 use crate::envelope::Attempt;
 use crate::items::Purpose;
 use crate::tables::LeasedTable;
@@ -39,10 +40,13 @@ pub(super) struct Target<S> {
     pub(super) intent: Option<Snapshot>,
 }
 
-/// The end that a request asks for. Each variant has the stored intents, in the order of the actions.
+/// The positions of the actions whose intents are stored, each with its [`Target::intent`].
+pub(super) type StoredIntents = BTreeMap<usize, Option<Snapshot>>;
+
+/// The end that a request asks for.
 pub(super) enum Verdict {
-    Commit(Vec<Option<Snapshot>>),
-    Abort(Vec<Option<Snapshot>>),
+    Commit(StoredIntents),
+    Abort(StoredIntents),
     /// An abort while some intents may still be in flight.
     Abandon,
 }
@@ -65,7 +69,7 @@ impl OpenAttempt {
     pub(super) async fn commit<S: Store>(
         self,
         store: &S,
-        intents: Vec<Option<Snapshot>>,
+        intents: StoredIntents,
         deadline: Instant,
     ) -> Result<(), Error> {
         self.verdict.send(Verdict::Commit(intents)).unwrap_or_default();
@@ -110,9 +114,7 @@ pub(super) async fn begin<S: Store>(
     targets: Vec<Target<S>>,
     deadline: Instant,
 ) -> Result<Beginning, Error> {
-    let count = u32::try_from(targets.len()).expect("the number of actions was checked");
-    let permit = session.database.transactions.open_actions.clone().try_acquire_many_owned(count);
-    let permit = permit.map_err(|_| Error::new(ErrorKind::Throttling, "too many transactions are running; retry"))?;
+    let permit = session.database.transactions.admit(session.requester.principal(), targets.len())?;
     let has_token = record.digest.is_some();
     let store = session.node_store.with_timeout(STEP_TIMEOUT);
     let driver = Driver { database: session.database.clone(), store, record, aborted, deadline, _permit: permit };
@@ -128,16 +130,11 @@ struct Driver<S> {
     aborted: Option<u128>,
     /// The end of the request, after which no step is tried again.
     deadline: Instant,
-    _permit: OwnedSemaphorePermit,
+    _permit: ActionPermit,
 }
 
 impl<S: Store> Driver<S> {
-    async fn run(
-        self,
-        requester_store: S,
-        mut targets: Vec<Target<S>>,
-        begun: oneshot::Sender<Result<Beginning, Error>>,
-    ) {
+    async fn run(self, requester_store: S, targets: Vec<Target<S>>, begun: oneshot::Sender<Result<Beginning, Error>>) {
         let created = self.create(&requester_store).await;
         drop(requester_store);
         let revision = match created {
@@ -147,18 +144,10 @@ impl<S: Store> Driver<S> {
         let (verdict, decided) = oneshot::channel();
         let (answer, ended) = oneshot::channel();
         begun.send(Ok(Beginning::Open(OpenAttempt { verdict, ended }))).unwrap_or_default();
-        let mut attach = |intents: Vec<Option<Snapshot>>| {
-            targets.iter_mut().zip(intents).for_each(|(target, intent)| target.intent = intent);
-        };
         match decided.await.unwrap_or(Verdict::Abandon) {
-            Verdict::Commit(intents) => {
-                attach(intents);
-                self.commit(revision, targets, answer).await;
-            }
+            Verdict::Commit(intents) => self.commit(revision, with_intents(targets, intents), answer).await,
             Verdict::Abort(intents) => {
-                attach(intents);
-                targets.retain(|target| target.intent.is_some());
-                self.abort(revision, targets).await;
+                self.abort(revision, with_intents(targets, intents)).await;
                 drop(answer);
             }
             Verdict::Abandon => {
@@ -285,6 +274,12 @@ impl<S: Store> Driver<S> {
         }
         result
     }
+}
+
+/// Returns the targets whose intents are stored.
+fn with_intents<S>(targets: Vec<Target<S>>, mut intents: StoredIntents) -> Vec<Target<S>> {
+    let targets = targets.into_iter().enumerate();
+    targets.filter_map(|(position, target)| Some(Target { intent: intents.remove(&position)?, ..target })).collect()
 }
 
 fn not_installed(cause: &Error) -> Error {

@@ -28,11 +28,10 @@ mod request;
 mod response;
 mod write;
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_protocol::types::Address;
-use tokio::sync::Semaphore;
 
 pub(crate) use self::read::TransactGetItems;
 use self::record::PendingAttempts;
@@ -54,15 +53,49 @@ const CONCURRENCY_MAX: usize = 25;
 const OPEN_ACTIONS_MAX: usize = 16_384;
 
 /// The state that the transactions of one node share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Transactions {
-    open_actions: Arc<Semaphore>,
+    open_actions: Arc<Mutex<OpenActions>>,
     pending: Mutex<PendingAttempts>,
 }
 
-impl Default for Transactions {
-    fn default() -> Self {
-        Self { open_actions: Arc::new(Semaphore::new(OPEN_ACTIONS_MAX)), pending: Mutex::default() }
+/// The number of actions in the running attempts of a node.
+#[derive(Debug, Default)]
+struct OpenActions {
+    total: usize,
+    by_principal: BTreeMap<String, usize>,
+}
+
+/// The part of one attempt in [`OpenActions`], which is free again once this is dropped.
+struct ActionPermit {
+    open: Arc<Mutex<OpenActions>>,
+    principal: String,
+    count: usize,
+}
+
+impl Transactions {
+    /// Admits `count` actions. A principal may have as many as remain free, so that it leaves room for the others.
+    fn admit(&self, principal: String, count: usize) -> Result<ActionPermit, Error> {
+        let mut open = self.open_actions.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = open.by_principal.get(&principal).copied().unwrap_or(0) + count;
+        if held > OPEN_ACTIONS_MAX - open.total {
+            return Err(Error::new(ErrorKind::Throttling, "too many transactions are running; retry"));
+        }
+        open.total += count;
+        open.by_principal.insert(principal.clone(), held);
+        Ok(ActionPermit { open: self.open_actions.clone(), principal, count })
+    }
+}
+
+impl Drop for ActionPermit {
+    fn drop(&mut self) {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.total -= self.count;
+        if let Some((principal, held)) = open.by_principal.remove_entry(&self.principal)
+            && held > self.count
+        {
+            open.by_principal.insert(principal, held - self.count);
+        }
     }
 }
 

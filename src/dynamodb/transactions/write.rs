@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_model::registers::{Snapshot, UpdateDeadlines};
+use quorate_model::registers::UpdateDeadlines;
 use quorate_protocol::types::{Instant, backoff};
 use serde::Serialize;
 
-use super::driver::{self, Beginning, Target, Verdict};
+use super::driver::{self, Beginning, StoredIntents, Target, Verdict};
 use super::record::{Phase, Record};
 use super::request::{Token, WriteTransaction};
 use super::response::{CancellationReason, CapacityKind, CapacitySums, TransactionCapacity, canceled};
@@ -37,6 +37,9 @@ const WAIT_DELAY_MAX: Duration = Duration::from_millis(32);
 const SMALL_ACTIONS_MAX: usize = 8;
 /// Maximum number of attempts of one request.
 const ATTEMPTS_MAX: usize = 6;
+/// Maximum size of an envelope that is kept to save the read before its intent is installed. It outlasts the memory
+/// charge of its request, and the 4 MB of a transaction do not cover its old image.
+const KEPT_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -67,7 +70,8 @@ impl ActionResults {
     /// Adds the result of an action. Fails if the other actions no longer matter.
     fn add(&mut self, position: usize, result: Result<Written, Error>) -> Result<(), Error> {
         match result {
-            Ok(written) => {
+            Ok(mut written) => {
+                written.intent.take_if(|it| it.value.as_ref().is_some_and(|value| value.len() > KEPT_BYTES_MAX));
                 self.bytes += written.bytes;
                 self.written[position] = Some(written);
             }
@@ -91,8 +95,9 @@ impl ActionResults {
         self.codes().next().is_some()
     }
 
-    fn take_intents(&mut self) -> Vec<Option<Snapshot>> {
-        self.written.iter_mut().map(|written| written.as_mut()?.intent.take()).collect()
+    fn take_intents(&mut self) -> StoredIntents {
+        let written = self.written.iter_mut().enumerate();
+        written.filter_map(|(position, written)| Some((position, written.as_mut()?.intent.take()))).collect()
     }
 
     /// Returns the error of an attempt that has failed.

@@ -56,6 +56,10 @@ impl Requester for DataRequest {
         self.state.backend.may_read(&self.principal, Resource::DynamoDb(table.as_str()))
     }
 
+    fn principal(&self) -> String {
+        self.principal.to_string()
+    }
+
     fn endpoint(&self) -> &'static str {
         ""
     }

@@ -59,6 +59,10 @@ impl Requester for Administrator {
         true
     }
 
+    fn principal(&self) -> String {
+        "administrator".to_owned()
+    }
+
     fn endpoint(&self) -> &'static str {
         "localhost"
     }
