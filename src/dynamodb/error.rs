@@ -150,12 +150,14 @@ pub struct Error {
     pub item: Option<Item>,
     /// The reason of each action of a canceled transaction.
     pub reasons: Box<[CancellationReason]>,
+    /// Whether a key attribute is missing or has the wrong type. That cancels a transaction instead of refusing it.
+    pub is_key_mismatch: bool,
 }
 
 impl Error {
     /// Creates an error without an item.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), item: None, reasons: Box::default() }
+        Self { kind, message: message.into(), item: None, reasons: Box::default(), is_key_mismatch: false }
     }
 
     /// Creates a `ValidationException`.
@@ -166,6 +168,11 @@ impl Error {
     /// Creates the `ValidationException` that AWS gives for most invalid values.
     pub(crate) fn invalid_parameter(detail: impl Display) -> Self {
         Self::validation(format!("One or more parameter values were invalid: {detail}"))
+    }
+
+    /// Sets [`Self::is_key_mismatch`].
+    pub(crate) fn into_key_mismatch(self) -> Self {
+        Self { is_key_mismatch: true, ..self }
     }
 
     /// Creates the error for one violated constraint of AWS's API model, as [`Violations::add`] describes it.

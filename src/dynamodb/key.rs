@@ -139,7 +139,8 @@ impl KeySchema {
     fn encode(&self, item: &Item, source: KeySource) -> Result<EncodedKey, Error> {
         let encode = |attribute: &KeyAttribute| match item.get(&attribute.name) {
             Some(value) => attribute.encode(value, source),
-            None => Err(Error::invalid_parameter(format_args!("Missing the key {} in the item", attribute.name))),
+            None => Err(Error::invalid_parameter(format_args!("Missing the key {} in the item", attribute.name))
+                .into_key_mismatch()),
         };
         let partition = fit_partition(encode(&self.partition)?)?;
         let sort = self.sort.as_ref().map_or(Ok(Vec::new()), encode).and_then(fit_sort)?;
@@ -187,7 +188,8 @@ impl KeyAttribute {
                 self.name,
                 self.kind,
                 value.type_name()
-            )),
+            ))
+            .into_key_mismatch(),
             KeySource::Condition => Error::invalid_parameter("Condition parameter type does not match schema type"),
         }
     }
@@ -206,7 +208,7 @@ impl KeyAttribute {
 }
 
 fn schema_mismatch() -> Error {
-    Error::validation("The provided key element does not match the schema")
+    Error::validation("The provided key element does not match the schema").into_key_mismatch()
 }
 
 /// Checks the length of a partition key, and shortens it.

@@ -155,7 +155,8 @@ fn check_half(
             return Err(Error::invalid_parameter(format_args!(
                 "Type mismatch for Index Key {name} Expected: {kind} Actual: {} IndexName: {index}",
                 value.type_name()
-            )));
+            ))
+            .into_key_mismatch());
         }
         if value.size() == 0 {
             let noun = if *kind == KeyType::S { "string" } else { "binary" };

@@ -246,6 +246,42 @@ fn invalid_or_forbidden_request_writes_nothing() {
 }
 
 #[test]
+fn indexes_have_their_capacity_item_collections_and_cancellation_reasons() {
+    let cluster = bank();
+    let mut table = super::create_table_request("indexed", ("id", "S"), Some(("n", "N")));
+    let attribute = "Missing the key";
+    table["AttributeDefinitions"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({"AttributeName": attribute, "AttributeType": "S"}));
+    table["LocalSecondaryIndexes"] = json!([{
+        "IndexName": "local",
+        "KeySchema": [table["KeySchema"][0], {"AttributeName": attribute, "KeyType": "RANGE"}],
+        "Projection": {"ProjectionType": "ALL"},
+    }]);
+    cluster.call("CreateTable", table).unwrap();
+    let indexed = |n: &str, value: Json| json!({"Put": {"TableName": "indexed", "Item": {"id": {"S": "a"}, "n": {"N": n}, attribute: value}}});
+    let unchanged = json!({"TableName": "indexed", "Key": {"id": {"S": "b"}, "n": {"N": "1"}}});
+    let unchanged =
+        json!({"ConditionCheck": with(unchanged, json!({"ConditionExpression": "attribute_not_exists(n)"}))});
+    let request = actions([indexed("1", json!({"S": "x"})), indexed("2", json!({"S": "y"})), unchanged, put(0, 1)]);
+    let options = json!({"ReturnConsumedCapacity": "INDEXES", "ReturnItemCollectionMetrics": "SIZE"});
+    let response = cluster.call(WRITE, with(request, options)).unwrap();
+    let collection = json!({"ItemCollectionKey": {"id": {"S": "a"}}, "SizeEstimateRangeGB": [0.0, 1.0]});
+    assert_eq!(response["ItemCollectionMetrics"], json!({"indexed": [collection]}));
+    let consumed = &response["ConsumedCapacity"][0];
+    let shares = [consumed, &consumed["Table"], &consumed["LocalSecondaryIndexes"]["local"]];
+    assert_eq!(shares.map(|share| share["CapacityUnits"].to_string()), ["8.0", "6.0", "2.0"]);
+
+    // The message of the second error repeats the name of the attribute, which must not affect its kind.
+    for (value, kind) in
+        [(json!({"N": "1"}), ErrorKind::TransactionCanceled), (json!({"S": ""}), ErrorKind::Validation)]
+    {
+        assert_eq!(cluster.call(WRITE, actions([indexed("3", value)])).unwrap_err().kind, kind);
+    }
+}
+
+#[test]
 fn stored_items_count_toward_4_mb_and_the_memory_of_the_response() {
     let cluster = bank();
     for account in 0..11 {

@@ -142,13 +142,8 @@ async fn lease_tables<S: Store>(
 /// Pairs the tables of the actions with their addresses, which must all be valid and distinct.
 fn locate(tables: Vec<usize>, addresses: Vec<Result<Address, Error>>) -> Result<Vec<ActionItem>, Error> {
     // AWS cancels the transaction if a key does not fit its table, but refuses the request for other invalid input.
-    let is_mismatch = |error: &Error| {
-        ["does not match the schema", "Type mismatch for", "Missing the key"]
-            .iter()
-            .any(|it| error.message.contains(it))
-    };
     let errors = || addresses.iter().map(|address| address.as_ref().err());
-    if let Some(error) = errors().flatten().find(|error| error.kind != ErrorKind::Validation || !is_mismatch(error)) {
+    if let Some(error) = errors().flatten().find(|error| !error.is_key_mismatch) {
         return Err(error.clone());
     }
     let mut distinct = BTreeSet::new();
