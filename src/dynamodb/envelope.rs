@@ -257,3 +257,64 @@ impl Event {
         Some(Self { id, stream, slot, time, cause, old_image })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::value::Value;
+
+    /// The stored form of the image in [`examples`].
+    const IMAGE: &[u8] = b"\x01\x01v\x00";
+
+    /// Returns an envelope with each kind of section, and its stored form.
+    fn examples() -> [(Envelope, Vec<u8>); 4] {
+        let image = Some(Arc::new(Item::from([("v".to_owned(), Value::Null)])));
+        let content = Content { image: image.clone(), entries: vec![EntryName { index: 7, nonce: 8 }] };
+        let listed = [IMAGE, &[1], &7_u128.to_be_bytes(), &8_u64.to_be_bytes()].concat();
+        let intent = |change| Pending::Intent(Intent { attempt: Attempt { record: "key".into(), id: 5 }, change });
+        let attempt = [&b"\x03key"[..], &5_u128.to_be_bytes()].concat();
+        let time = WallTime::from_millis(300);
+        let event = Pending::Event(Event { id: 5, stream: 6, slot: 9, time, cause: Cause::Ttl, old_image: image });
+        let ids = [5_u128.to_be_bytes(), 6_u128.to_be_bytes()].concat();
+        [
+            (content.clone(), None, [&[3][..], &listed].concat()),
+            (content.clone(), Some(intent(None)), [&[7][..], &listed, &attempt, &[0]].concat()),
+            (Content::default(), Some(intent(Some(content))), [&[4][..], &attempt, &[1, 3], &listed].concat()),
+            (Content::default(), Some(event), [&[8][..], &ids, b"\x09\xac\x02\x01\x01", IMAGE].concat()),
+        ]
+        .map(|(content, pending, rest)| {
+            (Envelope { definition_version: 2, content, pending }, [vec![1, 2], rest].concat())
+        })
+    }
+
+    #[test]
+    fn entries_intents_and_events_keep_their_format() {
+        for (envelope, stored) in examples() {
+            assert_eq!(envelope.encode(), stored);
+            assert_eq!(Envelope::decode(&stored.into()), Ok(envelope));
+        }
+    }
+
+    #[test]
+    fn every_truncation_is_refused_and_every_changed_byte_is_refused_or_canonical() {
+        for (_, stored) in examples() {
+            for place in 0..stored.len() {
+                assert!(Envelope::decode(&Bytes::copy_from_slice(&stored[..place])).is_err());
+                for byte in 0..=u8::MAX {
+                    let changed = Bytes::from([&stored[..place], &[byte], &stored[place + 1..]].concat());
+                    assert!(Envelope::decode(&changed).ok().is_none_or(|decoded| decoded.encode() == changed));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn entries_need_an_image_and_are_limited_to_one_for_each_index() {
+        for (image, count, is_valid) in [(IMAGE, 25, true), (IMAGE, 26, false), (IMAGE, 0, false), (&[][..], 1, false)]
+        {
+            let sections = SECTION_ENTRIES | u8::from(!image.is_empty());
+            let stored = [&[1, 2, sections][..], image, &[count], &vec![0; 24 * usize::from(count)]].concat();
+            assert_eq!(Envelope::decode(&stored.into()).is_ok(), is_valid, "{count}");
+        }
+    }
+}

@@ -382,6 +382,31 @@ fn fault_at_any_step_of_a_write_leaves_each_change_once() {
 }
 
 #[test]
+fn write_that_stalls_while_a_stream_is_enabled_is_in_it_or_not_acknowledged() {
+    let stall = Duration::from_secs(2);
+    for (fault, is_overwritten, expected) in
+        [(Fault::DelayRequest(stall), false, 1), (Fault::DelayReply(stall), true, 2)]
+    {
+        let mut fixture = Fixture::new(BOTH, 1, None);
+        fixture.set_stream(None).unwrap();
+        let cluster = &fixture.cluster;
+        cluster.fail_next(RequestKind::Write, fault);
+        let (result, mut reply) = cluster.run(join(cluster.nodes[1].call("UpdateItem", increment("a")), async {
+            cluster.sleep(20 * LATENCY).await;
+            let request = json!({"TableName": "things", "StreamSpecification": specification(Some(BOTH))});
+            let reply = cluster.nodes[0].call("UpdateTable", request).await.unwrap();
+            if is_overwritten {
+                cluster.nodes[2].call("UpdateItem", increment("a")).await.unwrap();
+            }
+            reply
+        }));
+        assert_eq!(result.err().map(|error| error.kind), is_overwritten.then_some(ErrorKind::InternalServerError));
+        fixture.arn = reply["TableDescription"]["LatestStreamArn"].take();
+        assert_eq!(counts(&fixture.records()), [expected]);
+    }
+}
+
+#[test]
 fn reader_publishes_an_abandoned_event() {
     let fixture = Fixture::new(BOTH, 1, None);
     fixture.abandon("a", 1);

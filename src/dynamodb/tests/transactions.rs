@@ -117,6 +117,16 @@ impl TestCluster {
         self.set_hook(|request| (request.value_bytes > 0).then_some(Fault::Fail(FailureCode::DiskFull)));
     }
 
+    /// Gives each later request a random delay, which is longer for writes than for reads.
+    fn vary_latency(&self) {
+        let mut random = 1_u64;
+        self.set_hook(move |request| {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let micros = (random >> 54) * if request.kind == RequestKind::Write { 4 } else { 1 };
+            Some(Fault::DelayRequest(Duration::from_micros(micros)))
+        });
+    }
+
     /// Runs a pass of the recovery on the third node, once all commits are old enough.
     fn recover(&self) -> Result<u64, Error> {
         self.advance(Duration::from_secs(6));
@@ -632,13 +642,7 @@ fn recovery_passes_finished_records_slowly_and_without_messages() {
 #[test]
 fn eight_clients_on_four_accounts_make_progress_and_snapshots_keep_the_sum() {
     let cluster = bank();
-    // Writes take longer than reads, and vary.
-    let mut random = 1_u64;
-    cluster.set_hook(move |request| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let micros = (random >> 54) * if request.kind == RequestKind::Write { 4 } else { 1 };
-        Some(Fault::DelayRequest(Duration::from_micros(micros)))
-    });
+    cluster.vary_latency();
     let end = cluster.elapsed() + Duration::from_secs(4);
     let counts = [(); 4].map(|()| Cell::new(0));
     let [committed, conflicts, snapshots, failed_reads] = &counts;
@@ -666,4 +670,31 @@ fn eight_clients_on_four_accounts_make_progress_and_snapshots_keep_the_sum() {
     let figures = format!("{committed} commits, {conflicts} conflicts, {snapshots} snapshots, {failed_reads} failures");
     assert!(committed >= 200 && conflicts * 50 <= committed, "{figures}");
     assert!(snapshots >= 200 && failed_reads * 20 <= snapshots, "{figures}");
+}
+
+#[test]
+fn neither_single_writes_nor_transactions_starve_on_a_hot_item() {
+    let mut figures = Vec::new();
+    for (has_stream, transactions) in [(false, 1), (false, 11), (true, 1), (true, 11)] {
+        let cluster = &bank();
+        if has_stream {
+            let stream = json!({"StreamEnabled": true, "StreamViewType": "KEYS_ONLY"});
+            cluster.call("UpdateTable", json!({"TableName": "even", "StreamSpecification": stream})).unwrap();
+        }
+        cluster.vary_latency();
+        let end = cluster.elapsed() + Duration::from_secs(8);
+        let client = |client: usize| async move {
+            let mut counts = [0, 0];
+            while cluster.elapsed() < end {
+                let (operation, request) =
+                    if client < transactions { (WRITE, transfer(0, client + 1)) } else { ("UpdateItem", add(0, -1)) };
+                counts[usize::from(cluster.nodes[client % 3].call(operation, request).await.is_err())] += 1;
+            }
+            counts
+        };
+        let counts = cluster.run(join_all((0..12).map(client)));
+        assert_eq!(cluster.balances()[0], -counts.iter().map(|[applied, _]| applied).sum::<i64>());
+        figures.push(counts);
+    }
+    assert!(figures.iter().flatten().all(|[applied, failed]| *applied >= 8 && *failed == 0), "{figures:?}");
 }

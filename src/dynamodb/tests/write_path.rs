@@ -306,6 +306,33 @@ fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
 }
 
 #[test]
+fn write_that_outlasts_its_lease_adds_the_entry_of_a_new_index() {
+    for (bug, entries) in [(None, 1), (Some(InjectedBug::NoCheckAfterWrite), 0)] {
+        let cluster = cluster_with(bug);
+        cluster.fail_next(RequestKind::Write, Fault::DelayRequest(2 * SECOND));
+        let request = json!({
+            "TableName": "things",
+            "AttributeDefinitions": [{"AttributeName": "n", "AttributeType": "N"}],
+            "GlobalSecondaryIndexUpdates": [{"Create": {
+                "IndexName": "index",
+                "KeySchema": [{"AttributeName": "n", "KeyType": "HASH"}],
+                "Projection": {"ProjectionType": "ALL"},
+            }}],
+        });
+        let (written, _) = cluster.run(join(cluster.nodes[0].call("UpdateItem", increment()), async {
+            cluster.sleep(20 * LATENCY).await;
+            cluster.nodes[1].call("UpdateTable", request).await.unwrap()
+        }));
+        written.unwrap();
+        let item = address(&cluster);
+        let index = cluster.definition("things").indexes[0].id.storage().clone();
+        let state = cluster.state();
+        assert_eq!(Envelope::decode(&state.get(&item).versions[0].value).unwrap().content.entries.len(), entries);
+        assert_eq!(state.items.keys().filter(|address| *address.table() == index).count(), entries);
+    }
+}
+
+#[test]
 fn request_that_overlaps_the_replacement_of_its_table_belongs_to_the_old_one() {
     for (operation, kind, expected) in
         [("UpdateItem", RequestKind::Write, None), ("GetItem", RequestKind::Get, Some(ErrorKind::ResourceNotFound))]
