@@ -25,10 +25,15 @@ impl DynamoDbShared {
             let Some(view) = self.backend.view().filter(|view| view.formats.enabled() >= FormatLevel::V2) else {
                 continue;
             };
-            let is_turn = |partition| {
-                view.layout.owners(partition).find(|node| *node == view.me || is_alive(*node)) == Some(view.me)
+            let has_rank = |partition, rank| {
+                let mut live = view.layout.owners(partition).filter(|node| *node == view.me || is_alive(*node));
+                live.nth(rank) == Some(view.me)
             };
-            let round = sweeper.run_round(&is_turn).await;
+            sweeper.stand_by(&|partition| has_rank(partition, 1));
+            let round = sweeper.run_round(&|partition| has_rank(partition, 0)).await;
+            for table in &round.taken_over {
+                tracing::info!(%table, "joined the background work on a DynamoDB table, which is slow or has stopped");
+            }
             for table in &round.backfilled {
                 tracing::info!(%table, "backfilled the new indexes of a DynamoDB table");
             }

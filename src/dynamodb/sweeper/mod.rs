@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `worker` | [`Sweeper`], which watches the catalog and runs slices |
 //! | `schedule` | The jobs of a node, and the order in which they run |
+//! | `standby` | The takeover of tables whose first owner makes no progress |
 //! | `chunk` | The reading of the items of one slice |
 //! | `state` | The cursors and counts that are saved for each table |
 //! | `backfill` | The pass that fills new indexes |
@@ -22,6 +23,7 @@ mod check;
 mod chunk;
 mod purge;
 mod schedule;
+mod standby;
 mod state;
 mod sweep;
 mod ttl;

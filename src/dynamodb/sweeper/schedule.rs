@@ -12,6 +12,7 @@ use quorate_protocol::types::{Instant, PartitionId, backoff};
 use super::backfill::{Backfill, unfilled_indexes};
 use super::check::{self, Check};
 use super::purge::{self, Purge};
+use super::standby::TAKEOVER_TIME;
 use super::sweep::{Sweep, is_swept};
 use crate::tables::catalog::CatalogEntry;
 use crate::tables::{TableId, TableName, TableStatus};
@@ -48,6 +49,8 @@ pub struct SweepStats {
     pub purges_pending: u64,
     /// The tables whose backfill was finished.
     pub backfilled: Vec<TableName>,
+    /// A stalled table of each partition that this node has taken over from its first owner.
+    pub taken_over: Vec<TableName>,
     /// The first error. The sweeper has gone on with other work, and will try again.
     pub error: Option<Error>,
 }
@@ -166,6 +169,8 @@ struct ListedName {
 pub(super) struct Schedule {
     names: BTreeMap<TableName, ListedName>,
     jobs: BTreeMap<JobKey, Job>,
+    /// The partitions that this node has taken over, each with the end of that.
+    takeovers: BTreeMap<PartitionId, Instant>,
     /// The number of the latest claim of each [`JobKind`].
     turns: [u64; 6],
     /// The time at which the reads so far will have been paid for.
@@ -180,6 +185,7 @@ impl Schedule {
         Self {
             names: BTreeMap::new(),
             jobs: BTreeMap::new(),
+            takeovers: BTreeMap::new(),
             turns: [0; 6],
             reading_paid_at: Instant::default(),
             speed,
@@ -190,6 +196,18 @@ impl Schedule {
     /// Returns the number of catalog items that this node is responsible for.
     pub(super) fn name_count(&self) -> usize {
         self.names.len()
+    }
+
+    /// Makes this node responsible for `partition` for a while, because its table `stalled` has made no progress.
+    pub(super) fn take_over(&mut self, partition: PartitionId, stalled: TableName, now: Instant) {
+        if !self.has_taken_over(partition, now) {
+            self.stats.taken_over.push(stalled);
+        }
+        self.takeovers.insert(partition, now.after(TAKEOVER_TIME / self.speed));
+    }
+
+    pub(super) fn has_taken_over(&self, partition: PartitionId, now: Instant) -> bool {
+        self.takeovers.get(&partition).is_some_and(|end| now < *end)
     }
 
     /// Records the listing of this node's partitions. One whose listing failed has `None`, and keeps its names.

@@ -132,6 +132,12 @@ pub async fn read_status<S: Store>(store: &S, table: &TableDefinition) -> Result
     })
 }
 
+/// Returns the revision of a table's state, if it has been saved. That of an absent item changes without any write.
+pub(super) async fn revision<S: Store>(store: &S, table: &TableDefinition) -> Result<Option<Revision>, Error> {
+    let stored = get(store, &state_address(&table.name, &table.id)).await?;
+    Ok(stored.value.is_some().then_some(stored.revision))
+}
+
 /// Deletes the state of a table that was dropped so long ago that no sweeper saves it any more.
 pub(super) async fn delete<S: Store>(store: &S, name: &TableName, id: &TableId) -> Result<(), Error> {
     let address = state_address(name, id);

@@ -9,6 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 
 use super::schedule::{Claim, Listing, Schedule, Slice, SweepStats, Task};
+use super::standby::{self, Standby};
 use crate::tables::catalog::{self, Copies};
 use crate::tables::{LeasedTable, TableId};
 use crate::transactions::Recovery;
@@ -65,6 +66,8 @@ pub struct Sweeper<S> {
     schedule: Arc<Mutex<Schedule>>,
     /// The recovery of transactions, which is locked while it runs.
     recovery: Arc<tokio::sync::Mutex<Recovery>>,
+    /// The watch on other nodes' tables, which is locked from the start of a round to the end of its pause.
+    standby: Arc<tokio::sync::Mutex<Standby>>,
     next_listing: Instant,
     next_recovery: Instant,
 }
@@ -90,6 +93,7 @@ impl<S: Store> Sweeper<S> {
             cx: Context { database, store, clock: None, speed: 1 },
             schedule: Arc::new(Mutex::new(Schedule::new(1))),
             recovery: Arc::default(),
+            standby: Arc::default(),
             next_listing: Instant::default(),
             next_recovery: Instant::default(),
         }
@@ -118,7 +122,8 @@ impl<S: Store> Sweeper<S> {
         if self.cx.store.instant() >= self.next_listing {
             // A node that is not in a cluster has no partitions.
             let mut partitions = catalog::partitions(&self.cx.store).unwrap_or_default();
-            partitions.retain(|partition| is_turn(*partition));
+            let now = self.cx.store.instant();
+            partitions.retain(|partition| is_turn(*partition) || lock(&self.schedule).has_taken_over(*partition, now));
             self.list_catalog(&partitions).await;
             self.start_recovery(partitions);
         }
@@ -128,6 +133,24 @@ impl<S: Store> Sweeper<S> {
             self.cx.store.spawn(work(self.cx.clone(), Arc::downgrade(&self.schedule)));
         }
         lock(&self.schedule).take_stats(now, &self.cx.database.stats)
+    }
+
+    /// Watches the partitions that `is_next` accepts, and takes those over whose tables make no progress. Call it with
+    /// each round. `is_next` should accept the partitions of which this node is the second live owner.
+    pub fn stand_by(&self, is_next: &dyn Fn(PartitionId) -> bool) {
+        let Ok(mut standby) = self.standby.clone().try_lock_owned() else { return };
+        let mut partitions = catalog::partitions(&self.cx.store).unwrap_or_default();
+        partitions.retain(|partition| is_next(*partition));
+        let cx = self.cx.clone();
+        let schedule = self.schedule.clone();
+        self.cx.store.spawn(async move {
+            for (partition, stalled) in standby.run_round(&cx.store, partitions).await {
+                lock(&schedule).take_over(partition, stalled, cx.store.instant());
+            }
+            drop(schedule);
+            cx.store.sleep(cx.scale(standby::ROUND_PAUSE)).await;
+            drop(standby);
+        });
     }
 
     async fn list_catalog(&mut self, partitions: &[PartitionId]) {

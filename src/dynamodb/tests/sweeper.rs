@@ -573,3 +573,29 @@ fn verify_writes_missing_entries_and_deletes_dead_ones() {
     assert_eq!(found.findings, Findings { dead_entries: 1, undecodable_items: 1, ..Findings::default() });
     assert!(found.error.unwrap().message.contains(r#"{"k":{"S":"x"}}"#));
 }
+
+#[test]
+fn second_owner_takes_over_only_if_the_first_makes_no_progress() {
+    for (work, is_first_working) in [("ttl", true), ("ttl", false), ("backfill", false), ("purge", false)] {
+        let cluster = TestCluster::new();
+        let table = if work == "ttl" { create_with_ttl(&cluster, "things") } else { create(&cluster, "things") };
+        put_many(&cluster, &table, 1, -1);
+        let (id, count) = match work {
+            "backfill" => (add_index(&cluster), 1),
+            _ => (table.id.clone(), 0),
+        };
+        if work == "purge" {
+            cluster.call("DeleteTable", json!({"TableName": "things"})).unwrap();
+        }
+        cluster.set_hook(move |it| (it.node == 1 && !is_first_working).then_some(Fault::Fail(FailureCode::TimedOut)));
+        let [mut first, mut second] = [1, 2].map(|node| Runner::new(&cluster, node).sweeper.with_speed(20));
+        let mut taken_over = Vec::new();
+        while cluster.elapsed() < Duration::from_secs(18) {
+            cluster.run(first.run_round(&|_| true));
+            second.stand_by(&|_| true);
+            taken_over.extend(cluster.run(second.run_round(&|_| false)).taken_over);
+            cluster.advance(Sweeper::<TestStore>::INTERVAL);
+        }
+        assert_eq!((addresses(&cluster, &id).len(), taken_over.is_empty()), (count, is_first_working), "{work}");
+    }
+}
