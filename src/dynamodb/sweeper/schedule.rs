@@ -1,8 +1,8 @@
 //! The jobs of one node, and the order in which their slices run.
 //!
 //! The kinds of jobs take turns, and within a kind the job that has been due for longest goes first. A huge table, or
-//! thousands of small ones, therefore delay other work only by a slice at a time. Sweeps and checks share a budget of
-//! time for reads that change nothing.
+//! thousands of small ones, therefore delay other work only by a slice at a time. Sweeps and checks each have a budget
+//! of time for reads that change nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(super) struct Slice {
     pub(super) pause: Option<Duration>,
     /// The time that counts toward the budget of reads, unless the slice is productive.
     pub(super) reading: Duration,
-    /// Whether the slice has changed many items, or clients wait for its pass, so the job goes on at full speed.
+    /// Whether deletions have paid for the slice, or clients wait for its pass, so the job goes on at full speed.
     pub(super) is_productive: bool,
     pub(super) is_pass_complete: bool,
     pub(super) purged_items: u64,
@@ -173,8 +173,8 @@ pub(super) struct Schedule {
     takeovers: BTreeMap<PartitionId, Instant>,
     /// The number of the latest claim of each [`JobKind`].
     turns: [u64; 6],
-    /// The time at which the reads so far will have been paid for.
-    reading_paid_at: Instant,
+    /// The time at which the reads of each [`JobKind`] will have been paid for.
+    reading_paid_at: [Instant; 6],
     /// The factor by which all delays are divided.
     speed: u32,
     stats: SweepStats,
@@ -187,7 +187,7 @@ impl Schedule {
             jobs: BTreeMap::new(),
             takeovers: BTreeMap::new(),
             turns: [0; 6],
-            reading_paid_at: Instant::default(),
+            reading_paid_at: [Instant::default(); 6],
             speed,
             stats: SweepStats::default(),
         }
@@ -283,10 +283,9 @@ impl Schedule {
 
     /// Returns the jobs that may run a slice now.
     fn due_jobs(&self, now: Instant) -> impl Iterator<Item = (&JobKey, &Job)> {
-        let may_read = self.reading_paid_at.since(now) < READING_BURST * READING_FACTOR;
         self.jobs.iter().filter(move |(key, job)| {
-            let is_budgeted = matches!(key.kind, JobKind::Sweep | JobKind::Check) && !job.is_productive;
-            job.due <= now && job.task.is_some() && (may_read || !is_budgeted)
+            let may_read = self.reading_paid_at[key.kind as usize].since(now) < READING_BURST * READING_FACTOR;
+            job.due <= now && job.task.is_some() && (may_read || job.is_productive)
         })
     }
 
@@ -342,7 +341,8 @@ impl Schedule {
         }
         if !slice.is_productive {
             let charge = slice.reading.min(SLICE_CHARGE_MAX) * READING_FACTOR / self.speed;
-            self.reading_paid_at = self.reading_paid_at.max(now).after(charge);
+            let paid_at = &mut self.reading_paid_at[key.kind as usize];
+            *paid_at = now.max(*paid_at).after(charge);
         }
 
         // The job may have ended meanwhile, or have been made due by a change of its table.

@@ -28,8 +28,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const TRIES_MAX: u32 = 3;
 /// The time for which an expiry waits for its turn. The next pass finds the item again.
 const EXPIRY_WAIT: Duration = Duration::from_secs(1);
-/// A slice counts as work rather than as reading if it deletes at least one in this many items.
-const PRODUCTIVE_SHARE: usize = 4;
+/// The number of items that a pass may read outside the budget for each one that it deletes. The share of expired items
+/// in a table therefore does not stay above one in this many.
+const READS_PER_DELETION: usize = 8;
 
 /// Returns whether a table needs repeated passes.
 pub(super) fn is_swept(table: &TableDefinition) -> bool {
@@ -53,6 +54,8 @@ pub(super) struct Sweep {
     pass: Option<SweepPass>,
     /// The number of tries of the current chunk in which an item failed.
     tries: u32,
+    /// The number of reads that the deletions of this pass have paid for, and that it has not used yet.
+    credit: usize,
     /// The end of this job's latest complete pass.
     swept_at: Option<WallTime>,
 }
@@ -82,8 +85,9 @@ impl Sweep {
         let mut visits = visit(&table, chunk.items, |table, address, item| sweep_item(table, address, item, now)).await;
         let deleted = visits.results.iter().filter(|is_deleted| **is_deleted).count();
         cx.database.stats.expired_items.add(deleted as u64);
-        slice.is_productive = deleted > 0 && deleted * PRODUCTIVE_SHARE >= visits.results.len();
-        slice.is_productive |= streams::awaits_seal(table.definition());
+        let credit = self.credit.saturating_add(deleted * READS_PER_DELETION).checked_sub(visits.results.len().max(1));
+        self.credit = credit.unwrap_or(0);
+        slice.is_productive = credit.is_some() || streams::awaits_seal(table.definition());
         slice.warning = slice.warning.or_else(|| visits.undecodable.pop());
         if let Some(error) = visits.failures.pop() {
             self.tries += 1;
@@ -105,6 +109,7 @@ impl Sweep {
                 slice.is_pass_complete &= slice.note(streams::end_pass(&table, start).await).is_some();
             }
             self.pass = None;
+            self.credit = 0;
             slice.pause = Some(cx.scale(PASS_PAUSE));
             must_save |= slice.is_pass_complete && self.swept_at.replace(cx.store.now()).is_none();
         }

@@ -329,13 +329,13 @@ fn reads_that_change_nothing_take_two_percent_of_the_time_of_all_tables() {
     runner.run(10);
     cluster.take_requests();
     runner.run(200);
-    // A pass takes at least four rounds of listings, so 2% of 200 seconds suffice for at most 32.
+    // A pass takes at least four rounds of listings, so 2% of 200 seconds suffice for at most 32. Checks add two each.
     let requests = cluster.take_requests();
     let is_read = |table: &TableDefinition| {
         requests.iter().filter(|it| it.kind == RequestKind::Get && it.table == table.storage().as_bytes()).count() / 40
     };
     let passes = tables.each_ref().map(is_read);
-    assert!(passes.iter().all(|passes| (5..=11).contains(passes)), "{passes:?}");
+    assert!(passes.iter().all(|passes| (5..=13).contains(passes)), "{passes:?}");
 }
 
 #[test]
@@ -597,5 +597,39 @@ fn second_owner_takes_over_only_if_the_first_makes_no_progress() {
             cluster.advance(Sweeper::<TestStore>::INTERVAL);
         }
         assert_eq!((addresses(&cluster, &id).len(), taken_over.is_empty()), (count, is_first_working), "{work}");
+    }
+}
+
+/// Makes the gets of `table` so slow that a few slices use up a budget of reads.
+fn slow_down(cluster: &TestCluster, table: &TableDefinition) {
+    let storage = table.storage().as_bytes().clone();
+    let delay = Fault::DelayReply(Duration::from_millis(60));
+    cluster.set_hook(move |it| (it.kind == RequestKind::Get && it.table == storage).then_some(delay));
+}
+
+#[test]
+fn expiry_runs_at_full_speed_in_a_table_that_is_mostly_live() {
+    let cluster = TestCluster::new();
+    let table = create_with_ttl(&cluster, "things");
+    put_many(&cluster, &table, 1_250, 10_000);
+    put_many(&cluster, &table, 250, -1);
+    slow_down(&cluster, &table);
+    Runner::new(&cluster, 0).run(10);
+    assert_eq!(addresses(&cluster, &table.id).len(), 1_250);
+}
+
+#[test]
+fn check_of_a_large_table_does_not_delay_expiry() {
+    let cluster = TestCluster::new();
+    let large = create(&cluster, "large");
+    slow_down(&cluster, &large);
+    let table = create_with_ttl(&cluster, "things");
+    let mut runner = Runner::new(&cluster, 0);
+    runner.run(59);
+    put_many(&cluster, &large, 1_200, 0);
+    runner.run(4);
+    for _ in 0..3 {
+        put_many(&cluster, &table, 1, -1);
+        assert!(runner.reaches(&table.id, 0, 2));
     }
 }
