@@ -76,7 +76,7 @@ impl Entry {
         });
         entry.ok_or_else(|| {
             let message = format!(
-                "cannot decode an entry of the index {}; to repair it, run `quorate dynamodb verify {}`",
+                "cannot decode an entry of the index {}; retry, or run `quorate dynamodb verify {}` to repair all",
                 index.name, table.name
             );
             Error::new(ErrorKind::InternalServerError, message)
@@ -95,6 +95,11 @@ impl Entry {
         let mut reader = Reader::new(&pointer);
         let item = Address::new(table.clone(), reader.sized_bytes()?, reader.into_rest()).ok()?;
         Some(Self { address, item, digest, name, basis: Revision::new(u64::from_be_bytes(*basis)), written_at })
+    }
+
+    /// Returns whether the address `entry` has the digest of the item at `item`.
+    pub(super) fn is_for(entry: &Address, item: &Address) -> bool {
+        entry.sort().last_chunk::<SUFFIX_BYTES>().is_some_and(|it| it.starts_with(&digest_of(&pointer_to(item))))
     }
 
     /// Returns whether the entry is at the place of an item with this key.

@@ -9,17 +9,20 @@
 //! | `definition` | The definition of an index |
 //! | `key` | The index key of an item, its validation, and the attributes that an index shows |
 //! | `entry` | The stored form of an entry |
-//! | `write` | The creation and the repair of entries |
+//! | `write` | The creation of entries, and of those that are missing |
 //! | `removal` | The deletion of dead entries |
+//! | `repair` | The repair of corrupt entries |
 
 mod definition;
 mod entry;
 mod key;
 mod removal;
+mod repair;
 mod write;
 
 pub use definition::{IndexDefinition, IndexKind, IndexProjection, IndexStatus};
 pub(crate) use entry::{Entry, ItemDigest, SORT_KEY_BYTES_KEPT};
 pub(crate) use key::{IndexKey, append_prefix, append_value, check_item};
 pub(crate) use removal::{EntryCheck, Removals, check_entry, delete_entries, remove_if_dead};
+pub(crate) use repair::repair_later;
 pub(crate) use write::{add_entries, is_complete, restore_entries};

@@ -18,6 +18,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc, backoff};
 use quorate_protocol::wire::GetReply;
 
+use super::repair::repair;
 use super::{Entry, IndexDefinition};
 use crate::envelope::{Content, Intent, Pending};
 use crate::items::StoredItem;
@@ -40,26 +41,27 @@ const DELETE_TRIES: u32 = 4;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// The entries that a node is removing in the background.
+/// The entries that a node is removing or repairing in the background.
 #[derive(Debug, Default)]
 pub(crate) struct Removals {
     deletes: TaskSet,
     fences: TaskSet,
+    pub(super) repairs: TaskSet,
 }
 
 /// The addresses of the entries that have a task.
 #[derive(Debug, Default)]
-struct TaskSet(Arc<Mutex<BTreeSet<Address>>>);
+pub(super) struct TaskSet(Arc<Mutex<BTreeSet<Address>>>);
 
 /// A place in a [`TaskSet`], which is free again once this is dropped.
-struct TaskSlot {
+pub(super) struct TaskSlot {
     set: TaskSet,
     entry: Address,
 }
 
 impl TaskSet {
     /// Returns a slot, unless the entry already has one or there are `limit` tasks.
-    fn reserve(&self, entry: Address, limit: usize) -> Option<TaskSlot> {
+    pub(super) fn reserve(&self, entry: Address, limit: usize) -> Option<TaskSlot> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (entries.len() < limit && entries.insert(entry.clone())).then(|| TaskSlot { set: Self(self.0.clone()), entry })
     }
@@ -129,7 +131,12 @@ fn spawn_delete<S: Store>(table: &LeasedTable<S>, entry: Address, limit: usize) 
 }
 
 /// Changes an entry or an item. Returns whether the condition held.
-async fn write<S: Store>(store: &S, address: &Address, condition: Condition, change: Change) -> Result<bool, Error> {
+pub(super) async fn write<S: Store>(
+    store: &S,
+    address: &Address,
+    condition: Condition,
+    change: Change,
+) -> Result<bool, Error> {
     let decision = registers::write(store, address.clone(), condition, change).await;
     Ok(decision.map_err(|error| Error::from_write::<S>(&error))?.current.is_none())
 }
@@ -164,16 +171,15 @@ pub(crate) fn remove_if_dead<S: Store>(
 pub(crate) enum EntryCheck {
     /// The item names the entry. The index shows this many bytes of it.
     Live { bytes: usize },
-    /// The entry's writer may still name it, or its item cannot be decoded.
+    /// The entry's writer may still name it, its item cannot be decoded, or it was just repaired.
     Undecided,
-    /// The entry was dead or corrupt, and is deleted.
+    /// The entry was dead, and is deleted.
     Deleted,
 }
 
 /// Reads the item of an entry that a walk over `index` has found, and deletes the entry if it is dead.
 ///
-/// A corrupt entry is reported and deleted. If an item names it, [`restore_entries`](super::restore_entries) writes it
-/// again.
+/// A corrupt entry is reported and repaired.
 pub(crate) async fn check_entry<S: Store>(
     table: &LeasedTable<S>,
     index: &IndexDefinition,
@@ -184,10 +190,7 @@ pub(crate) async fn check_entry<S: Store>(
         Ok(entry) => fence_and_delete(table, index, &entry).await,
         Err(error) => {
             table.store.report_undecodable(address, &error);
-            let stored = Snapshot::from_reply::<S>(entry.clone()).map_err(|error| Error::from_store::<S>(&error))?;
-            // Another sweeper may have restored the entry since.
-            let is_deleted = write(&table.store, address, Condition::Revision(stored.revision), Change::Delete).await?;
-            Ok(if is_deleted { EntryCheck::Deleted } else { EntryCheck::Undecided })
+            Box::pin(repair(table, index, address)).await
         }
     }
 }

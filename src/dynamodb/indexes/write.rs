@@ -1,4 +1,4 @@
-//! The creation and the repair of entries.
+//! The creation of entries, and of those that are missing.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -149,7 +149,9 @@ impl<'a, S: Store> IndexRead<'a, S> {
         loop {
             let mut batch = Vec::new();
             for (address, reply) in entries.by_ref().take(self.page.batch_size()) {
-                batch.push(Entry::decode(&definition, &self.page.index, address, &reply)?);
+                let index = &self.page.index;
+                let entry = Entry::decode(&definition, index, address.clone(), &reply);
+                batch.push(entry.inspect_err(|_| indexes::repair_later(&self.table, index, &address))?);
             }
             let Some(last) = batch.last() else { return Ok(None) };
             if self.add_batch(&batch).await? {

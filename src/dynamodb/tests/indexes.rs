@@ -584,12 +584,20 @@ fn corrupt_entry_or_item_fails_a_read_until_it_is_repaired() {
     let restore = || things.cluster.run(indexes::restore_entries(&things.lease(), &address, &stored)).unwrap();
     let error = || things.read("Query", &json!({})).unwrap_err().message;
     assert_eq!(restore(), 0);
-    for is_checked_first in [false, true] {
+    for repairer in ["reader", "check of the entry", "check of the item"] {
         things.cluster.state().put(entry.clone(), "corrupt");
-        assert!(error().contains("run `quorate dynamodb verify things`"));
-        assert!(!is_checked_first || matches!(things.check_entry(&entry), EntryCheck::Deleted));
-        assert_eq!((restore(), things.listed()), (1, vec![1]));
+        match repairer {
+            "reader" => assert!(error().contains("run `quorate dynamodb verify things`")),
+            "check of the entry" => assert!(matches!(things.check_entry(&entry), EntryCheck::Undecided)),
+            _ => assert_eq!(restore(), 1),
+        }
+        things.cluster.advance(SECOND);
+        assert_eq!(things.listed(), [1], "{repairer}");
     }
+    let without_item = things.index().key_of(&item(&thing(2, b"r"))).unwrap();
+    things.cluster.state().put(without_item.entry_address(things.index(), &things.address(2), 0), "corrupt");
+    assert!(error().contains("cannot decode an entry"));
+    assert_eq!(things.entries(), std::slice::from_ref(&entry));
     assert!(matches!(things.check_entry(&entry), EntryCheck::Live { bytes: 9 }));
 
     things.cluster.state().put(address.clone(), "corrupt");
