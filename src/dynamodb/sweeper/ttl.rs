@@ -76,7 +76,7 @@ impl Request for UpdateTimeToLive {
         let mut violations = Violations::default();
         violations.check_text(&attribute_name, "timeToLiveSpecification.attributeName", 1..=255);
         violations.finish()?;
-        let edit = |table: &mut TableDefinition| match &table.ttl_attribute {
+        let mut edit = |table: &mut TableDefinition| match &table.ttl_attribute {
             Some(current) if *current != attribute_name => Err(Error::validation(format!(
                 "TimeToLive is active on a different AttributeName: current AttributeName is {current}"
             ))),
@@ -87,7 +87,7 @@ impl Request for UpdateTimeToLive {
                 Ok(())
             }
         };
-        catalog::alter_table(session, &self.table_name, &edit).await?;
+        catalog::alter_table(session, &self.table_name, &mut edit).await?;
         Ok(json!({"TimeToLiveSpecification": {"Enabled": enabled, "AttributeName": attribute_name}}))
     }
 }

@@ -170,7 +170,7 @@ pub(crate) async fn alter<S: Store>(session: &Session<'_, S>, name: &TableName, 
 pub(crate) async fn alter_table<S: Store>(
     session: &Session<'_, S>,
     name: &TableName,
-    edit: &(dyn Fn(&mut TableDefinition) -> Result<(), Error> + Sync),
+    edit: &mut (dyn FnMut(&mut TableDefinition) -> Result<(), Error> + Send),
 ) -> Result<TableDefinition, Error> {
     let mut altered = None;
     alter(session, name, &mut |entry: &mut CatalogEntry| {

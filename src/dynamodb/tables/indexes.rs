@@ -375,6 +375,11 @@ impl IndexUpdates {
         self.created.is_none() && self.deleted.is_none() && self.changed.is_empty()
     }
 
+    /// Returns the index of `table` that is to be deleted.
+    pub(super) fn deleted_from(&self, table: &TableDefinition) -> Option<IndexDefinition> {
+        table.indexes.iter().find(|index| Some(&index.name) == self.deleted.as_ref()).cloned()
+    }
+
     /// Changes the indexes of a table whose billing mode is already the new one. The table is invalid after an error.
     pub(super) fn apply(&self, table: &mut TableDefinition) -> Result<(), Error> {
         let is_global = |index: &IndexDefinition| index.kind == IndexKind::Global;

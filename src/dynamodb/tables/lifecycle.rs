@@ -350,17 +350,23 @@ impl Request for UpdateTable {
         let stream = self.stream_specification;
         let (change, index_updates) = self.into_change(&TableId::new(session.store.random_id()))?;
         let now = session.store.now();
-        let update = |table: &mut TableDefinition| {
+        let mut deleted = None;
+        let mut update = |table: &mut TableDefinition| {
+            deleted = index_updates.deleted_from(table);
             stream.map_or(Ok(()), |stream| stream.update(table, session.database, &session.store))?;
             change.update(&mut table.settings, now)?;
             index_updates.apply(table)
         };
-        let table = catalog::alter_table(session, &name, &update).await?;
+        let table = catalog::alter_table(session, &name, &mut update).await?;
         // The change is made, so it must not be reported as failed. The sweeper repeats this step.
         streams::finish_enabling(&session.store, &table).await.unwrap_or_default();
         let status =
             if change.is_gradual() || !index_updates.is_empty() || stream.is_some() { "UPDATING" } else { "ACTIVE" };
-        Ok(json!({"TableDescription": describe(session.database, &table, status)}))
+        let mut description = describe(session.database, &table, status);
+        if let Some(index) = &deleted {
+            indexes::describe(index, Some("DELETING"), &mut description);
+        }
+        Ok(json!({"TableDescription": description}))
     }
 }
 

@@ -89,11 +89,11 @@ impl Request for TagResource {
         if tags.is_empty() {
             return Err(Error::validation("At least one Tag needs to be provided as Input."));
         }
-        let add = |table: &mut TableDefinition| {
+        let mut add = |table: &mut TableDefinition| {
             table.tags.extend(tags.clone());
             check_size(&table.tags)
         };
-        catalog::alter_table(session, &self.resource_arn, &add).await?;
+        catalog::alter_table(session, &self.resource_arn, &mut add).await?;
         Ok(json!({}))
     }
 }
@@ -125,11 +125,11 @@ impl Request for UntagResource {
             violations.check_text(key, &format!("tagKeys.{position}.member"), 1..=KEY_LENGTH_MAX);
         }
         violations.finish()?;
-        let remove = |table: &mut TableDefinition| {
+        let mut remove = |table: &mut TableDefinition| {
             table.tags.retain(|key, _| !self.tag_keys.contains(key));
             Ok(())
         };
-        catalog::alter_table(session, &self.resource_arn, &remove).await?;
+        catalog::alter_table(session, &self.resource_arn, &mut remove).await?;
         Ok(json!({}))
     }
 }

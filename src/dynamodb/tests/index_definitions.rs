@@ -270,3 +270,12 @@ fn large_definitions_take_more_room_in_the_cache() {
     assert!(cluster.run(join_all(names.iter().map(|name| session.table(name)))).iter().all(Result::is_ok));
     assert!((TABLES / 2..TABLES).contains(&session.database.leases.len()));
 }
+
+#[test]
+fn deleted_index_is_shown_as_deleting_only_in_the_reply() {
+    let cluster = cluster_with_indexes();
+    let reply = cluster.call("UpdateTable", updates(&json!([{"Delete": {"IndexName": "global"}}]))).unwrap();
+    let shown = &reply["TableDescription"]["GlobalSecondaryIndexes"][0];
+    assert_eq!([&shown["IndexName"], &shown["IndexStatus"]], ["global", "DELETING"]);
+    assert_eq!(describe(&cluster).get("GlobalSecondaryIndexes"), None);
+}
