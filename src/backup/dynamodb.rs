@@ -15,10 +15,11 @@ use quorate_dynamodb::envelope::Envelope;
 use quorate_dynamodb::tables::TableDefinition;
 use serde::{Deserialize, Serialize};
 
+use crate::error::BackupError;
 use crate::manifest::ItemCounts;
 
-/// The maximum total size of the definitions with their tags and indexes. Clients can create tables, and must not make
-/// the manifest exceed the size of a file.
+/// The maximum total size of the definitions with their tags and indexes. It keeps the manifest within the size of a
+/// file, and leaves 1.6 KiB for each of the most tables that a cluster can have.
 const DEFINITIONS_BYTES_MAX: usize = 16 << 20;
 
 /// Reduces a stored item to its image, and returns whether it has one.
@@ -110,24 +111,24 @@ impl DynamoDbTables {
             }
             table.definition.is_some() || table.counts != ItemCounts::default()
         });
-        self.shorten("tags", TableDefinition::remove_tags, &mut warnings);
-        let remove_derived = |table: &mut TableDefinition| {
-            table.indexes.clear();
-            // A restore uses the streams only for a warning.
-            table.streams.clear();
-        };
-        self.shorten("indexes", remove_derived, &mut warnings);
         warnings
     }
 
-    /// If the definitions are too large, removes `part` from those that exceed their share.
-    fn shorten(&mut self, part: &str, remove: fn(&mut TableDefinition), warnings: &mut Vec<String>) {
-        if self.saved().map(|(table, _)| table.encode().len()).sum::<usize>() > DEFINITIONS_BYTES_MAX {
-            let share = DEFINITIONS_BYTES_MAX / self.0.len();
-            let tables = self.0.values_mut().filter_map(|table| table.definition.as_mut());
-            tables.filter(|table| table.0.encode().len() > share).for_each(|table| remove(&mut table.0));
-            warnings.push(format!("the {part} are left out of DynamoDB tables whose definition exceeds {share} bytes"));
-        }
+    /// Fails if the definitions do not fit into a manifest.
+    pub(crate) fn check_size(&self) -> Result<(), BackupError> {
+        check_sizes(&self.saved().map(|(table, _)| (table.encode().len(), table.name.as_str())).collect::<Vec<_>>())
+    }
+}
+
+/// Checks the sizes of the definitions, each of which comes with the name of its table.
+fn check_sizes(sizes: &[(usize, &str)]) -> Result<(), BackupError> {
+    let total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+    match sizes.iter().max() {
+        Some((bytes, name)) if total > DEFINITIONS_BYTES_MAX => Err(BackupError::Refused(format!(
+            "cannot back up the DynamoDB tables: their definitions have {total} bytes; the limit is \
+             {DEFINITIONS_BYTES_MAX}; delete unused tables, indexes or tags, starting with table {name} ({bytes} bytes)"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -140,6 +141,13 @@ mod tests {
     use quorate_protocol::types::WallTime;
 
     use super::*;
+
+    #[test]
+    fn definitions_over_the_limit_fail_the_backup_and_name_the_largest() {
+        assert!(check_sizes(&[(DEFINITIONS_BYTES_MAX - 1, "large"), (1, "small")]).is_ok());
+        let error = check_sizes(&[(DEFINITIONS_BYTES_MAX - 1, "large"), (2, "small")]).unwrap_err();
+        assert!(error.to_string().contains("starting with table large"), "{error}");
+    }
 
     #[test]
     fn only_the_image_of_an_envelope_is_saved() {

@@ -229,7 +229,7 @@ impl<'a> BackupJob<'a> {
         }
         self.manifest.get_mut().dynamodb_tables = DynamoDbTables::new(tables);
         self.has_read_catalog = true;
-        Ok(())
+        self.manifest.get_mut().dynamodb_tables.check_size()
     }
 
     /// Omits the DynamoDB tables that were deleted during the copy, and sets the format that the others need.
@@ -241,7 +241,7 @@ impl<'a> BackupJob<'a> {
         let manifest = self.manifest.get_mut();
         manifest.dynamodb_tables.confirm(current).into_iter().for_each(|warning| self.cluster.progress.warn(warning));
         manifest.format = (!manifest.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
-        Ok(())
+        manifest.dynamodb_tables.check_size()
     }
 
     async fn copy_access(&self) -> Result<()> {

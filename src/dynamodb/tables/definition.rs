@@ -122,11 +122,6 @@ impl TableDefinition {
         self.key_schema.attributes().chain(of_indexes).filter(move |&key| seen.insert(&key.name))
     }
 
-    /// Removes the tags, which can be large.
-    pub fn remove_tags(&mut self) {
-        self.tags.clear();
-    }
-
     /// Returns the form in which a backup holds the definition.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
