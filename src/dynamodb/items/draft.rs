@@ -213,6 +213,11 @@ impl ItemDraft {
         self.is_changed
     }
 
+    /// Makes the batch store the item, even if no write changes it.
+    pub(super) const fn mark_changed(&mut self) {
+        self.is_changed = true;
+    }
+
     /// Returns the item as the writes so far have left it.
     pub(super) fn image(&self) -> Option<Arc<Item>> {
         self.image.as_ref().ok()?.clone()

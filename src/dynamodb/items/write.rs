@@ -117,10 +117,19 @@ impl<S: Store> QueuedUpdate<S> for QueuedWrite<S> {
         let mut table = self.table.clone();
         let mut basis = StoredItem { revision: stored.revision, envelope: Envelope::default() };
         let draft = match table.decode(address, &stored) {
-            Ok(item) => table.settle(address, item, Purpose::Write).await.map(|settled| {
-                basis = settled;
-                ItemDraft::new(Ok(basis.envelope.content.image.clone()))
-            }),
+            Ok(item) => {
+                let stored_image = item.envelope.content.image.clone();
+                table.settle(address, item, Purpose::Write).await.map(|settled| {
+                    basis = settled;
+                    let mut draft = ItemDraft::new(Ok(basis.envelope.content.image.clone()));
+                    // A full disk has left an intent uninstalled. No write may be answered from an image that a backup
+                    // would not find.
+                    if basis.revision == stored.revision && basis.envelope.content.image != stored_image {
+                        draft.mark_changed();
+                    }
+                    draft
+                })
+            }
             Err(error) => table.renew(0).await.map(|()| ItemDraft::new(Err(error))),
         };
         if let Some(error) = draft.as_ref().err().and_then(queue_error::<S>) {

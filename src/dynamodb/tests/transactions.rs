@@ -270,7 +270,10 @@ fn indexes_have_their_capacity_item_collections_and_cancellation_reasons() {
         "Projection": {"ProjectionType": "ALL"},
     }]);
     cluster.call("CreateTable", table).unwrap();
-    let indexed = |n: &str, value: Json| json!({"Put": {"TableName": "indexed", "Item": {"id": {"S": "a"}, "n": {"N": n}, attribute: value}}});
+    let indexed = |n: &str, value: Json| {
+        let item = json!({"id": {"S": "a"}, "n": {"N": n}, attribute: value});
+        json!({"Put": {"TableName": "indexed", "Item": item}})
+    };
     let unchanged = json!({"TableName": "indexed", "Key": {"id": {"S": "b"}, "n": {"N": "1"}}});
     let unchanged =
         json!({"ConditionCheck": with(unchanged, json!({"ConditionExpression": "attribute_not_exists(n)"}))});
@@ -481,6 +484,8 @@ fn items_of_an_unfinished_transaction_can_be_deleted_on_a_full_disk() {
         cluster.call(WRITE, transfer(0, 1)).unwrap_err();
         cluster.fill_disks();
         assert_eq!(cluster.call("UpdateItem", add(0, 1)).unwrap_err().kind, ErrorKind::InsufficientStorage);
+        let unchanged = cluster.call("UpdateItem", add(0, 0));
+        assert_eq!(unchanged.is_ok(), expected == 10, "only a stored image answers a write that changes nothing");
         let deleted = cluster.call("DeleteItem", with(key(0), json!({"ReturnValues": "ALL_OLD"}))).unwrap();
         assert_eq!(deleted["Attributes"]["balance"]["N"], expected.to_string());
         cluster.set_hook(|_| None);
