@@ -68,6 +68,8 @@ pub enum InjectedBug {
     ReaderSkipsGap,
     /// `GetRecords` returns slots below the trim point.
     ReaderIgnoresTrimPoint,
+    /// The sweeper deletes by its node's clock instead of the time on which the members agree.
+    ExpireByOwnClock,
 }
 
 impl InjectedBug {
@@ -105,5 +107,6 @@ impl InjectedBug {
         Self::TrimWithoutSweep,
         Self::ReaderSkipsGap,
         Self::ReaderIgnoresTrimPoint,
+        Self::ExpireByOwnClock,
     ];
 }

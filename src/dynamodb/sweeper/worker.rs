@@ -13,7 +13,7 @@ use super::standby::{self, Standby};
 use crate::tables::catalog::{self, Copies};
 use crate::tables::{LeasedTable, TableId};
 use crate::transactions::Recovery;
-use crate::{Database, Error, Store, streams};
+use crate::{Database, Error, InjectedBug, Store, streams};
 
 /// Maximum number of concurrent slices. A slice that waits for an unavailable table holds up only one worker.
 const WORKERS_MAX: usize = 4;
@@ -55,7 +55,8 @@ impl<S: Store> Context<S> {
 
     /// Returns the time by which items may be deleted, if one is known.
     pub(super) fn agreed_time(&self) -> Option<WallTime> {
-        self.clock.as_ref().map_or_else(|| Some(self.store.now()), |clock| clock())
+        let clock = self.clock.as_ref().filter(|_| !self.database.has_bug(InjectedBug::ExpireByOwnClock));
+        clock.map_or_else(|| Some(self.store.now()), |clock| clock())
     }
 }
 

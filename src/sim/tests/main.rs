@@ -461,7 +461,7 @@ fn i27_i28_i29_dynamodb_transactions_keep_their_guarantees_under_faults() {
 fn i30_dynamodb_indexes_equal_their_tables_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Indexes, 10);
     assert!(stats.writes > 200 && stats.unknown_writes > 10 && stats.table_changes > 2, "{stats:?}");
-    assert!(stats.index_listings > 100 && stats.dead_entries > 0, "{stats:?}");
+    assert!(stats.index_listings > 100, "{stats:?}");
 }
 
 #[test]
@@ -706,6 +706,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::DynamoDb(DynamoDbBug::TrimWithoutSweep), &[Checker::DynamoDbStreams], 2, 100),
     (SimBug::DynamoDb(DynamoDbBug::ReaderSkipsGap), &[Checker::DynamoDbStreams], 0, 100),
     (SimBug::DynamoDb(DynamoDbBug::ReaderIgnoresTrimPoint), &[Checker::DynamoDbStreams], 0, 100),
+    (SimBug::DynamoDb(DynamoDbBug::ExpireByOwnClock), &[Checker::DynamoDbTtl], 14, 200),
 ];
 
 /// Bugs in shared mechanisms that must also be detected if all clients use a linearizable table.

@@ -118,7 +118,8 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
         | Bug::TrimCheckOnlyAtTheEnd
         | Bug::TrimWithoutSweep
         | Bug::ReaderSkipsGap
-        | Bug::ReaderIgnoresTrimPoint => (Lifetime::Never, Lifetime::Always),
+        | Bug::ReaderIgnoresTrimPoint
+        | Bug::ExpireByOwnClock => (Lifetime::Never, Lifetime::Always),
         _ => return,
     };
     options.nemesis.kinds.clear();
@@ -189,6 +190,10 @@ pub(crate) fn expose(options: &mut SimOptions, bug: InjectedBug) {
             dynamodb.restarts = if bug == Bug::TrimWithoutSweep { 20_000 } else { 0 };
         }
         Bug::ReaderSkipsGap => dynamodb.torn_ranges = 300_000,
+        Bug::ExpireByOwnClock => {
+            changes.expiring = 500_000;
+            changes.wrong_clock_ms = WRONG_CLOCK_MS;
+        }
         _ => {}
     }
 }
