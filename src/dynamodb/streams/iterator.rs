@@ -1,7 +1,7 @@
 //! Shard iterators, shard IDs and sequence numbers.
 //!
 //! ```text
-//! iterator = table_name "|" base64url(format stream_id shard slot skipped issued_at tag)
+//! iterator = table_name "|" base64url(format stream_id shard slot place issued_at tag)
 //! ```
 //!
 //! The tag is an HMAC under the stream's random key, so an iterator is valid on every node and for no other stream. It
@@ -29,29 +29,32 @@ const ITERATOR_BYTES_MAX: usize = 2048;
 const ITERATOR_LIFETIME: Duration = Duration::from_mins(15);
 /// The lowest sequence number. It has 21 digits, so that none loses a leading zero as an integer.
 const SEQUENCE_BASE: u128 = 10_u128.pow(20);
+/// The place of the last record of every slot. Its sequence number thus shows that the slot has no further record, even
+/// after the slot has been trimmed.
+pub(super) const LAST_PLACE: usize = 999;
 
 /// A position in a log, between two records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) slot: u64,
-    /// The number of records of that slot that precede the position.
-    pub(super) skipped: usize,
+    /// The place up to which the records of that slot precede the position. No record has the place 0.
+    pub(super) place: usize,
 }
 
 impl Position {
     pub(super) const fn start_of(slot: u64) -> Self {
-        Self { slot, skipped: 0 }
+        Self { slot, place: 0 }
     }
 
     /// Returns the sequence number of the record before this position. No record has that of the start of a slot.
     pub(super) fn sequence_number(self, shard: u8) -> String {
-        (SEQUENCE_BASE + (u128::from(self.slot) * 1_000 + self.skipped as u128) * 100 + u128::from(shard)).to_string()
+        (SEQUENCE_BASE + (u128::from(self.slot) * 1_000 + self.place as u128) * 100 + u128::from(shard)).to_string()
     }
 
     /// Parses the result of [`Self::sequence_number`] for the same shard.
     pub(super) fn from_sequence_number(text: &str, shard: u8) -> Option<Self> {
         let number = text.parse::<u128>().ok().filter(|_| !text.starts_with('+'))?.checked_sub(SEQUENCE_BASE)?;
-        let position = Self { slot: (number / 100_000).try_into().ok()?, skipped: (number / 100 % 1_000) as usize };
+        let position = Self { slot: (number / 100_000).try_into().ok()?, place: (number / 100 % 1_000) as usize };
         (number % 100 == u128::from(shard)).then_some(position)
     }
 }
@@ -71,7 +74,7 @@ impl StreamDefinition {
         let mut bytes = vec![FORMAT];
         bytes.extend(self.id.as_u128().to_be_bytes());
         bytes.push(shard);
-        for integer in [position.slot, position.skipped as u64, now.as_millis()] {
+        for integer in [position.slot, position.place as u64, now.as_millis()] {
             write_integer(integer, &mut bytes);
         }
         let tag = hmac::sign(&self.key(), &bytes);
@@ -106,7 +109,7 @@ impl ShardIterator {
             table: table.parse().ok()?,
             stream: u128::from_be_bytes(reader.array()?),
             shard: reader.byte()?,
-            position: Position { slot: reader.integer()?, skipped: reader.integer()?.try_into().ok()? },
+            position: Position { slot: reader.integer()?, place: reader.integer()?.try_into().ok()? },
             issued_at: WallTime::from_millis(reader.integer()?),
             tag: reader.array()?,
             signed: bytes.slice(..bytes.len() - TAG_BYTES),
@@ -143,7 +146,7 @@ mod tests {
             [a, b] in prop::array::uniform2((0..10_u64.pow(15), 0..1_000_usize)),
             shard in 0..100_u8,
         ) {
-            let positions = [a, b].map(|(slot, skipped)| Position { slot, skipped });
+            let positions = [a, b].map(|(slot, place)| Position { slot, place });
             let [first, second] = positions.map(|position| position.sequence_number(shard));
             prop_assert_eq!(first.len(), 21);
             prop_assert_eq!(first.cmp(&second), a.cmp(&b));

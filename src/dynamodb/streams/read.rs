@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 
 use super::definition::StreamArn;
 use super::describe::{check_shard_id, parse_limit};
-use super::iterator::{Position, ShardIterator};
+use super::iterator::{LAST_PLACE, Position, ShardIterator};
 use super::slot::{EventName, Record, Slot, SlotEntry};
 use super::{StreamDefinition, StreamStatus, StreamViewType};
 use crate::envelope::Cause;
@@ -108,11 +108,13 @@ impl Request for GetShardIterator {
             position = after.ok_or_else(|| {
                 Error::validation(format!("Invalid SequenceNumber {number} for the shard {}", self.shard_id))
             })?;
+            if self.shard_iterator_type == ShardIteratorType::AtSequenceNumber {
+                position.place = position.place.saturating_sub(1);
+            } else if position.place == LAST_PLACE {
+                position = Position::start_of(position.slot + 1);
+            }
             if position.slot < first {
                 return Err(trimmed());
-            }
-            if self.shard_iterator_type == ShardIteratorType::AtSequenceNumber {
-                position.skipped = position.skipped.saturating_sub(1);
             }
         }
         Ok(json!({"ShardIterator": stream.iterator(name, shard, position, store.now())}))
@@ -184,8 +186,11 @@ impl RecordPage<'_> {
                 return Ok(None);
             }
             position.slot = *number;
-            for entry in slot.entries().iter().skip(position.skipped) {
-                let after = Position { skipped: position.skipped + 1, ..position };
+            for (entry, place) in slot.entries().iter().zip(LAST_PLACE + 1 - slot.entries().len()..) {
+                if place <= position.place {
+                    continue;
+                }
+                let after = Position { place, ..position };
                 if self.records.len() == self.limit || !self.add(entry, after)? {
                     return Ok(Some(position));
                 }

@@ -171,7 +171,7 @@ fn records_have_the_images_of_their_view_type() {
             let mut change = json!({
                 "ApproximateCreationDateTime": fixture.cluster.nodes[0].store.now().as_millis() / 1_000,
                 "Keys": {"k": {"S": "a"}},
-                "SequenceNumber": format!("1{slot:015}00100"),
+                "SequenceNumber": format!("1{slot:015}99900"),
                 "StreamViewType": view,
             });
             let mut bytes = 2;
@@ -504,6 +504,20 @@ fn old_records_are_trimmed_only_by_an_agreed_clock() {
     // An idle log keeps only an empty slot and the marks.
     fixture.sweep(65);
     assert_eq!((fixture.records(), fixture.stored_items()), (Vec::new(), 2));
+}
+
+#[test]
+fn checkpoint_stays_valid_if_no_later_record_was_trimmed() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let writes = (0..7).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
+    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    let records = fixture.records();
+    fixture.sweep(130);
+    assert!(fixture.records().is_empty());
+    fixture.increment(0, 0).unwrap();
+    let after = |at: usize| fixture.iterator_at(0, "AFTER_SEQUENCE_NUMBER", &records[at]["dynamodb"]["SequenceNumber"]);
+    assert_eq!(kind(after(5)), ErrorKind::TrimmedDataAccess);
+    assert_eq!(counts(&fixture.page(&mut after(6).unwrap(), 10).unwrap()), [2]);
 }
 
 #[test]
