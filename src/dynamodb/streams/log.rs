@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::StreamDefinition;
-use super::slot::Slot;
+use super::slot::{Slot, SlotEntry};
 use crate::tables::{TableName, definition};
 use crate::{Error, ErrorKind, Store, sweeper};
 
@@ -126,9 +126,14 @@ impl StreamDefinition {
     }
 }
 
+/// Decodes a slot. A corrupt one counts as one corrupt record, so it stops neither publishers nor trimming.
+fn decode_slot(value: &Bytes) -> Slot {
+    Slot::decode(value).unwrap_or_else(|_| Slot::Records(vec![SlotEntry { id: 0, record: Bytes::new() }]))
+}
+
 fn parse_slot((sort, item): &(Bytes, GetReply)) -> Result<(u64, Slot), Error> {
     let value = item.versions.last().map(|version| version.value.clone()).unwrap_or_default();
-    Ok((parse_number(sort)?, Slot::decode(&value)?))
+    Ok((parse_number(sort)?, decode_slot(&value)))
 }
 
 fn parse_number(sort: &[u8]) -> Result<u64, Error> {
@@ -199,7 +204,7 @@ impl Log {
         let Some(current) = write.await.map_err(|error| write_error::<S>(&error))?.current else { return Ok(None) };
         // The reply to a repeated attempt has a later read, by which the slot may have been trimmed.
         let version = current.versions.last().ok_or_else(too_busy)?;
-        Slot::decode(&version.value).map(Some)
+        Ok(Some(decode_slot(&version.value)))
     }
 
     /// Deletes a slot below the trim point.

@@ -61,6 +61,13 @@ fn marks_address(stream: &StreamDefinition) -> Address {
     stream.address(Bytes::from_static(b"marks"))
 }
 
+/// Reads the marks of a stream. Corrupt ones are reported and count as none, which only delays the trimming.
+async fn read_marks<S: Store>(store: &S, address: &Address) -> Result<(Vec<Mark>, Snapshot), Error> {
+    let stored = Snapshot::read(store, address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    let marks = stored.value.as_deref().map_or(Ok(Vec::new()), definition::decode);
+    Ok((marks.inspect_err(|error| store.report_undecodable(address, error)).unwrap_or_default(), stored))
+}
+
 /// Replaces the item that `basis` read. Returns the result, or `None` if another sweeper came first.
 async fn replace<S: Store>(
     store: &S,
@@ -94,7 +101,7 @@ pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>, now: Option<Wal
         store.sleep(LEASE_WAIT).await;
     }
     let Some((stream, now)) = definition.open_stream().zip(now) else { return Ok(start) };
-    let (marks, _) = read_state::<Vec<Mark>, S>(store, &marks_address(stream)).await?;
+    let (marks, _) = read_marks(store, &marks_address(stream)).await?;
     let interval = table.database.stream_limits().retention / MARKS_PER_RETENTION;
     // A mark from the future must not stop later ones, which supersede it.
     if marks.last().is_none_or(|last| is_older(last.time, interval, now) || is_older(now, interval, last.time)) {
@@ -132,7 +139,7 @@ pub(crate) async fn end_pass<S: Store>(table: &LeasedTable<S>, start: PassStart)
     for stream in &table.definition().streams {
         if let Some((_, mark)) = start.mark.as_ref().filter(|(id, _)| *id == stream.id) {
             let address = marks_address(stream);
-            let (mut marks, basis) = read_state::<Vec<Mark>, S>(store, &address).await?;
+            let (mut marks, basis) = read_marks(store, &address).await?;
             marks.push(mark.clone());
             marks.drain(..marks.len().saturating_sub(MARKS_MAX));
             replace(store, &address, &basis, definition::encode(&marks)).await?;
@@ -208,7 +215,7 @@ pub(crate) async fn maintain<S: Store>(
             finish_enabling(store, table).await?;
         }
         let address = marks_address(stream);
-        let (mut marks, basis) = read_state::<Vec<Mark>, S>(store, &address).await?;
+        let (mut marks, basis) = read_marks(store, &address).await?;
         if let Some(due) = marks.iter().rposition(|mark| now.is_some_and(|now| is_older(mark.time, retention, now))) {
             // The mark stays until its slots are deleted, so that any node continues after an interruption.
             if trim_to(store, name, stream, &marks[due].slots).await? {

@@ -201,13 +201,21 @@ impl RecordPage<'_> {
         Ok(Some(position))
     }
 
-    /// Adds a record if it fits. Fails only if there is no memory for the first, so that every reply advances.
+    /// Adds a record if it fits. Fails only at the first, so that every reply advances as far as it can.
     fn add(&mut self, entry: &SlotEntry, after: Position) -> Result<bool, Error> {
-        let record = Record::decode(&entry.record)?;
+        let is_first = self.records.is_empty();
+        let record = match Record::decode(&entry.record) {
+            Ok(record) => record,
+            Err(_) if !is_first => return Ok(false),
+            Err(error) => {
+                let number = after.sequence_number(self.shard);
+                let message = format!("{error}; to skip it, continue with AFTER_SEQUENCE_NUMBER {number}");
+                return Err(Error::new(error.kind, message));
+            }
+        };
         let items = || record.old_image.iter().chain(&record.new_image).chain([&record.keys]);
         let size_bytes = items().map(item_size).sum();
         let json_bytes = self.json_bytes + RECORD_JSON_BYTES + items().map(json_size).sum::<usize>();
-        let is_first = self.records.is_empty();
         if !is_first && (self.bytes + size_bytes > PAGE_BYTES_MAX || json_bytes > PAGE_JSON_BYTES_MAX) {
             return Ok(false);
         }

@@ -521,6 +521,26 @@ fn checkpoint_stays_valid_if_no_later_record_was_trimmed() {
 }
 
 #[test]
+fn corrupt_slot_can_be_skipped_and_stops_neither_writes_nor_trimming() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    let cluster = &fixture.cluster;
+    fixture.increment(0, "a").unwrap();
+    fixture.abandon("a", 1);
+    let stream = cluster.definition("things").streams[0].id.storage().as_bytes().clone();
+    for (key, sort) in [(vec![0], 1_u64.to_be_bytes().to_vec()), (b"marks".to_vec(), Vec::new())] {
+        cluster.state().put(Address::new(stream.clone(), key.into(), sort.into()).unwrap(), vec![0xff]);
+    }
+    fixture.increment(1, "a").unwrap();
+    let mut iterator = fixture.iterator("TRIM_HORIZON");
+    assert_eq!(counts(&fixture.page(&mut iterator, 10).unwrap()), [1]);
+    let error = fixture.page(&mut iterator, 10).unwrap_err().to_string();
+    let mut iterator = fixture.iterator_at(0, "AFTER_SEQUENCE_NUMBER", &error.rsplit(' ').next().into()).unwrap();
+    assert_eq!(counts(&fixture.page(&mut iterator, 10).unwrap()), [2, 3]);
+    fixture.sweep(65);
+    assert!(fixture.records().is_empty());
+}
+
+#[test]
 fn interrupted_trimming_resumes_even_on_a_full_disk() {
     let fixture = Fixture::new(BOTH, 1, None);
     let cluster = &fixture.cluster;
