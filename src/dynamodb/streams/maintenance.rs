@@ -90,6 +90,12 @@ pub(crate) fn awaits_seal(table: &TableDefinition) -> bool {
     table.streams.iter().any(|stream| stream.status == StreamStatus::Disabling)
 }
 
+/// Returns whether the pass that began at `began_at` holds up a seal or the trimming, and so must run at full speed.
+pub(crate) fn is_pass_urgent<S: Store>(table: &LeasedTable<S>, began_at: WallTime) -> bool {
+    let is_late = is_older(began_at, table.database.stream_limits().retention, table.store.now());
+    awaits_seal(table.definition()) || is_late && needs_passes(table.definition())
+}
+
 /// Runs before a pass of the sweeper lists its first item. `now` is the time, if the cluster agrees on it.
 pub(crate) async fn begin_pass<S: Store>(table: &LeasedTable<S>, now: Option<WallTime>) -> Result<PassStart, Error> {
     let store = &table.store;

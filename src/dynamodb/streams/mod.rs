@@ -36,6 +36,8 @@ pub(crate) use batcher::Batchers;
 pub(crate) use definition::{OrphanedStream, StreamLimits, StreamSpecification, describe};
 pub use definition::{StreamDefinition, StreamStatus, StreamViewType};
 pub(crate) use describe::{DescribeStream, ListStreams};
-pub(crate) use maintenance::{PassStart, awaits_seal, begin_pass, end_pass, finish_enabling, maintain, needs_passes};
+pub(crate) use maintenance::{
+    PassStart, awaits_seal, begin_pass, end_pass, finish_enabling, is_pass_urgent, maintain, needs_passes,
+};
 pub(crate) use publish::{NoticedEvents, new_event, notice, publish};
 pub(crate) use read::{GetRecords, GetShardIterator};

@@ -1,6 +1,6 @@
 //! The repeated pass over a table that has a TTL or a stream.
 //!
-//! It settles each item, and deletes it through the write path if it has expired. A pass that has settled every item
+//! It settles each item, and deletes it through the write path if it has expired. A pass that has cleared every event
 //! lets the table's streams be trimmed, because no envelope then holds an event that is older than the pass.
 
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use super::is_expired;
 use super::schedule::Slice;
 use super::state::{SavedState, StateAccess};
 use super::worker::Context;
+use crate::envelope::Pending;
 use crate::items::{Action, ItemWrite, Purpose, ReturnOptions, StoredItem, deadlines};
 use crate::streams::{self, PassStart};
 use crate::tables::{LeasedTable, TableDefinition};
@@ -40,11 +41,13 @@ pub(super) fn is_swept(table: &TableDefinition) -> bool {
 /// A pass that has begun.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct SweepPass {
-    /// The state of the streams before the first item was listed. It is dropped if an item cannot be settled.
+    /// The state of the streams before the first item was listed. It is dropped if an event cannot be cleared.
     streams: Option<PassStart>,
     /// Whether the pass has left a failing item behind.
     is_partial: bool,
     cursor: Cursor,
+    /// The time of the first slice.
+    began_at: Option<WallTime>,
 }
 
 /// The job that sweeps one table.
@@ -74,7 +77,7 @@ impl Sweep {
         if self.pass.is_none() && streams::needs_passes(table.definition()) {
             // A failure of the streams does not stop the expiry.
             let streams = slice.note(streams::begin_pass(&table, cx.agreed_time()).await);
-            self.pass = Some(SweepPass { is_partial: streams.is_none(), streams, cursor: Cursor::default() });
+            self.pass = Some(SweepPass { is_partial: streams.is_none(), streams, ..SweepPass::default() });
         }
         let pass = self.pass.get_or_insert_default();
         let chunk = Chunk::read(&cx.store, &table.definition().id, &pass.cursor).await?;
@@ -82,20 +85,28 @@ impl Sweep {
         slice.reading = cx.store.instant().since(began);
 
         let now = cx.agreed_time();
-        let mut visits = visit(&table, chunk.items, |table, address, item| sweep_item(table, address, item, now)).await;
-        let deleted = visits.results.iter().filter(|is_deleted| **is_deleted).count();
+        let visitor = |table, address, item: StoredItem| async move {
+            let has_event = matches!(item.envelope.pending, Some(Pending::Event(_)));
+            let result = sweep_item(table, address, item, now).await;
+            // Only a failure that may leave an event behind counts as one of the visit, and holds up the streams.
+            if has_event { result.map(Ok) } else { Ok(result) }
+        };
+        let mut visits = visit(&table, chunk.items, visitor).await;
+        let deleted = visits.results.iter().filter(|result| matches!(result, Ok(true))).count();
         cx.database.stats.expired_items.add(deleted as u64);
         let credit = self.credit.saturating_add(deleted * READS_PER_DELETION).checked_sub(visits.results.len().max(1));
         self.credit = credit.unwrap_or(0);
-        slice.is_productive = credit.is_some() || streams::awaits_seal(table.definition());
+        let began_at = *pass.began_at.get_or_insert(cx.store.now());
+        slice.is_productive = credit.is_some() || streams::is_pass_urgent(&table, began_at);
         slice.warning = slice.warning.or_else(|| visits.undecodable.pop());
-        if let Some(error) = visits.failures.pop() {
+        let has_left_event = !visits.failures.is_empty();
+        if let Some(error) = visits.failures.pop().or_else(|| visits.results.into_iter().find_map(Result::err)) {
             self.tries += 1;
             if self.tries < TRIES_MAX {
                 return Err(error);
             }
             slice.warning = Some(error);
-            pass.streams = None;
+            pass.streams.take_if(|_| has_left_event);
             pass.is_partial = true;
         }
         self.tries = 0;

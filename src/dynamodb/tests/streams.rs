@@ -541,6 +541,34 @@ fn corrupt_slot_can_be_skipped_and_stops_neither_writes_nor_trimming() {
 }
 
 #[test]
+fn pass_that_left_an_event_behind_does_not_count() {
+    let fixture = Fixture::new(BOTH, 1, None);
+    fixture.abandon("a", 2);
+    let storage = fixture.cluster.definition("things").storage().as_bytes().clone();
+    fixture.cluster.set_hook(move |request| {
+        (request.kind == RequestKind::Write && request.table == storage).then_some(Fault::Fail(FailureCode::DiskFull))
+    });
+    fixture.sweep(70);
+    assert_eq!(counts(&fixture.records()), [1]);
+}
+
+#[test]
+fn pass_that_outlasts_the_retention_is_not_held_to_the_budget_of_reads() {
+    let cluster = TestCluster::new();
+    for node in &cluster.nodes {
+        node.database.set_stream_limits(Duration::from_secs(10), 1);
+    }
+    let fixture = Fixture { arn: create(&cluster, "things", BOTH), cluster };
+    let writes = (0..1_500).map(|k| fixture.cluster.nodes[0].call("UpdateItem", increment(k)));
+    assert!(fixture.cluster.run(join_all(writes)).iter().all(Result::is_ok));
+    // Within the budget, most slices would be more than 12 seconds apart.
+    let slow = Fault::DelayReply(Duration::from_millis(250));
+    fixture.cluster.set_hook(move |request| (request.kind == RequestKind::Scan).then_some(slow));
+    fixture.sweep(30);
+    assert!(fixture.records().is_empty());
+}
+
+#[test]
 fn interrupted_trimming_resumes_even_on_a_full_disk() {
     let fixture = Fixture::new(BOTH, 1, None);
     let cluster = &fixture.cluster;

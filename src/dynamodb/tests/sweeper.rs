@@ -472,15 +472,11 @@ fn is_sealed(cluster: &TestCluster) -> bool {
 }
 
 #[test]
-fn pass_that_left_an_item_behind_does_not_count_for_streams() {
+fn failing_item_without_an_event_does_not_hold_up_streams() {
     let cluster = TestCluster::new();
     hold(&cluster, &create_with_closed_stream(&cluster, 10));
     fail_transaction_records(&cluster);
-    let mut runner = Runner::new(&cluster, 1);
-    runner.run(10);
-    assert!(!is_sealed(&cluster));
-    cluster.set_hook(|_| None);
-    runner.run(3);
+    Runner::new(&cluster, 1).run(10);
     assert!(is_sealed(&cluster));
 }
 
