@@ -43,7 +43,8 @@ ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
-	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/))
+	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
+	or test(/^(bench_run::(stall_|open_loop_)|full_disk::full_cluster_|s3::restic_)/))
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \

@@ -260,7 +260,7 @@ impl<S: Store> LeasedTable<S> {
         };
         let may_stay = matches!(purpose, Purpose::Write) && event.is_none();
         let replacement = match self.replace(address, item.revision, self.envelope(kept.clone(), event)).await {
-            // A delete needs no space, and replaces the intent too. The read stands in for the write's condition.
+            // A delete needs no space, and replaces the intent too. The read checks the revision instead.
             Err(error) if may_stay && error.kind == ErrorKind::InsufficientStorage => {
                 let current = self.get(address).await?;
                 let resolved = StoredItem { revision: item.revision, envelope: self.envelope(kept, None) };

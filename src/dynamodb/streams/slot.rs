@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_slot_is_refused_or_has_one_encoding(
+        fn corrupt_slot_is_refused_or_has_one_encoding(
             at in 0..sample().len(),
             cut in 0..3_usize,
             inserted in prop::collection::vec(any::<u8>(), 0..12),

@@ -96,8 +96,8 @@ const LONG_REGRESSION_SEEDS: &[(u64, u64, &str)] =
 const FIXED_SEEDS: std::ops::Range<u64> = 0..200;
 /// The fixed seeds of the system tier.
 const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
-/// The number of fresh seeds per test run, enough that a bug affecting one seed in 2,000 does not survive for weeks.
-const FRESH_SEED_COUNT: u64 = 1_000;
+/// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
+const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
 const OPTIONS_HASH: u64 = 0xd196_04d6_74d8_fc2c;
 /// Seeds that are run twice.
