@@ -4,23 +4,24 @@
 //! from the catalog before and after the items are copied. Only a table that has the same ID both times is complete,
 //! because the purge of a deleted table may have run during the copy.
 //!
+//! Clients can make the definitions far larger than a manifest may be, so each backup writes them to files of its own.
+//!
 //! Items are read at different times, so index entries, intents and stream logs would not match them, and are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use quorate_dynamodb::envelope::Envelope;
-use quorate_dynamodb::tables::TableDefinition;
+use quorate_dynamodb::tables::{TableDefinition, TableName};
 use serde::{Deserialize, Serialize};
 
-use crate::error::BackupError;
+use crate::error::Result;
 use crate::manifest::ItemCounts;
+use crate::repository::{BackupId, FileKind, FileRef, PartitionDirectory};
+use crate::segment::append;
 
-/// The maximum total size of the definitions with their tags and indexes. It keeps the manifest within the size of a
-/// file, and leaves 1.6 KiB for each of the most tables that a cluster can have.
-const DEFINITIONS_BYTES_MAX: usize = 16 << 20;
+/// The size from which a file of definitions is full.
+const FILE_BYTES: usize = 256 << 10;
 
 /// Reduces a stored item to its image, and returns whether it has one.
 ///
@@ -40,39 +41,54 @@ pub(crate) fn keep_image(stored: &mut Bytes) -> bool {
 #[serde(transparent)]
 pub(crate) struct DynamoDbTables(pub(crate) BTreeMap<String, DynamoDbSummary>);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DynamoDbSummary {
     /// `None` if the table was deleted during the backup. Its entries are then verified, but never restored.
     definition: Option<SavedDefinition>,
     pub(crate) counts: ItemCounts,
 }
 
-/// A definition, which is stored in base64.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-struct SavedDefinition(TableDefinition);
-
-impl TryFrom<String> for SavedDefinition {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        let bytes = STANDARD.decode(text).map_err(|error| error.to_string())?;
-        TableDefinition::decode(&bytes).map(Self).map_err(|error| error.message)
-    }
+/// The reference to a definition.
+#[derive(Debug, Serialize, Deserialize)]
+struct SavedDefinition {
+    name: TableName,
+    file: FileRef,
 }
 
-impl From<SavedDefinition> for String {
-    fn from(saved: SavedDefinition) -> Self {
-        STANDARD.encode(saved.0.encode())
+/// The tables whose definitions are in one file, by the names of their internal tables.
+#[derive(Debug, Default)]
+pub(crate) struct DefinitionFile<'a>(BTreeMap<&'a str, (&'a TableName, ItemCounts)>);
+
+impl DefinitionFile<'_> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &TableName> {
+        self.0.values().map(|(name, _)| *name)
+    }
+
+    /// Reads the definitions. The file is corrupt unless it has exactly these tables.
+    pub(crate) async fn read(
+        &self,
+        directory: &PartitionDirectory<'_>,
+        file: &FileRef,
+    ) -> Result<Vec<(TableDefinition, ItemCounts)>> {
+        self.decode(&directory.read(file).await?).ok_or_else(|| directory.corrupt(file))
+    }
+
+    fn decode(&self, mut content: &[u8]) -> Option<Vec<(TableDefinition, ItemCounts)>> {
+        let mut tables = Vec::new();
+        for (storage, (name, counts)) in &self.0 {
+            let (encoded, rest) = postcard::take_from_bytes::<&[u8]>(content).ok()?;
+            let table = TableDefinition::decode(encoded).ok();
+            tables.push((table.filter(|it| it.storage().as_str() == *storage && it.name == **name)?, *counts));
+            content = rest;
+        }
+        content.is_empty().then_some(tables)
     }
 }
 
 impl DynamoDbTables {
-    /// Selects the tables whose items a backup copies.
-    pub(crate) fn new(tables: Vec<TableDefinition>) -> Self {
-        let summary =
-            |table| DynamoDbSummary { definition: Some(SavedDefinition(table)), counts: ItemCounts::default() };
-        Self(tables.into_iter().map(|table| (table.storage().as_str().to_owned(), summary(table))).collect())
+    /// Selects the tables whose items a backup copies. They have no definitions until [`Self::save`].
+    pub(crate) fn new(tables: &[TableDefinition]) -> Self {
+        Self(tables.iter().map(|table| (table.storage().as_str().to_owned(), DynamoDbSummary::default())).collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -80,8 +96,19 @@ impl DynamoDbTables {
     }
 
     /// Iterates over the tables that can be restored.
-    pub(crate) fn saved(&self) -> impl Iterator<Item = (&TableDefinition, ItemCounts)> {
-        self.0.values().filter_map(|table| Some((&table.definition.as_ref()?.0, table.counts)))
+    pub(crate) fn saved(&self) -> impl Iterator<Item = (&TableName, ItemCounts)> {
+        self.0.values().filter_map(|table| Some((&table.definition.as_ref()?.name, table.counts)))
+    }
+
+    /// Returns the files that hold the definitions.
+    pub(crate) fn files(&self) -> BTreeMap<FileRef, DefinitionFile<'_>> {
+        let mut files = BTreeMap::<_, DefinitionFile<'_>>::new();
+        for (storage, table) in &self.0 {
+            if let Some(SavedDefinition { name, file }) = &table.definition {
+                files.entry(*file).or_default().0.insert(storage, (name, table.counts));
+            }
+        }
+        files
     }
 
     /// Returns whether the internal table `storage` belongs to a table that was deleted during the backup.
@@ -89,46 +116,40 @@ impl DynamoDbTables {
         self.0.get(storage).is_some_and(|table| table.definition.is_none())
     }
 
-    /// Returns whether each table is listed under its own ID, and has a name of its own.
+    /// Returns whether each table is listed under an ID, and has a name of its own.
     pub(crate) fn is_consistent(&self) -> bool {
         let mut names = BTreeSet::new();
-        self.0.iter().all(|(storage, table)| match &table.definition {
-            Some(SavedDefinition(table)) => table.storage().as_str() == storage && names.insert(&table.name),
-            None => storage.starts_with("quorate.ddb."),
-        })
+        self.0.keys().all(|storage| storage.starts_with("quorate.ddb."))
+            && self.saved().all(|(name, _)| names.insert(name))
     }
 
-    /// Replaces the definitions by those that the catalog has after the copy. Returns warnings about what is omitted.
-    pub(crate) fn confirm(&mut self, current: Vec<TableDefinition>) -> Vec<String> {
-        let mut current = Self::new(current).0;
-        let mut warnings = Vec::new();
-        self.0.retain(|storage, table| {
-            let definition = current.remove(storage).and_then(|table| table.definition);
-            let previous = std::mem::replace(&mut table.definition, definition);
-            if let (Some(SavedDefinition(previous)), None) = (previous, &table.definition) {
-                warnings
-                    .push(format!("DynamoDB table {} is left out, because it was deleted meanwhile", previous.name));
+    /// Uploads the definitions that the selected tables have after the copy. The other tables are omitted.
+    pub(crate) async fn save(
+        &mut self,
+        directory: &PartitionDirectory<'_>,
+        backup: BackupId,
+        mut current: Vec<TableDefinition>,
+    ) -> Result<()> {
+        current.retain(|table| self.0.contains_key(table.storage().as_str()));
+        current.sort_unstable_by(|a, b| a.storage().as_str().cmp(b.storage().as_str()));
+        let mut current = current.into_iter().peekable();
+        let mut number = 0;
+        while current.peek().is_some() {
+            let mut content = Vec::new();
+            let mut tables = Vec::new();
+            while let Some(table) = current.next_if(|_| content.len() < FILE_BYTES) {
+                append(&mut content, &table.encode());
+                tables.push(table);
             }
-            table.definition.is_some() || table.counts != ItemCounts::default()
-        });
-        warnings
-    }
-
-    /// Fails if the definitions do not fit into a manifest.
-    pub(crate) fn check_size(&self) -> Result<(), BackupError> {
-        check_sizes(&self.saved().map(|(table, _)| (table.encode().len(), table.name.as_str())).collect::<Vec<_>>())
-    }
-}
-
-/// Checks the sizes of the definitions, each of which comes with the name of its table.
-fn check_sizes(sizes: &[(usize, &str)]) -> Result<(), BackupError> {
-    let total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
-    match sizes.iter().max() {
-        Some((bytes, name)) if total > DEFINITIONS_BYTES_MAX => Err(BackupError::Refused(format!(
-            "cannot back up the DynamoDB tables: their definitions have {total} bytes; the limit is \
-             {DEFINITIONS_BYTES_MAX}; delete unused tables, indexes or tags, starting with table {name} ({bytes} bytes)"
-        ))),
-        _ => Ok(()),
+            let file = directory.write(backup, number, FileKind::Blob, content).await?;
+            number += 1;
+            for table in tables {
+                let summary = self.0.entry(table.storage().as_str().to_owned()).or_default();
+                summary.definition = Some(SavedDefinition { name: table.name, file });
+            }
+        }
+        self.0.retain(|_, table| table.definition.is_some() || table.counts != ItemCounts::default());
+        Ok(())
     }
 }
 
@@ -141,13 +162,6 @@ mod tests {
     use quorate_protocol::types::WallTime;
 
     use super::*;
-
-    #[test]
-    fn definitions_over_the_limit_fail_the_backup_and_name_the_largest() {
-        assert!(check_sizes(&[(DEFINITIONS_BYTES_MAX - 1, "large"), (1, "small")]).is_ok());
-        let error = check_sizes(&[(DEFINITIONS_BYTES_MAX - 1, "large"), (2, "small")]).unwrap_err();
-        assert!(error.to_string().contains("starting with table large"), "{error}");
-    }
 
     #[test]
     fn only_the_image_of_an_envelope_is_saved() {

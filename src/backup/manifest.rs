@@ -227,6 +227,11 @@ impl BackupManifest {
         self.tables().chain(self.buckets()).chain(self.dynamodb_tables.0.values().map(|table| table.counts)).sum()
     }
 
+    /// Returns the number of the directory that holds the DynamoDB definitions. It follows those of the partitions.
+    pub(crate) const fn definitions_directory(&self) -> usize {
+        self.partitions.len()
+    }
+
     /// Returns the manifest of a partition, unless it is empty or belongs to another source.
     pub(crate) fn partition(&self, source: u64, partition: usize) -> Option<FileRef> {
         self.partitions.get(partition).copied().flatten().filter(|_| self.source == source)

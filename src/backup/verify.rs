@@ -68,6 +68,9 @@ pub(crate) async fn verify_manifests(
         manifest.require_supported()?;
         partitions
             .extend(manifest.partitions.iter().enumerate().filter_map(|(at, it)| it.and(Some((manifest.source, at)))));
+        if !manifest.dynamodb_tables.is_empty() {
+            partitions.insert((manifest.source, manifest.definitions_directory()));
+        }
     }
     let memory = &MemoryBudget::new();
     let checks = stream::iter(partitions).map(async |(source, partition)| {
@@ -110,6 +113,12 @@ impl PartitionCheck<'_> {
         let directory = self.inventory.directory;
         let (mut defects, mut counts) = (Defects::default(), vec![ItemCounts::default(); manifests.len()]);
         for (manifest, counts) in manifests.iter().zip(&mut counts) {
+            if (manifest.source, manifest.definitions_directory()) == (directory.source, directory.partition) {
+                for (file, tables) in manifest.dynamodb_tables.files() {
+                    let decode = async || tables.read(directory, &file).await.map(drop);
+                    defects.absorb(manifest.id, self.file(manifest.id, &file, decode).await)?;
+                }
+            }
             let Some(file) = manifest.partition(directory.source, directory.partition) else { continue };
             let read = async { self.inventory.require(&file).map(|_| directory.read_manifest(&file))?.await };
             for segment in defects.absorb(manifest.id, read.await)?.unwrap_or_default().segments {

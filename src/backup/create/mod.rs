@@ -158,13 +158,13 @@ impl<'a> BackupJob<'a> {
 
     async fn run(mut self, depth: VerifyDepth) -> Result<BackupManifest> {
         self.settings = self.copy_settings().await?;
-        self.select_dynamodb_tables().await?;
+        let dynamodb_tables = self.select_dynamodb_tables().await?;
         let partitions = stream::iter(self.cluster.partitions()).map(Ok);
         let copy = partitions.try_for_each_concurrent(PARTITION_CONCURRENCY, |it| partition::back_up(&self, it));
         tokio::try_join!(self.count_hints(), self.estimate_size(), self.copy_access(), copy)?;
         // Tables and buckets that were created in the meantime may have items in the backup.
         self.copy_settings().await?;
-        self.confirm_dynamodb_tables().await?;
+        self.save_dynamodb_tables(dynamodb_tables).await?;
         self.report_defects().await?;
         let parent = self.parent_id();
         let is_new = |_, file: &FileRef| Some(file.backup) > parent;
@@ -219,29 +219,34 @@ impl<'a> BackupJob<'a> {
     }
 
     /// Adds the active DynamoDB tables to the manifest, so that their items are copied.
-    async fn select_dynamodb_tables(&mut self) -> Result<()> {
+    async fn select_dynamodb_tables(&mut self) -> Result<Vec<TableDefinition>> {
         let mut tables = match self.list_dynamodb_tables().await {
-            Err(error) if error.is_access_denied() => return Ok(()),
+            Err(error) if error.is_access_denied() => return Ok(Vec::new()),
             tables => tables?,
         };
         for TableDefinition { name, .. } in tables.extract_if(.., |table| table.status != TableStatus::Active) {
             self.cluster.progress.warn(format!("DynamoDB table {name} is left out, because it is being restored"));
         }
-        self.manifest.get_mut().dynamodb_tables = DynamoDbTables::new(tables);
+        self.manifest.get_mut().dynamodb_tables = DynamoDbTables::new(&tables);
         self.has_read_catalog = true;
-        self.manifest.get_mut().dynamodb_tables.check_size()
+        Ok(tables)
     }
 
-    /// Omits the DynamoDB tables that were deleted during the copy, and sets the format that the others need.
-    async fn confirm_dynamodb_tables(&mut self) -> Result<()> {
-        if self.manifest.get_mut().dynamodb_tables.is_empty() {
+    /// Saves the definitions of the `selected` tables that still exist, and sets the format that they need.
+    async fn save_dynamodb_tables(&mut self, selected: Vec<TableDefinition>) -> Result<()> {
+        if selected.is_empty() {
             return Ok(());
         }
         let current = self.list_dynamodb_tables().await?;
+        let ids: BTreeSet<_> = current.iter().map(|table| table.id.as_u128()).collect();
+        for TableDefinition { name, .. } in selected.into_iter().filter(|table| !ids.contains(&table.id.as_u128())) {
+            self.cluster.progress.warn(format!("DynamoDB table {name} is left out, because it was deleted meanwhile"));
+        }
         let manifest = self.manifest.get_mut();
-        manifest.dynamodb_tables.confirm(current).into_iter().for_each(|warning| self.cluster.progress.warn(warning));
+        let directory = self.repository.partition(manifest.source, manifest.definitions_directory());
+        manifest.dynamodb_tables.save(&directory, self.id, current).await?;
         manifest.format = (!manifest.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
-        manifest.dynamodb_tables.check_size()
+        Ok(())
     }
 
     async fn copy_access(&self) -> Result<()> {

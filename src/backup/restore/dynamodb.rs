@@ -83,14 +83,26 @@ impl DynamoDbRestore {
 }
 
 impl RestorePlan<'_> {
-    /// Decides what happens to each selected table.
+    /// Returns the name that the saved table `name` gets in the cluster, if it is selected.
+    fn dynamodb_target<'a>(&'a self, name: &'a DynamoDbName) -> Option<&'a DynamoDbName> {
+        match self.options.selection.as_ref().map(|only| (&only.source, &only.target)) {
+            None => Some(name),
+            Some((Collection::DynamoDb(source), Collection::DynamoDb(target))) if source == name => Some(target),
+            Some(_) => None,
+        }
+    }
+
+    /// Decides what happens to each selected table. One whose definition is in an unusable file is not restored.
     pub(super) async fn check_dynamodb(&mut self) -> Result<()> {
-        for (saved, counts) in self.manifest.dynamodb_tables.saved() {
-            let name = match self.options.selection.as_ref().map(|only| (&only.source, &only.target)) {
-                None => &saved.name,
-                Some((Collection::DynamoDb(source), Collection::DynamoDb(target))) if *source == saved.name => target,
-                Some(_) => continue,
-            };
+        let directory = self.repository.partition(self.manifest.source, self.manifest.definitions_directory());
+        let mut definitions = Vec::new();
+        for (file, tables) in self.manifest.dynamodb_tables.files() {
+            if tables.names().any(|name| self.dynamodb_target(name).is_some()) {
+                definitions.extend(self.absorb(tables.read(&directory, &file).await)?.unwrap_or_default());
+            }
+        }
+        for (saved, counts) in definitions {
+            let Some(name) = self.dynamodb_target(&saved.name) else { continue };
             if self.dynamodb.is_empty() {
                 self.check_dynamodb_access().await?;
             }

@@ -245,8 +245,8 @@ fn select_targets(manifest: &BackupManifest, options: &RestoreOptions) -> Result
         };
         Some((Collection::Bucket(BucketName::new(name).ok()?), target))
     });
-    let dynamodb = manifest.dynamodb_tables.saved().map(|(table, counts)| {
-        Some((Collection::DynamoDb(table.name.clone()), RestoreTarget { counts, ..RestoreTarget::default() }))
+    let dynamodb = manifest.dynamodb_tables.saved().map(|(name, counts)| {
+        Some((Collection::DynamoDb(name.clone()), RestoreTarget { counts, ..RestoreTarget::default() }))
     });
     let mut all: BTreeMap<_, _> =
         tables.chain(buckets).chain(dynamodb).collect::<Option<_>>().ok_or_else(|| invalid_manifest(manifest.id))?;

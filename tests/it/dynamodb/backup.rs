@@ -175,6 +175,41 @@ fn incomplete_tables_are_neither_saved_nor_served() {
 }
 
 #[test]
+fn definitions_are_in_files_of_their_own_that_are_verified_and_pruned() {
+    let (site, client) = start(1);
+    let repository = Repository::local();
+    let tags: Vec<_> = (10..48).map(|key| json!({ "Key": key.to_string(), "Value": "v".repeat(256) })).collect();
+    let arn = |client: &DynamoDbClient, table: &str| describe(client, table)["TableArn"].take();
+    for table in (0..30).map(|number| format!("Table{number}")) {
+        fill(&client, &table, 1);
+        client.call("TagResource", json!({ "ResourceArn": arn(&client, &table), "Tags": tags })).unwrap();
+    }
+    site.run("put native v");
+    site.create(&repository);
+    site.create(&repository);
+    assert_eq!(repository.files(".blob").len(), 4);
+    repository.run("prune --keep-last 1");
+    let files = repository.files(".blob");
+    assert_eq!(files.len(), 2);
+    site.restore(&repository, "latest --dynamodb-table Table7 --as Copy");
+    let list_tags = |table| client.call("ListTagsOfResource", json!({ "ResourceArn": arn(&client, table) })).unwrap();
+    assert_eq!(list_tags("Copy"), list_tags("Table7"));
+
+    let last = repository.path(files.iter().max().unwrap());
+    std::fs::write(&last, vec![0; std::fs::read(&last).unwrap().len()]).unwrap();
+    repository.command("verify --read-data").run().expect_code(1);
+    let (target, restored) = start(1);
+    let restore = |options: &str| target.backup(&repository, &format!("restore latest --yes{options}")).run();
+    restore("").expect_code(1).expect_stderr(&["nothing was restored", "is corrupt"]);
+    restore(" --table default --as other").expect_code(0);
+    restore(" --partial").expect_code(1);
+    let names = restored.call("ListTables", json!({})).unwrap()["TableNames"].take();
+    let names = names.as_array().unwrap();
+    assert!((1..30).contains(&names.len()), "{names:?}");
+    assert!(names.iter().all(|name| scan(&restored, name.as_str().unwrap()).unwrap().len() == 1));
+}
+
+#[test]
 fn invalid_entries_are_never_restored() {
     let (site, client) = start(1);
     let repository = Repository::local();
