@@ -69,8 +69,17 @@ pub(crate) struct Written {
 }
 
 impl Action {
-    /// Checks the action against the key schema of `table`, and returns the address of its item.
+    /// Checks the action against the keys of `table` and of its indexes, and returns the address of its item.
     pub(crate) fn address(&self, table: &TableDefinition) -> Result<Address, Error> {
+        let address = self.primary_address(table)?;
+        if let Self::Put(item) = self {
+            indexes::check_item(table, None, item)?;
+        }
+        Ok(address)
+    }
+
+    /// Like [`Self::address`], but checks only against the primary key, which never changes.
+    pub(crate) fn primary_address(&self, table: &TableDefinition) -> Result<Address, Error> {
         let schema = &table.key_schema;
         let key = match self {
             Self::Put(item) => schema.encode_item_key(item)?,
@@ -78,10 +87,8 @@ impl Action {
                 schema.encode_key(key)?
             }
         };
-        match self {
-            Self::Put(item) => indexes::check_item(table, None, item)?,
-            Self::Update { update, .. } => update.check_key(schema)?,
-            _ => {}
+        if let Self::Update { update, .. } = self {
+            update.check_key(schema)?;
         }
         Ok(key.address(table.storage()))
     }

@@ -458,6 +458,29 @@ fn repeat_of_a_committed_transaction_never_claims_that_it_was_not_applied() {
 }
 
 #[test]
+fn repeat_succeeds_although_a_newer_index_rejects_its_put() {
+    for (kind, bytes, refusal) in [("N", 1, ErrorKind::TransactionCanceled), ("S", 0, ErrorKind::Validation)] {
+        let cluster = bank();
+        let send =
+            |token: &str| cluster.call(WRITE, with(actions([put(0, bytes)]), json!({"ClientRequestToken": token})));
+        send("first").unwrap();
+        let index = json!({
+            "TableName": "even",
+            "AttributeDefinitions": [{"AttributeName": "data", "AttributeType": kind}],
+            "GlobalSecondaryIndexUpdates": [{"Create": {
+                "IndexName": "index",
+                "KeySchema": [{"AttributeName": "data", "KeyType": "HASH"}],
+                "Projection": {"ProjectionType": "ALL"},
+            }}],
+        });
+        cluster.call("UpdateTable", index).unwrap();
+        cluster.advance(Duration::from_secs(1));
+        send("first").unwrap();
+        assert_eq!(send("second").unwrap_err().kind, refusal);
+    }
+}
+
+#[test]
 fn single_fault_at_any_write_gets_a_definite_answer() {
     let late = Fault::ApplyLate(Duration::from_millis(500));
     for (number, fault) in (0..=6).flat_map(|number| [Fault::LoseReply, late, OUTAGE].map(|fault| (number, fault))) {

@@ -146,6 +146,13 @@ fn record_address(key: &Bytes) -> Option<Address> {
     Address::new(DYNAMODB_TRANSACTIONS_TABLE.into(), key.clone(), Bytes::new()).ok()
 }
 
+/// Returns whether there is a record with this key.
+pub(super) async fn exists<S: Store>(store: &S, key: &Bytes) -> Result<bool, Error> {
+    let Some(address) = record_address(key) else { return Ok(false) };
+    let stored = Snapshot::read(store, &address).await.map_err(|error| Error::from_store::<S>(&error))?;
+    Ok(stored.value.is_some())
+}
+
 /// The times at which this node first saw attempts pending.
 ///
 /// It forgets the attempts that it has not seen for a whole generation, which only delays their abort.

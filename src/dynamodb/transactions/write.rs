@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_model::registers::UpdateDeadlines;
-use quorate_protocol::types::{Instant, backoff};
+use quorate_protocol::types::{Address, Instant, backoff};
 use serde::Serialize;
 
 use super::driver::{self, Beginning, StoredIntents, Target, Verdict};
-use super::record::{Phase, Record};
+use super::record::{self, Phase, Record};
 use super::request::{Token, WriteTransaction};
 use super::response::{CancellationReason, CapacityKind, CapacitySums, TransactionCapacity, canceled};
 use super::{ActionItem, CONCURRENCY_MAX, TableSet, check_size, lease_tables, locate};
@@ -157,12 +157,23 @@ async fn run_attempts<S: Store>(
     let WriteTransaction { tables, writes, token, options } = request;
     let started = session.store.instant();
     let (tables, positions) = lease_tables(session, tables).await?;
-    let actions = writes.iter().zip(&positions);
-    let addresses = actions.map(|(write, table)| write.action.address(tables.leases[*table].definition())).collect();
+    let locate_by = |address: fn(&Action, &TableDefinition) -> Result<Address, Error>| {
+        let actions = writes.iter().zip(&positions);
+        let addresses = actions.map(|(write, table)| address(&write.action, tables.leases[*table].definition()));
+        locate(positions.clone(), addresses.collect())
+    };
+    let items = match (locate_by(Action::address), &token) {
+        // An index that rejects a put may be newer than the token's transaction, whose record then gives the answer.
+        (Err(error), Some(token)) => match locate_by(Action::primary_address) {
+            Ok(items) if Box::pin(record::exists(&session.store, &token.key)).await? => items,
+            _ => return Err(error),
+        },
+        (items, _) => items?,
+    };
     let mut transaction = Transaction {
         session,
         tables,
-        items: locate(positions, addresses)?,
+        items,
         writes,
         token,
         options,
