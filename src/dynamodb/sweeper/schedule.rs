@@ -1,7 +1,7 @@
 //! The jobs of one node, and the order in which their slices run.
 //!
 //! The kinds of jobs take turns, and within a kind the job that has been due for longest goes first. A huge table, or
-//! thousands of small ones, therefore delay other work only by a slice at a time. Sweeps and checks each have a budget
+//! thousands of small ones, therefore delay other work only by a slice at a time. Each kind has a budget
 //! of time for reads that change nothing.
 
 use std::collections::BTreeMap;
@@ -96,7 +96,10 @@ enum JobKind {
     /// The reading of a catalog item, which starts and ends the other jobs of its name.
     Read,
     Backfill,
+    /// The sweep of a table with a TTL.
     Sweep,
+    /// The sweep of a table that has only a stream, which must not use up the budget of the others.
+    StreamSweep,
     Check,
     /// The trimming, sealing and expiry of the streams of a name.
     Streams,
@@ -172,9 +175,9 @@ pub(super) struct Schedule {
     /// The partitions that this node has taken over, each with the end of that.
     takeovers: BTreeMap<PartitionId, Instant>,
     /// The number of the latest claim of each [`JobKind`].
-    turns: [u64; 6],
+    turns: [u64; 7],
     /// The time at which the reads of each [`JobKind`] will have been paid for.
-    reading_paid_at: [Instant; 6],
+    reading_paid_at: [Instant; 7],
     /// The factor by which all delays are divided.
     speed: u32,
     stats: SweepStats,
@@ -186,8 +189,8 @@ impl Schedule {
             names: BTreeMap::new(),
             jobs: BTreeMap::new(),
             takeovers: BTreeMap::new(),
-            turns: [0; 6],
-            reading_paid_at: [Instant::default(); 6],
+            turns: [0; 7],
+            reading_paid_at: [Instant::default(); 7],
             speed,
             stats: SweepStats::default(),
         }
@@ -244,7 +247,7 @@ impl Schedule {
         if let Some(table) = table {
             let kinds = [
                 (JobKind::Backfill, listed.unfilled_indexes > 0),
-                (JobKind::Sweep, is_swept(table)),
+                (if table.ttl_attribute.is_some() { JobKind::Sweep } else { JobKind::StreamSweep }, is_swept(table)),
                 (JobKind::Check, true),
             ];
             let kinds = kinds.into_iter().filter(|(_, is_needed)| *is_needed);
@@ -264,13 +267,13 @@ impl Schedule {
             let (task, delay) = match key.kind {
                 JobKind::Read => (Task::Read, Duration::ZERO),
                 JobKind::Backfill => (Task::Backfill(Box::default()), Duration::ZERO),
-                JobKind::Sweep => (Task::Sweep(Box::default()), Duration::ZERO),
+                JobKind::Sweep | JobKind::StreamSweep => (Task::Sweep(Box::default()), Duration::ZERO),
                 JobKind::Check => (Task::Check(Box::default()), check::INTERVAL_MIN),
                 JobKind::Streams => (Task::Streams, Duration::ZERO),
                 JobKind::Purge => (Task::Purge(Box::new(Purge::new(now))), purge::FIRST_PASS_DELAY),
             };
             let due = now.after(delay / self.speed);
-            let is_awaited = key.kind == JobKind::Sweep && table.is_some_and(streams::awaits_seal);
+            let is_awaited = matches!(task, Task::Sweep(_)) && table.is_some_and(streams::awaits_seal);
             let job = self.jobs.entry(key).or_insert_with(|| Job::new(task, due, now));
             job.is_productive |= is_awaited;
             if std::mem::replace(&mut job.version, version) != version {
@@ -322,7 +325,7 @@ impl Schedule {
             let action = match key.kind {
                 JobKind::Read => "read the definition of",
                 JobKind::Backfill => "backfill the indexes of",
-                JobKind::Sweep => "sweep",
+                JobKind::Sweep | JobKind::StreamSweep => "sweep",
                 JobKind::Check => "check",
                 JobKind::Streams => "trim or close the streams of",
                 JobKind::Purge => "purge the deleted data of",
@@ -366,7 +369,8 @@ impl Schedule {
     /// Sets the gauges in `stats`, and returns the work since the last call.
     pub(super) fn take_stats(&mut self, now: Instant, stats: &Stats) -> SweepStats {
         let of_kind = |kind| self.jobs.iter().filter(move |(key, _)| key.kind == kind).map(|(_, job)| job);
-        let age = of_kind(JobKind::Sweep).map(|job| now.since(job.passed_at)).max().unwrap_or_default();
+        let sweeps = of_kind(JobKind::Sweep).chain(of_kind(JobKind::StreamSweep));
+        let age = sweeps.map(|job| now.since(job.passed_at)).max().unwrap_or_default();
         stats.sweep_age_millis.set(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         stats.backfills_pending.set(self.names.values().map(|listed| listed.unfilled_indexes as u64).sum());
         let purges_pending = of_kind(JobKind::Purge).count() as u64;

@@ -23,6 +23,10 @@ use crate::{Error, ErrorKind, Store};
 
 /// The least time between two passes.
 const PASS_PAUSE: Duration = Duration::from_secs(1);
+/// The time between two passes that only look for abandoned events, of which readers and writers find most first.
+const STREAM_PASS_PAUSE: Duration = Duration::from_secs(30);
+/// The least number of passes within the retention of a stream, whose trimming depends on them.
+const PASSES_PER_RETENTION: u32 = 100;
 /// The interval at which the cursor is saved. A small table has many passes in that time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of tries of a chunk after which the pass leaves its failing items behind.
@@ -36,6 +40,14 @@ const READS_PER_DELETION: usize = 8;
 /// Returns whether a table needs repeated passes.
 pub(super) fn is_swept(table: &TableDefinition) -> bool {
     table.ttl_attribute.is_some() || streams::needs_passes(table)
+}
+
+/// Returns the time from the end of a pass to the start of the next.
+fn pause_after_pass<S: Store>(table: &LeasedTable<S>) -> Duration {
+    if table.definition().ttl_attribute.is_some() || streams::awaits_seal(table.definition()) {
+        return PASS_PAUSE;
+    }
+    (table.database.stream_limits().retention / PASSES_PER_RETENTION).clamp(PASS_PAUSE, STREAM_PASS_PAUSE)
 }
 
 /// A pass that has begun.
@@ -121,7 +133,7 @@ impl Sweep {
             }
             self.pass = None;
             self.credit = 0;
-            slice.pause = Some(cx.scale(PASS_PAUSE));
+            slice.pause = Some(cx.scale(pause_after_pass(&table)));
             must_save |= slice.is_pass_complete && self.swept_at.replace(cx.store.now()).is_none();
         }
         if must_save {

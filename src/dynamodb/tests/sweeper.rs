@@ -629,3 +629,32 @@ fn check_of_a_large_table_does_not_delay_expiry() {
         assert!(runner.reaches(&table.id, 0, 2));
     }
 }
+
+#[test]
+fn tables_with_only_a_stream_are_swept_rarely_and_do_not_delay_expiry() {
+    for count in [1, 20] {
+        let cluster = TestCluster::new();
+        for number in 0..count {
+            let mut request = super::create_table_request(&format!("stream{number}"), ("k", "S"), None);
+            request["StreamSpecification"] = json!({"StreamEnabled": true, "StreamViewType": "KEYS_ONLY"});
+            cluster.call("CreateTable", request).unwrap();
+            put_many(&cluster, &cluster.definition(&format!("stream{number}")), 1, 0);
+        }
+        let table = create_with_ttl(&cluster, "things");
+        let storage = table.storage().as_bytes().clone();
+        cluster.set_hook(move |it| {
+            let is_slow = it.kind == RequestKind::Get && it.table.starts_with(b"quorate.ddb.") && it.table != storage;
+            is_slow.then_some(Fault::DelayReply(Duration::from_millis(40)))
+        });
+        let mut runner = Runner::new(&cluster, 0);
+        cluster.take_requests();
+        runner.run(45);
+        if count == 1 {
+            assert_eq!(take_gets(&cluster, cluster.definition("stream0").storage().as_bytes()), 2);
+        }
+        for _ in 0..3 {
+            put_many(&cluster, &table, 1, -1);
+            assert!(runner.reaches(&table.id, 0, 2));
+        }
+    }
+}
