@@ -17,7 +17,7 @@ impl DynamoDbShared {
     pub async fn run_sweeper(self: Arc<Self>, is_alive: Box<dyn Fn(NodeId) -> bool + Send + Sync>) {
         let shards = ShardClient::new(self.backend.clone(), RetryPolicy::Persistent, TableOwner::DynamoDb);
         let backend = self.backend.clone();
-        let mut sweeper = Sweeper::new(self.database.clone(), NodeItemStore::for_node(shards))
+        let mut sweeper = Sweeper::new(self.database.clone(), &NodeItemStore::for_node(shards))
             .with_clock(move || backend.agreed_time());
         let failure_log = RateLimitedLog::default();
         loop {

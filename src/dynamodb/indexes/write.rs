@@ -75,7 +75,9 @@ pub(crate) async fn add_entries<S: Store>(
                 put_all(&store, &created, &value).await.unwrap_or_default();
             });
         } else if let Err(error) = put_all(&table.store, &created, &value).await {
-            created.into_iter().for_each(|entry| delete_later(table, entry));
+            for entry in created {
+                delete_later(table, entry);
+            }
             return Err(error);
         }
     }

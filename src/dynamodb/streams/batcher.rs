@@ -136,9 +136,11 @@ impl Batcher {
     }
 }
 
+type SharedBatcher = Arc<Mutex<Batcher>>;
+
 /// The batchers of a node, by stream and shard.
 #[derive(Debug, Default)]
-pub(crate) struct Batchers(Mutex<BTreeMap<(u128, u8), Arc<Mutex<Batcher>>>>);
+pub(crate) struct Batchers(Mutex<BTreeMap<(u128, u8), SharedBatcher>>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -157,7 +159,7 @@ impl Batchers {
 
 /// The access of a publisher to the batcher of one log.
 #[derive(Debug)]
-pub(super) struct BatcherHandle(Arc<Mutex<Batcher>>);
+pub(super) struct BatcherHandle(SharedBatcher);
 
 impl BatcherHandle {
     /// Returns the end of the log, if this node has seen it recently.
@@ -207,7 +209,7 @@ impl BatcherHandle {
 }
 
 /// A guard that releases a batcher if its task is dropped before it ends.
-struct RunningGuard(Option<Arc<Mutex<Batcher>>>);
+struct RunningGuard(Option<SharedBatcher>);
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
@@ -223,7 +225,7 @@ struct AppendTask<S> {
     database: Arc<Database>,
     store: S,
     log: Log,
-    batcher: Arc<Mutex<Batcher>>,
+    batcher: SharedBatcher,
 }
 
 impl<S: Store> AppendTask<S> {

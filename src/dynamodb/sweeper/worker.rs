@@ -88,7 +88,7 @@ impl<S: Store> Sweeper<S> {
     pub const INTERVAL: Duration = Duration::from_millis(250);
 
     /// Creates a sweeper that works through the node's own store, and deletes expired items by that store's clock.
-    pub fn new(database: Arc<Database>, store: S) -> Self {
+    pub fn new(database: Arc<Database>, store: &S) -> Self {
         let store = store.with_timeout(STORE_TIMEOUT);
         Self {
             cx: Context { database, store, clock: None, speed: 1 },

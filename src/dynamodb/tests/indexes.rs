@@ -251,7 +251,7 @@ fn cursors_and_segments_cover_items_whose_keys_are_digested() {
     let segment = |segment| ids(&things.pages("Scan", json!({"Segment": segment, "TotalSegments": 3, "Limit": 3})));
     let mut found: Vec<_> = (0..3).flat_map(segment).collect();
     found.sort_unstable();
-    assert_eq!(found, Vec::from_iter(0..20));
+    assert_eq!(found, (0..20).collect::<Vec<_>>());
 }
 
 #[test]
@@ -528,7 +528,9 @@ fn acknowledged_write_is_listed_although_an_old_delete_arrives_late() {
         things.cluster.set_hook(|it| {
             (it.kind == RequestKind::Write && !it.is_for_caller).then_some(Fault::DelayRequest(SECOND / 2))
         });
-        [b"a", b"b", b"a"].into_iter().for_each(|r| things.put(&thing(1, r)));
+        for r in [b"a", b"b", b"a"] {
+            things.put(&thing(1, r));
+        }
         let at_once = things.listed();
         things.cluster.advance(SECOND);
         assert_eq!(at_once == [1] && things.listed() == [1], bug.is_none(), "{bug:?}");

@@ -35,12 +35,12 @@ fn create(cluster: &TestCluster, name: &str, view: &str) -> Json {
     cluster.call("CreateTable", request).unwrap()["TableDescription"]["LatestStreamArn"].take()
 }
 
-fn key(k: impl ToString) -> Json {
+fn key(k: impl std::fmt::Display) -> Json {
     json!({"TableName": "things", "Key": {"k": {"S": k.to_string()}}})
 }
 
 /// Returns an update that increments `n`.
-fn increment(k: impl ToString) -> Json {
+fn increment(k: impl std::fmt::Display) -> Json {
     let mut request = key(k);
     request["AttributeUpdates"] = json!({"n": {"Action": "ADD", "Value": {"N": "1"}}});
     request
@@ -60,12 +60,14 @@ impl Fixture {
         let cluster = TestCluster::new();
         for node in &cluster.nodes {
             node.database.set_stream_limits(RETENTION, shards);
-            bug.into_iter().for_each(|bug| node.database.inject_bug(bug));
+            if let Some(bug) = bug {
+                node.database.inject_bug(bug);
+            }
         }
         Self { arn: create(&cluster, "things", view), cluster }
     }
 
-    fn increment(&self, node: usize, k: impl ToString) -> Result<Json, Error> {
+    fn increment(&self, node: usize, k: impl std::fmt::Display) -> Result<Json, Error> {
         self.cluster.run(self.cluster.nodes[node].call("UpdateItem", increment(k)))
     }
 
@@ -111,7 +113,7 @@ impl Fixture {
 
     fn sweeper(&self) -> Sweeper<TestStore> {
         let node = &self.cluster.nodes[1];
-        Sweeper::new(node.database.clone(), node.store.clone())
+        Sweeper::new(node.database.clone(), &node.store)
     }
 
     async fn rounds(&self, mut sweeper: Sweeper<TestStore>, seconds: u64) {
@@ -371,7 +373,7 @@ fn fault_at_any_step_of_a_write_leaves_each_change_once() {
             Ok(_) => published == 3,
             Err(error) => error.kind == ErrorKind::InternalServerError || n == 3,
         };
-        is_truthful && counts(&fixture.records()) == Vec::from_iter(1..=n)
+        is_truthful && counts(&fixture.records()) == (1..=n).collect::<Vec<_>>()
     };
     for (fault, step) in faults.into_iter().flat_map(|fault| (0..8).map(move |step| (fault, step))) {
         assert!(is_once(None, fault, step), "{fault:?} at step {step}");
@@ -463,7 +465,7 @@ fn busy_nodes_share_slots_and_none_starves() {
     let records = [(); 2].map(|()| fixture.page(&mut iterator, 1_000).unwrap()).concat();
     for k in 0..61 {
         let own: Vec<_> = records.iter().filter(|it| it["dynamodb"]["Keys"] == key(k)["Key"]).cloned().collect();
-        assert_eq!(counts(&own), Vec::from_iter(1..=20));
+        assert_eq!(counts(&own), (1..=20).collect::<Vec<_>>());
     }
 }
 

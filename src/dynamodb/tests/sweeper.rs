@@ -30,7 +30,7 @@ struct Runner<'a> {
 impl<'a> Runner<'a> {
     fn new(cluster: &'a TestCluster, node: usize) -> Self {
         let node = &cluster.nodes[node];
-        let sweeper = Sweeper::new(node.database.clone(), node.store.clone());
+        let sweeper = Sweeper::new(node.database.clone(), &node.store);
         Self { cluster, sweeper, purged_items: 0, errors: Vec::new() }
     }
 
@@ -100,7 +100,7 @@ fn time(cluster: &TestCluster, offset: i64) -> Json {
 }
 
 /// Stores an item with the attribute `t`, without a request.
-fn put(cluster: &TestCluster, table: &TableDefinition, key: impl ToString, t: &Json) -> Address {
+fn put(cluster: &TestCluster, table: &TableDefinition, key: impl std::fmt::Display, t: &Json) -> Address {
     let item =
         Item::from([("k", json!({"S": key.to_string()})), ("t", t.clone())].map(|(name, value)| {
             (name.to_owned(), crate::value::decode_request(value.to_string().as_bytes()).unwrap())
@@ -323,7 +323,9 @@ fn expiry_of_a_thousand_items_a_second_keeps_up_with_slow_writes() {
 fn reads_that_change_nothing_take_two_percent_of_the_time_of_all_tables() {
     let cluster = TestCluster::new();
     let tables = ["one", "two", "three"].map(|name| create_with_ttl(&cluster, name));
-    tables.iter().for_each(|table| put_many(&cluster, table, 40, 10_000));
+    for table in &tables {
+        put_many(&cluster, table, 40, 10_000);
+    }
     cluster.set_hook(|it| (it.kind == RequestKind::Scan).then_some(Fault::DelayReply(Duration::from_millis(30))));
     let mut runner = Runner::new(&cluster, 0);
     runner.run(10);
@@ -378,7 +380,7 @@ fn small_backfill_ends_within_a_second_and_skips_keys_of_the_wrong_type() {
     assert_eq!(addresses(&cluster, &index).len(), 200);
     runner.run(1);
     let stats = &cluster.nodes[1].database.stats;
-    assert_eq!([&stats.backfilled_items, &stats.backfills_pending].map(|it| it.get()), [201, 0]);
+    assert_eq!([&stats.backfilled_items, &stats.backfills_pending].map(crate::Counter::get), [201, 0]);
 }
 
 /// Returns whether a write under the last lease without an index is in that index once it is active.

@@ -296,8 +296,8 @@ fn envelope_of_a_newer_definition_forces_a_read_of_the_catalog() {
     for (operation, request) in [("GetItem", key_request("a")), ("UpdateItem", increment())] {
         let cluster = warm_cluster();
         let address = address(&cluster);
-        let image = Some(Item::from([("pk".to_owned(), Value::String("a".to_owned()))]));
-        cluster.state().put(address.clone(), Envelope::of_image(99, image.unwrap()).encode());
+        let image = Item::from([("pk".to_owned(), Value::String("a".to_owned()))]);
+        cluster.state().put(address.clone(), Envelope::of_image(99, image).encode());
         cluster.take_requests();
         cluster.call(operation, request).unwrap();
         let requests = cluster.take_requests();

@@ -85,7 +85,7 @@ impl OpenAttempt {
 
 async fn receive<S: Store, T>(store: &S, receiver: oneshot::Receiver<T>, deadline: Instant) -> Option<T> {
     match select(receiver, pin!(store.sleep_until(deadline))).await {
-        Either::Left((received, _)) => received.ok(),
+        Either::Left((result, _)) => result.ok(),
         Either::Right(_) => None,
     }
 }

@@ -1,7 +1,7 @@
 //! `TransactWriteItems` and `TransactGetItems`.
 //!
 //! A write transaction stores an *intent* in the envelope of each item, and has one *record* whose compare-and-set
-//! decides all of them, as in Percolator and CockroachDB. The node that got the request drives it:
+//! decides all of them, as in Google's Percolator. The node that got the request drives it:
 //!
 //! 1. It creates the record as pending. The deletion or the expiry of a pending record aborts the *attempt*.
 //! 2. It evaluates each action in the write path, and stores the result as an intent.

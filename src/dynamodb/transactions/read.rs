@@ -172,7 +172,7 @@ impl<S: Store> SnapshotRead<S> {
                 break;
             }
             rounds += 1;
-            bytes += next.iter().filter_map(|it| it.stored.value.as_ref()).map(|value| value.len()).sum::<usize>();
+            bytes += next.iter().filter_map(|it| it.stored.value.as_ref()).map(bytes::Bytes::len).sum::<usize>();
             if rounds == ROUNDS_MAX
                 || rounds >= ROUNDS_MIN && (bytes > ROUNDS_BYTES_MAX || session.store.instant() >= end)
             {

@@ -46,6 +46,7 @@ macro_rules! action {
     ($name:ident { $field:ident: $type:ty, condition_expression: $condition:ty $(, $update:ident: String)? }) => {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase", deny_unknown_fields)]
+        #[allow(clippy::struct_field_names, reason = "the names are AWS's")]
         struct $name {
             table_name: TableName,
             $field: $type,

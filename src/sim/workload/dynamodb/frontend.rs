@@ -101,8 +101,7 @@ impl Frontend {
         let clock = store.clone();
         // The server corrects a wrong clock by those of the other members.
         let agreed_time = move || Some(WallTime::from_millis(clock.now().as_millis() - clock_error_ms));
-        let sweeper =
-            Sweeper::new(database.clone(), store.clone()).with_speed(options.sweep_speed).with_clock(agreed_time);
+        let sweeper = Sweeper::new(database.clone(), &store).with_speed(options.sweep_speed).with_clock(agreed_time);
         let tasks = vec![sweep(sweeper, store.clone(), interval, index, view.clone(), shared).boxed_local()];
         let is_woken = WakeFlag::new();
         Self {

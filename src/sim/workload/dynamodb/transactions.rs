@@ -230,7 +230,7 @@ impl User {
                 Reply::Unknown(_) | Reply::Refused(ErrorKind::TransactionInProgress, _)
                     if token.is_some() && self.client.rng.chance(800_000) =>
                 {
-                    self.client.pause().await
+                    self.client.pause().await;
                 }
                 _ => return,
             }
@@ -355,7 +355,9 @@ impl User {
     fn record_read(&self, group: usize, began: u64, accesses: Vec<Access>, status: Status) {
         let mut records = self.records.borrow_mut();
         if group + 1 == records.groups.len() {
-            accesses.iter().for_each(|access| records.last_seen[access.place] = access.found.flatten());
+            for access in &accesses {
+                records.last_seen[access.place] = access.found.flatten();
+            }
         }
         let period = Period { began, ended: self.client.now() };
         records.groups[group].calls.push(GroupCall { period, accesses, token: None, status });

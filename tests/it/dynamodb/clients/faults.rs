@@ -358,7 +358,7 @@ fn items_transactions_indexes_streams_and_backups_hold_under_faults() {
     cluster.wait_ready(&MEMBERS);
 
     let transfers = load.events.iter().filter(|event| event.kind == Kind::Transfer && event.reply == Reply::Ok);
-    let transfers = Json::from_iter(transfers.map(|event| event.put));
+    let transfers: Json = transfers.map(|event| event.put).collect();
     fs::write(cluster.path("before-backup.json"), transfers.to_string()).expect("failed to list the transfers");
     let repository = Repository::local();
     backup(&cluster, &repository, "create");
