@@ -308,8 +308,7 @@ impl RunReport {
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
-        let scenario = dynamodb_scenario.and_then(|scenario| clap::ValueEnum::to_possible_value(&scenario));
-        command.push_str(&scenario.map(|name| format!(" --scenario {}", name.get_name())).unwrap_or_default());
+        command.push_str(&dynamodb_scenario.map(|it| format!(" --scenario {}", it.name())).unwrap_or_default());
         let flags = [
             (registers, " --registers"),
             (models, " --models"),

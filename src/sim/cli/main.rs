@@ -82,8 +82,8 @@ struct SimArgs {
     /// Make all clients use the DynamoDB API [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers", "models", "retries"])]
     dynamodb: bool,
-    /// The kind of load of --dynamodb [default: derived from the seed].
-    #[arg(long = "scenario", value_name = "NAME", requires = "dynamodb")]
+    /// The load of --dynamodb: items, transactions, indexes or streams [default: derived from the seed].
+    #[arg(long = "scenario", value_name = "NAME", requires = "dynamodb", value_parser = parse_scenario)]
     dynamodb_scenario: Option<DynamoDbScenario>,
     /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
@@ -198,6 +198,12 @@ fn parse_range(text: &str) -> Result<(u64, u64), String> {
     let first: u64 = first.trim().parse().map_err(|_| invalid())?;
     let end: u64 = end.trim().parse().map_err(|_| invalid())?;
     if first < end { Ok((first, end)) } else { Err(format!("seed range {text:?} is empty; the end is excluded")) }
+}
+
+fn parse_scenario(name: &str) -> Result<DynamoDbScenario, String> {
+    let names = || DynamoDbScenario::ALL.iter().map(|scenario| scenario.name()).collect::<Vec<_>>().join(", ");
+    let found = DynamoDbScenario::ALL.iter().find(|scenario| scenario.name() == name);
+    found.copied().ok_or_else(|| format!("unknown scenario; use one of {}", names()))
 }
 
 fn parse_bug(text: &str) -> Result<SimBug, String> {

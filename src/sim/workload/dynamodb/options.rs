@@ -9,7 +9,7 @@ use crate::workload::models::options::ModelOptions;
 use crate::workload::registers::options::RegisterOptions;
 
 /// The kind of load on the DynamoDB API.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DynamoDbScenario {
     /// Single items, batches and listings, and tables that are deleted and created again.
     #[default]
@@ -25,6 +25,12 @@ pub enum DynamoDbScenario {
 impl DynamoDbScenario {
     /// All scenarios.
     pub const ALL: &[Self] = &[Self::Items, Self::Transactions, Self::Indexes, Self::Streams];
+
+    /// Returns the name on the command line.
+    #[must_use]
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
 }
 
 /// The parameters of the clients of the DynamoDB API. Probabilities are in parts per million.
