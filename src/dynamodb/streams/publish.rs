@@ -7,7 +7,7 @@ use quorate_protocol::types::Address;
 
 use super::batcher::Appended;
 use super::log::{Log, SEARCH_SLOTS, too_busy};
-use super::slot::{Record, Slot, SlotEntry};
+use super::slot::{Slot, SlotEntry, StreamRecord};
 use super::{StreamDefinition, StreamStatus};
 use crate::envelope::{Cause, Event, Pending};
 use crate::items::Purpose;
@@ -56,7 +56,9 @@ pub(crate) async fn publish<S: Store>(
     let stream = definition.streams.iter().find(|stream| stream.id.as_u128() == event.stream);
     let Some(stream) = stream.filter(|stream| stream.status != StreamStatus::Disabled) else { return Ok(()) };
     let new_image = new_image.map(|image| &**image);
-    let Some(record) = Record::encode(event, new_image, &definition.key_schema, stream.view) else { return Ok(()) };
+    let Some(record) = StreamRecord::encode(event, new_image, &definition.key_schema, stream.view) else {
+        return Ok(());
+    };
     let entry = Arc::new(SlotEntry { id: event.id, record });
     let log = stream.log(&definition.name, stream.shard_of(address));
     let batcher = table.database.batchers.get(log.stream, log.shard);

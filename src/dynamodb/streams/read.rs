@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use super::definition::StreamArn;
 use super::describe::{check_shard_id, parse_limit};
 use super::iterator::{LAST_PLACE, Position, ShardIterator};
-use super::slot::{EventName, Record, Slot, SlotEntry};
+use super::slot::{EventName, Slot, SlotEntry, StreamRecord};
 use super::{StreamDefinition, StreamStatus, StreamViewType};
 use crate::envelope::Cause;
 use crate::error::Violations;
@@ -204,7 +204,7 @@ impl RecordPage<'_> {
     /// Adds a record if it fits. Fails only at the first, so that every reply advances as far as it can.
     fn add(&mut self, entry: &SlotEntry, after: Position) -> Result<bool, Error> {
         let is_first = self.records.is_empty();
-        let record = match Record::decode(&entry.record) {
+        let record = match StreamRecord::decode(&entry.record) {
             Ok(record) => record,
             Err(_) if !is_first => return Ok(false),
             Err(error) => {

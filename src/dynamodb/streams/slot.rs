@@ -30,7 +30,7 @@ fn corrupt() -> Error {
     Error::new(ErrorKind::InternalServerError, message)
 }
 
-/// An encoded [`Record`], with the ID of its event.
+/// An encoded [`StreamRecord`], with the ID of its event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SlotEntry {
     pub(super) id: u128,
@@ -96,7 +96,7 @@ pub(super) enum EventName {
 
 /// One change of an item, with the images that the stream's view type selects.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct StreamRecord {
     pub(super) time: WallTime,
     pub(super) cause: Cause,
     pub(super) name: EventName,
@@ -105,7 +105,7 @@ pub(super) struct Record {
     pub(super) new_image: Option<Item>,
 }
 
-impl Record {
+impl StreamRecord {
     /// Encodes the record of `event`. There is none if the item is absent both before and after it.
     pub(super) fn encode(event: &Event, new: Option<&Item>, schema: &KeySchema, view: StreamViewType) -> Option<Bytes> {
         let old = event.old_image.as_deref();
@@ -164,7 +164,7 @@ mod tests {
         let old_image = Some(Item::from([("k".to_owned(), Value::Null)]).into());
         let event = Event { id: 7, stream: 1, slot: 0, time: WallTime::from_millis(9), cause: Cause::Ttl, old_image };
         let schema = KeySchema { partition: KeyAttribute { name: "k".to_owned(), kind: KeyType::S }, sort: None };
-        let record = Record::encode(&event, None, &schema, StreamViewType::OldImage).unwrap();
+        let record = StreamRecord::encode(&event, None, &schema, StreamViewType::OldImage).unwrap();
         Slot::Records(vec![SlotEntry { id: event.id, record }]).encode()
     }
 
@@ -196,7 +196,7 @@ mod tests {
             if let Ok(slot) = Slot::decode(&bytes.clone().into()) {
                 prop_assert_eq!(slot.encode(), bytes);
                 for entry in slot.entries() {
-                    drop(Record::decode(&entry.record));
+                    drop(StreamRecord::decode(&entry.record));
                 }
             }
         }

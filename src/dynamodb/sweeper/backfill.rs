@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_protocol::types::Address;
 use serde::{Deserialize, Serialize};
 
-use super::chunk::{Chunk, Cursor, visit};
+use super::page::{Cursor, ItemPage, visit};
 use super::schedule::Slice;
 use super::state::{BackfillProgress, StateAccess};
 use super::worker::Context;
@@ -56,7 +56,7 @@ pub(super) struct Backfill {
 }
 
 impl Backfill {
-    /// Fills the indexes for the next chunk. After an error, the next slice repeats that chunk.
+    /// Fills the indexes for the next page. After an error, the next slice repeats that page.
     pub(super) async fn run<S: Store>(&mut self, cx: &Context<S>, mut table: LeasedTable<S>) -> Result<Slice, Error> {
         let unfilled = unfilled_indexes(table.definition());
         if unfilled.is_empty() {
@@ -71,15 +71,15 @@ impl Backfill {
         }
         let pass =
             self.pass.get_or_insert_with(|| BackfillPass { indexes: unfilled, cursor: Cursor::default(), items: 0 });
-        let chunk = Chunk::read(&cx.store, &table.definition().id, &pass.cursor).await?;
+        let page = ItemPage::read(&cx.store, &table.definition().id, &pass.cursor).await?;
         table.renew(0).await?;
-        let mut visits = visit(&table, chunk.items, fill_item).await;
+        let mut visits = visit(&table, page.items, fill_item).await;
         if let Some(error) = visits.failures.pop() {
             return Err(error);
         }
         let items = visits.results.len() as u64;
         let mut slice = Slice { warning: visits.undecodable.pop(), ..Slice::after(Duration::ZERO) };
-        if let Some(next) = chunk.next {
+        if let Some(next) = page.next {
             pass.cursor = next;
             pass.items = pass.items.saturating_add(items);
             if self.state.is_older(cx.scale(SAVE_INTERVAL), cx.store.instant()) {

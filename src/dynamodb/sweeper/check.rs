@@ -10,7 +10,7 @@ use futures_util::{StreamExt as _, stream};
 use quorate_protocol::types::{Address, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::chunk::{Chunk, Cursor, visit};
+use super::page::{Cursor, ItemPage, visit};
 use super::schedule::Slice;
 use super::state::{Counts, SavedState, StateAccess};
 use super::worker::Context;
@@ -81,7 +81,7 @@ impl CheckPass {
         Self { current: Some(table.id.clone()), cursor: Cursor::default(), counts, findings: Findings::default() }
     }
 
-    /// Checks the next chunk. Returns the error of one of the items that could not be checked, if there are any.
+    /// Checks the next page. Returns the error of one of the items that could not be checked, if there are any.
     async fn advance<S: Store>(&mut self, table: &mut LeasedTable<S>) -> Result<Option<Error>, Error> {
         let Some(id) = self.current.clone() else { return Ok(None) };
         let definition = table.definition().clone();
@@ -90,11 +90,11 @@ impl CheckPass {
         let mut errors = Vec::new();
         let mut next = None;
         if id == definition.id || index.is_some() {
-            let chunk = Chunk::read(&table.store, &id, &self.cursor).await?;
+            let page = ItemPage::read(&table.store, &id, &self.cursor).await?;
             table.renew(0).await?;
-            next = chunk.next;
+            next = page.next;
             if let Some(index) = index {
-                let checks: Vec<_> = chunk
+                let checks: Vec<_> = page
                     .items
                     .iter()
                     .map(|(address, entry)| indexes::check_entry(table, index, address, entry))
@@ -109,7 +109,7 @@ impl CheckPass {
                 }
                 increase(&mut self.findings.unchecked, errors.len());
             } else {
-                let visits = visit(table, chunk.items, check_item).await;
+                let visits = visit(table, page.items, check_item).await;
                 let missing = visits.results.iter().map(|item| item.missing_entries).sum();
                 table.database.stats.index_entries_repaired.add(missing);
                 self.findings.missing_entries = self.findings.missing_entries.saturating_add(missing);
@@ -188,7 +188,7 @@ pub(super) struct Check {
 }
 
 impl Check {
-    /// Checks the next chunk, if a check is running or due.
+    /// Checks the next page, if a check is running or due.
     pub(super) async fn run<S: Store>(&mut self, cx: &Context<S>, mut table: LeasedTable<S>) -> Result<Slice, Error> {
         let began = cx.store.instant();
         if let Some(saved) = self.state.load_once(&table).await? {

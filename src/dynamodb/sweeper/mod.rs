@@ -3,14 +3,14 @@
 //! Each node runs one [`Sweeper`], which is responsible for the tables whose catalog items are in the partitions of
 //! which the node is the first live owner. Every step is conditional, so two sweepers of one table only waste work.
 //!
-//! A *pass* visits every item of a table. It is divided into *slices* of one `Chunk` each, so that tables take turns.
+//! A *pass* visits every item of a table. It is divided into *slices* of one page each, so that tables take turns.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `worker` | [`Sweeper`], which watches the catalog and runs slices |
 //! | `schedule` | The jobs of a node, and the order in which they run |
 //! | `standby` | The takeover of tables whose first owner makes no progress |
-//! | `chunk` | The reading of the items of one slice |
+//! | `page` | The reading of the items of one slice |
 //! | `state` | The cursors and counts that are saved for each table |
 //! | `backfill` | The pass that fills new indexes |
 //! | `sweep` | The repeated pass that deletes expired items and lets streams be trimmed |
@@ -20,7 +20,7 @@
 
 mod backfill;
 mod check;
-mod chunk;
+mod page;
 mod purge;
 mod schedule;
 mod standby;

@@ -14,7 +14,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Instant};
 use quorate_protocol::wire::GetReply;
 
-use super::chunk::{Chunk, Cursor};
+use super::page::{Cursor, ItemPage};
 use super::schedule::Slice;
 use super::state;
 use super::worker::Context;
@@ -44,7 +44,7 @@ impl Purge {
         Self { first_seen, cursor: Cursor::default(), may_be_last: false }
     }
 
-    /// Deletes the next chunk, and removes `id` from the catalog after the last pass.
+    /// Deletes the next page, and removes `id` from the catalog after the last pass.
     pub(super) async fn run<S: Store>(
         &mut self,
         cx: &Context<S>,
@@ -57,14 +57,14 @@ impl Purge {
         if self.cursor == Cursor::default() {
             self.may_be_last = began >= last_pass_at;
         }
-        let chunk = Chunk::read(store, id, &self.cursor).await?;
-        self.may_be_last &= chunk.items.is_empty();
+        let page = ItemPage::read(store, id, &self.cursor).await?;
+        self.may_be_last &= page.items.is_empty();
         let mut slice = Slice::after(Duration::ZERO);
-        let deletes: Vec<_> = chunk.items.into_iter().map(|item| delete(store, item)).collect();
+        let deletes: Vec<_> = page.items.into_iter().map(|item| delete(store, item)).collect();
         for result in join_all(deletes).await {
             slice.purged_items += u64::from(slice.note(result) == Some(true));
         }
-        if let Some(next) = chunk.next {
+        if let Some(next) = page.next {
             self.cursor = next;
             // The purge works half of the time, so it slows down when the cluster is busy.
             store.sleep(store.instant().since(began)).await;

@@ -10,8 +10,8 @@ use quorate_model::registers::UpdateDeadlines;
 use quorate_protocol::types::{Address, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::chunk::{Chunk, Cursor, visit};
 use super::is_expired;
+use super::page::{Cursor, ItemPage, visit};
 use super::schedule::Slice;
 use super::state::{SavedState, StateAccess};
 use super::worker::Context;
@@ -29,7 +29,7 @@ const STREAM_PASS_PAUSE: Duration = Duration::from_secs(30);
 const PASSES_PER_RETENTION: u32 = 100;
 /// The interval at which the cursor is saved. A small table has many passes in that time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of tries of a chunk after which the pass leaves its failing items behind.
+/// The number of tries of a page after which the pass leaves its failing items behind.
 const TRIES_MAX: u32 = 3;
 /// The time for which an expiry waits for its turn. The next pass finds the item again.
 const EXPIRY_WAIT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub(super) struct SweepPass {
 pub(super) struct Sweep {
     state: StateAccess,
     pass: Option<SweepPass>,
-    /// The number of tries of the current chunk in which an item failed.
+    /// The number of tries of the current page in which an item failed.
     tries: u32,
     /// The number of reads that the deletions of this pass have paid for, and that it has not used yet.
     credit: usize,
@@ -76,7 +76,7 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    /// Sweeps the next chunk.
+    /// Sweeps the next page.
     pub(super) async fn run<S: Store>(&mut self, cx: &Context<S>, mut table: LeasedTable<S>) -> Result<Slice, Error> {
         if !is_swept(table.definition()) {
             return Ok(Slice::LAST);
@@ -92,7 +92,7 @@ impl Sweep {
             self.pass = Some(SweepPass { is_partial: streams.is_none(), streams, ..SweepPass::default() });
         }
         let pass = self.pass.get_or_insert_default();
-        let chunk = Chunk::read(&cx.store, &table.definition().id, &pass.cursor).await?;
+        let page = ItemPage::read(&cx.store, &table.definition().id, &pass.cursor).await?;
         table.renew(0).await?;
         slice.reading = cx.store.instant().since(began);
 
@@ -103,7 +103,7 @@ impl Sweep {
             // Only a failure that may leave an event behind counts as one of the visit, and holds up the streams.
             if has_event { result.map(Ok) } else { Ok(result) }
         };
-        let mut visits = visit(&table, chunk.items, visitor).await;
+        let mut visits = visit(&table, page.items, visitor).await;
         let deleted = visits.results.iter().filter(|result| matches!(result, Ok(true))).count();
         cx.database.stats.expired_items.add(deleted as u64);
         let credit = self.credit.saturating_add(deleted * READS_PER_DELETION).checked_sub(visits.results.len().max(1));
@@ -124,7 +124,7 @@ impl Sweep {
         self.tries = 0;
 
         let mut must_save = self.state.is_older(cx.scale(SAVE_INTERVAL), cx.store.instant());
-        if let Some(next) = chunk.next {
+        if let Some(next) = page.next {
             pass.cursor = next;
         } else {
             slice.is_pass_complete = !pass.is_partial && (now.is_some() || table.definition().ttl_attribute.is_none());

@@ -410,7 +410,7 @@ fn backfill_waits_until_no_node_writes_under_the_old_definition() {
 }
 
 #[test]
-fn backfill_repeats_failed_chunks_and_is_resumed_by_another_node() {
+fn backfill_repeats_failed_pages_and_is_resumed_by_another_node() {
     let cluster = TestCluster::new();
     let table = create(&cluster, "things");
     put_many(&cluster, &table, 1_000, 0);

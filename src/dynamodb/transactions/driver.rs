@@ -16,7 +16,7 @@ use quorate_protocol::types::{Address, Instant, backoff};
 use quorate_protocol::wire::{Decision, FailureCode, UpdateRequest};
 use tokio::sync::oneshot;
 
-use super::record::{self, AttemptState, PENDING_TTL, Phase, Record};
+use super::record::{self, AttemptState, PENDING_TTL, Phase, TransactionRecord};
 use super::{ActionPermit, CONCURRENCY_MAX};
 use crate::envelope::Attempt;
 use crate::items::Purpose;
@@ -109,7 +109,7 @@ fn not_begun(has_token: bool) -> Error {
 /// `aborted` is the ID of the request's previous attempt, whose record may have survived its abort.
 pub(super) async fn begin<S: Store>(
     session: &Session<'_, S>,
-    record: Record,
+    record: TransactionRecord,
     aborted: Option<u128>,
     targets: Vec<Target<S>>,
     deadline: Instant,
@@ -126,7 +126,7 @@ pub(super) async fn begin<S: Store>(
 struct Driver<S> {
     database: Arc<Database>,
     store: S,
-    record: Record,
+    record: TransactionRecord,
     aborted: Option<u128>,
     /// The end of the request, after which no step is tried again.
     deadline: Instant,
@@ -178,7 +178,7 @@ impl<S: Store> Driver<S> {
             };
             let stored = stored.map_err(|error| Error::from_store::<S>(&error))?;
             let Some(value) = stored.value else { continue };
-            let earlier = Record::decode(&address, &value)?;
+            let earlier = TransactionRecord::decode(&address, &value)?;
             if self.aborted == Some(earlier.attempt.id) {
                 record::abort(&self.store, &earlier, stored.revision).await;
                 continue;
@@ -194,7 +194,7 @@ impl<S: Store> Driver<S> {
     }
 
     /// Answers a request whose token has the record `earlier`.
-    async fn repeat(&self, earlier: &Record, revision: Revision) -> Result<(), Error> {
+    async fn repeat(&self, earlier: &TransactionRecord, revision: Revision) -> Result<(), Error> {
         if earlier.digest != self.record.digest {
             let message = "The request uses the ClientRequestToken of an earlier request, but has other parameters";
             return Err(Error::new(ErrorKind::IdempotentParameterMismatch, message));
@@ -302,7 +302,7 @@ async fn wait_for_retry<S: Store>(store: &S, retries: &mut u32, deadline: Instan
 pub(super) async fn finish<S: Store>(
     database: &Arc<Database>,
     store: &S,
-    record: &Record,
+    record: &TransactionRecord,
     revision: Revision,
     deadline: Instant,
 ) -> Result<bool, Error> {
@@ -323,7 +323,7 @@ pub(super) async fn finish<S: Store>(
 }
 
 /// Ends a committed record whose intents are installed, and returns whether it did. If not, the recovery will.
-async fn mark_done<S: Store>(store: &S, record: &Record, revision: Revision) -> bool {
+async fn mark_done<S: Store>(store: &S, record: &TransactionRecord, revision: Revision) -> bool {
     let change = record.change_to(&Phase::Done);
     let decision = registers::write(store, record.address(), Condition::Revision(revision), change).await;
     decision.is_ok_and(|decision| decision.outcome.is_applied())

@@ -5,18 +5,20 @@
 //!
 //! 1. It creates the record as pending. The deletion or the expiry of a pending record aborts the *attempt*.
 //! 2. It evaluates each action in the write path, and stores the result as an intent.
-//! 3. It marks the record as committed.
-//! 4. It installs the intents, answers, and marks the record as done.
+//! 3. It checks that the tables still have the same indexes and streams.
+//! 4. It marks the record as committed.
+//! 5. It installs the intents, and answers.
+//! 6. It marks the record as done.
 //!
 //! Any node that finds an intent reads its record, and can then install or remove it.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `request` | The parameters of `TransactWriteItems`, their validation and their digest |
-//! | `write` | Step 2, and the retries after a conflict |
+//! | `write` | Steps 2 and 3, and the retries after a conflict |
 //! | `driver` | The task that runs the other steps, and outlasts its request |
 //! | `record` | The stored form of a record, and the state of an attempt |
-//! | `recovery` | Step 4 for the transactions of crashed nodes |
+//! | `recovery` | Steps 5 and 6 for the transactions of crashed nodes |
 //! | `read` | `TransactGetItems` |
 //! | `response` | Cancellation reasons and consumed capacity |
 

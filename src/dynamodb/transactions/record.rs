@@ -49,7 +49,7 @@ pub(crate) enum AttemptState {
 
 /// The value of a register in the table of transactions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct TransactionRecord {
     pub(super) attempt: Attempt,
     /// The digest of the request, or `None` if it has no token.
     pub(super) digest: Option<RequestDigest>,
@@ -64,7 +64,7 @@ pub(super) enum Phase {
     Done,
 }
 
-impl Record {
+impl TransactionRecord {
     pub(super) fn address(&self) -> Address {
         record_address(&self.attempt.record).expect("the key was generated, or is that of a stored record")
     }
@@ -176,7 +176,7 @@ impl PendingAttempts {
 pub(super) async fn abort_if_overdue<S: Store>(
     database: &Database,
     store: &S,
-    record: &Record,
+    record: &TransactionRecord,
     revision: Revision,
 ) -> bool {
     let now = store.instant();
@@ -186,7 +186,7 @@ pub(super) async fn abort_if_overdue<S: Store>(
 }
 
 /// Deletes a record that was pending at `revision`, and returns whether that is known to have applied.
-pub(super) async fn abort<S: Store>(store: &S, record: &Record, revision: Revision) -> bool {
+pub(super) async fn abort<S: Store>(store: &S, record: &TransactionRecord, revision: Revision) -> bool {
     let decision = registers::write(store, record.address(), Condition::Revision(revision), Change::Delete).await;
     decision.is_ok_and(|decision| decision.outcome.is_applied())
 }
@@ -195,7 +195,7 @@ pub(super) async fn abort<S: Store>(store: &S, record: &Record, revision: Revisi
 pub(crate) async fn read_state<S: Store>(table: &LeasedTable<S>, attempt: &Attempt) -> Result<AttemptState, Error> {
     let Some(address) = record_address(&attempt.record) else { return Ok(AttemptState::Ended) };
     let stored = Snapshot::read(&table.store, &address).await.map_err(|error| Error::from_store::<S>(&error))?;
-    let record = stored.value.map(|value| Record::decode(&address, &value)).transpose()?;
+    let record = stored.value.map(|value| TransactionRecord::decode(&address, &value)).transpose()?;
     let Some(record) = record.filter(|record| record.attempt == *attempt) else { return Ok(AttemptState::Ended) };
     Ok(match record.phase {
         Phase::Pending if abort_if_overdue(&table.database, &table.store, &record, stored.revision).await => {
@@ -213,13 +213,11 @@ mod tests {
 
     use super::*;
 
-    fn examples() -> [Record; 3] {
+    fn examples() -> [TransactionRecord; 3] {
         let item = Address::new(types::TableName::of_dynamodb(7).as_bytes().clone(), "k".into(), "s".into()).unwrap();
         let committed = Phase::Committed(vec![("abc".parse().unwrap(), item)]);
-        [(None, committed), (None, Phase::Pending), (Some([9; 32]), Phase::Done)].map(|(digest, phase)| Record {
-            attempt: Attempt { record: "key".into(), id: 5 },
-            digest,
-            phase,
+        [(None, committed), (None, Phase::Pending), (Some([9; 32]), Phase::Done)].map(|(digest, phase)| {
+            TransactionRecord { attempt: Attempt { record: "key".into(), id: 5 }, digest, phase }
         })
     }
 
@@ -227,7 +225,7 @@ mod tests {
     fn stored_record_keeps_its_format() {
         let [committed, pending, done] = examples().map(|record| {
             let value = record.encode(&record.phase);
-            assert_eq!(Record::decode(&record.address(), &value), Ok(record));
+            assert_eq!(TransactionRecord::decode(&record.address(), &value), Ok(record));
             value
         });
         let start = [&[1][..], &5_u128.to_be_bytes()].concat();
@@ -263,8 +261,9 @@ mod tests {
                 value[position] = byte;
             }
             value.truncate(length);
-            if let Ok(decoded) = Record::decode(&record.address(), &value.into()) {
-                prop_assert_eq!(Record::decode(&record.address(), &decoded.encode(&decoded.phase)), Ok(decoded));
+            if let Ok(decoded) = TransactionRecord::decode(&record.address(), &value.into()) {
+                let value = decoded.encode(&decoded.phase);
+                prop_assert_eq!(TransactionRecord::decode(&record.address(), &value), Ok(decoded));
             }
         }
     }

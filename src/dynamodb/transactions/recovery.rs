@@ -13,7 +13,7 @@ use quorate_protocol::types::{Address, DYNAMODB_TRANSACTIONS_TABLE, Hlc, Instant
 use quorate_protocol::wire::ScanRequest;
 
 use super::driver::{STEP_TIMEOUT, finish};
-use super::record::{COMMITTED_BYTES_MIN, PENDING_TTL, Record};
+use super::record::{COMMITTED_BYTES_MIN, PENDING_TTL, TransactionRecord};
 use crate::{Database, Error, Store};
 
 /// The least time between the end of a pass and the start of the next.
@@ -107,7 +107,7 @@ async fn recover<S: Store>(database: &Arc<Database>, store: &S, address: &Addres
     if Duration::from_millis(written.as_millis().abs_diff(store.now().as_millis())) < PENDING_TTL {
         return Ok(false);
     }
-    let record = Record::decode(address, value)?;
+    let record = TransactionRecord::decode(address, value)?;
     let is_finished = finish(database, store, &record, stored.revision, Instant::default()).await?;
     database.stats.transactions_recovered.add(is_finished.into());
     Ok(is_finished)

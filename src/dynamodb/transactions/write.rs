@@ -15,7 +15,7 @@ use quorate_protocol::types::{Address, Instant, backoff};
 use serde::Serialize;
 
 use super::driver::{self, Beginning, StoredIntents, Target, Verdict};
-use super::record::{self, Phase, Record};
+use super::record::{self, Phase, TransactionRecord};
 use super::request::{Token, WriteTransaction};
 use super::response::{CancellationReason, CapacityKind, CapacitySums, TransactionCapacity, canceled};
 use super::{ActionItem, CONCURRENCY_MAX, TableSet, check_size, lease_tables, locate};
@@ -217,7 +217,7 @@ impl<S: Store> Transaction<'_, S> {
         let key = self.token.as_ref().map_or_else(|| Bytes::copy_from_slice(&id.to_be_bytes()), |it| it.key.clone());
         let attempt = Attempt { record: key, id };
         let digest = self.token.as_ref().map(|token| token.digest);
-        let record = Record { attempt: attempt.clone(), digest, phase: Phase::Pending };
+        let record = TransactionRecord { attempt: attempt.clone(), digest, phase: Phase::Pending };
         let target = |item: &ActionItem| Target {
             table: self.tables.leases[item.table].for_node(),
             address: item.address.clone(),

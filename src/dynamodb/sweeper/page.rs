@@ -13,12 +13,12 @@ use crate::queries::TableWalk;
 use crate::tables::{LeasedTable, TableId};
 use crate::{Error, Store};
 
-/// The number of items at which a chunk is full. They are written concurrently, so that 1,000 a second are possible
+/// The number of items at which a page is full. They are written concurrently, so that 1,000 a second are possible
 /// even if each takes 100 ms.
 const ITEMS_MAX: usize = 128;
-/// The stored size at which a chunk is full. A decoded item can take a hundred times as much.
+/// The stored size at which a page is full. A decoded item can take a hundred times as much.
 const BYTES_MAX: usize = 256 * 1024;
-/// Maximum number of batches of a walk in one chunk, which bounds the time spent on deleted items.
+/// Maximum number of batches of a walk in one page, which bounds the time spent on deleted items.
 const BATCHES_MAX: usize = 16;
 
 /// The stored key of the last item that a pass has covered. The default is the start of a table.
@@ -31,9 +31,9 @@ pub(super) struct Cursor {
 }
 
 /// Consecutive items of an internal table.
-pub(super) struct Chunk {
+pub(super) struct ItemPage {
     pub(super) items: Vec<(Address, GetReply)>,
-    /// The start of the next chunk, or `None` at the end of the table.
+    /// The start of the next page, or `None` at the end of the table.
     pub(super) next: Option<Cursor>,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Visits<T> {
     pub(super) failures: Vec<Error>,
 }
 
-impl Chunk {
+impl ItemPage {
     /// Reads the items of the internal table `id` that follow `cursor`.
     pub(super) async fn read<S: Store>(store: &S, id: &TableId, cursor: &Cursor) -> Result<Self, Error> {
         let seed = store.scan_order().map_err(|error| Error::from_store::<S>(&error))?.hash_seed;
