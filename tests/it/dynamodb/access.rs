@@ -16,7 +16,7 @@ use crate::audit::wait_for_last_lines;
 use crate::formats::admin;
 use crate::support::backup::Repository;
 use crate::support::cluster::{ClusterOptions, TestCluster};
-use crate::support::dynamodb::{DynamoDbClient, DynamoDbError};
+use crate::support::dynamodb::{DynamoDbClient, DynamoDbError, STREAM_OPERATIONS};
 use crate::support::raw_frames::frame;
 use crate::{wait_for, wait_for_slowly};
 
@@ -61,6 +61,10 @@ fn request(operation: &str, table: &str) -> (&'static str, Json) {
         "BatchGetItem" => return ("read", json!({ "RequestItems": { table: { "Keys": [key("k")] } } })),
         "BatchWriteItem" => {
             return ("write", json!({ "RequestItems": { table: [{ "DeleteRequest": { "Key": key("k") } }] } }));
+        }
+        "TransactGetItems" | "TransactWriteItems" => {
+            let (level, action) = if operation == "TransactGetItems" { ("read", "Get") } else { ("write", "Delete") };
+            return (level, json!({ "TransactItems": [{ action: { "TableName": table, "Key": key("k") } }] }));
         }
         "ListTagsOfResource" => return ("read", json!({ "ResourceArn": resource })),
         "TagResource" => return ("admin", json!({ "ResourceArn": resource, "Tags": [{ "Key": "a", "Value": "b" }] })),
@@ -122,7 +126,8 @@ fn every_operation_needs_its_level_on_its_table_by_name_and_by_arn() {
     let eve = cluster.dynamodb_clients("eve", "admin table:* bucket:* dynamodb:payroll dynamodb:Payrol").remove(0);
     let operations = supported_operations();
     assert!(operations.contains(&"PutItem"), "{operations:?}");
-    for operation in operations.into_iter().filter(|operation| !OPEN_OPERATIONS.contains(operation)) {
+    let is_on_table = |operation: &&str| !OPEN_OPERATIONS.contains(operation) && !STREAM_OPERATIONS.contains(operation);
+    for operation in operations.into_iter().filter(is_on_table) {
         let granted: [(_, &[_]); 4] =
             [("Payroll", &[]), ("Absent", &[]), ("payroll-read", &["read"]), ("payroll-write", &["read", "write"])];
         for (table, levels) in granted {
@@ -148,6 +153,9 @@ fn every_operation_needs_its_level_on_its_table_by_name_and_by_arn() {
     let writes = json!({ "RequestItems": { "payroll-write": write, "zoo": write } });
     assert_denied(eve.call("BatchWriteItem", writes), "eve write dynamodb:zoo");
     assert_eq!(count(&owner, "payroll-write"), before);
+    let puts = ["payroll-write", "zoo"].map(|table| json!({ "Put": { "TableName": table, "Item": key("both") } }));
+    assert_denied(eve.call("TransactWriteItems", json!({ "TransactItems": puts })), "eve write dynamodb:zoo");
+    assert_eq!(count(&owner, "payroll-write"), before);
     let reads = json!({ "RequestItems": { "payroll-read": { "Keys": [key("k")] }, "zoo": { "Keys": [key("k")] } } });
     assert_denied(eve.call("BatchGetItem", reads), "eve read dynamodb:zoo");
 
@@ -155,6 +163,33 @@ fn every_operation_needs_its_level_on_its_table_by_name_and_by_arn() {
     call(&eve, "GetItem", "payroll-write").unwrap();
     access(&cluster, "revoke eve dynamodb:payroll-write");
     assert_denied(call(&eve, "GetItem", "payroll-write"), "eve read dynamodb:payroll-write");
+}
+
+#[test]
+fn every_stream_operation_needs_the_read_grant_on_each_call() {
+    let (cluster, owner) = start();
+    owner.create_table("payroll");
+    let stream = json!({ "StreamEnabled": true, "StreamViewType": "NEW_IMAGE" });
+    let table = owner.call("UpdateTable", json!({ "TableName": "payroll", "StreamSpecification": stream })).unwrap();
+    let arn = &table["TableDescription"]["LatestStreamArn"];
+    let eve = cluster.dynamodb_clients("eve", "read dynamodb:payroll").remove(0);
+    let describe = json!({ "StreamArn": arn });
+    let described = eve.call("DescribeStream", describe.clone()).unwrap();
+    let shard = &described["StreamDescription"]["Shards"][0]["ShardId"];
+    let open = json!({ "StreamArn": arn, "ShardId": shard, "ShardIteratorType": "TRIM_HORIZON" });
+    let read = eve.call("GetShardIterator", open.clone()).unwrap();
+    let requests = STREAM_OPERATIONS.into_iter().zip([describe, read, open, json!({ "TableName": "payroll" })]);
+    for (operation, request) in requests.clone() {
+        eve.call(operation, request).expect(operation);
+    }
+    assert_eq!(eve.call("ListStreams", json!({})).unwrap()["Streams"][0]["StreamArn"], *arn);
+
+    access(&cluster, "grant eve read dynamodb:other");
+    access(&cluster, "revoke eve dynamodb:payroll");
+    for (operation, request) in requests {
+        assert_denied(eve.call(operation, request), "eve read dynamodb:payroll");
+    }
+    assert_eq!(eve.call("ListStreams", json!({})).unwrap(), json!({ "Streams": [] }));
 }
 
 /// Returns the keys of all items of the DynamoDB API, each with a scan of all tables that resumes after it.

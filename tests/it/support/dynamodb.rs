@@ -11,6 +11,9 @@ use super::http::{HttpClient, HttpResponse};
 use super::s3::hex;
 use crate::wait_for;
 
+/// The operations of the service DynamoDB Streams.
+pub(crate) const STREAM_OPERATIONS: [&str; 4] = ["DescribeStream", "GetRecords", "GetShardIterator", "ListStreams"];
+
 /// A client for one node's DynamoDB API with one access key. It never retries.
 #[derive(Debug, Clone)]
 pub(crate) struct DynamoDbClient {
@@ -102,7 +105,8 @@ impl DynamoDbClient {
         const SIGNED: &str = "host;x-amz-date;x-amz-target";
         let date = humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "");
         let scope = format!("{}/us-east-1/dynamodb/aws4_request", &date[..8]);
-        let target = format!("DynamoDB_20120810.{operation}");
+        let service = if STREAM_OPERATIONS.contains(&operation) { "DynamoDBStreams" } else { "DynamoDB" };
+        let target = format!("{service}_20120810.{operation}");
         let hash = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes).as_ref());
         let host = self.http.address;
         let canonical =
