@@ -44,7 +44,7 @@ ALL := --ignore-default-filter
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
-	or test(/^(bench_run::(stall_|open_loop_)|full_disk::full_cluster_|s3::restic_)/))
+	or test(/^(bench_run::(stall_|open_loop_)|full_disk::full_cluster_|image::pods_|s3::restic_)/))
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
@@ -203,7 +203,7 @@ fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS s
 bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
 
-bench-scale: deps ## slow nodes, repair and data larger than the caches, in under 25 minutes; ARGS select scenarios
+bench-scale: deps ## slow nodes, repair and data larger than the caches, in under 30 minutes; ARGS select scenarios
 	@exec cargo bench $(LOCKED) --bench scale -- $(ARGS)
 
 bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cluster, in two minutes
