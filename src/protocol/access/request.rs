@@ -11,7 +11,7 @@ use crate::types::{BUCKETS_TABLE, TableClass, TableGrant, TableOwner};
 /// An operation on the table that the body of a frame names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableOperation {
-    /// A read whose body starts with an address.
+    /// A read whose body starts with the table, as an address does.
     Read,
     /// A [`PutRequest`](crate::wire::PutRequest).
     Put,

@@ -104,6 +104,8 @@ impl PartialOrd for ScanPosition {
 #[derive(Debug)]
 pub struct Listing {
     table: Bytes,
+    /// The bytes with which the listed keys start.
+    prefix: Bytes,
     order: ScanOrder,
     /// The partitions that have not been fully listed.
     partitions: VecDeque<PartitionId>,
@@ -129,19 +131,29 @@ impl Listing {
     /// Starts a listing of `table`, or of all tables if it is `None`.
     #[must_use]
     pub fn new(layout: &Layout, table: Option<&TableName>) -> Self {
-        Self::of_partitions(layout, layout.partitions().collect(), table)
+        Self::of_partitions(ScanOrder::of(layout), layout.partitions().collect(), table)
     }
 
     /// Starts a listing like [`Self::new`] that covers only `partition`.
     #[must_use]
     pub fn of_partition(layout: &Layout, partition: PartitionId, table: Option<&TableName>) -> Self {
-        Self::of_partitions(layout, [partition].into(), table)
+        Self::of_partitions(ScanOrder::of(layout), [partition].into(), table)
     }
 
-    fn of_partitions(layout: &Layout, partitions: VecDeque<PartitionId>, table: Option<&TableName>) -> Self {
+    /// Starts a listing of the items in `table` whose keys start with `prefix`, and which follow `after`.
+    #[must_use]
+    pub fn with_prefix(order: ScanOrder, table: &TableName, prefix: Bytes, after: Option<&Address>) -> Self {
+        let first = after.map_or(0, |after| order.partition(after).as_u16());
+        let partitions = (first..=u16::MAX).take_while(|it| u32::from(*it) < order.partitions).map(PartitionId::new);
+        let cursor = after.map_or_else(Bytes::new, |after| order.position(after).0.as_bytes().clone());
+        Self { prefix, cursor, ..Self::of_partitions(order, partitions.collect(), Some(table)) }
+    }
+
+    fn of_partitions(order: ScanOrder, partitions: VecDeque<PartitionId>, table: Option<&TableName>) -> Self {
         Self {
             table: table.map_or_else(Bytes::new, |table| table.as_bytes().clone()),
-            order: ScanOrder::of(layout),
+            prefix: Bytes::new(),
+            order,
             partitions,
             items: VecDeque::new(),
             more: true,
@@ -178,7 +190,9 @@ impl Listing {
             if let Some(ScannedItem { key, hash, bytes, live }) = self.items.pop_front() {
                 self.cursor = key;
                 // Skip malformed keys, which no request could address.
-                if let Some((_, address)) = ItemKey::parse(&self.cursor) {
+                if let Some((_, address)) = ItemKey::parse(&self.cursor)
+                    && address.key().starts_with(&self.prefix)
+                {
                     return ListingStep::Item(ScanEntry { address, hash, bytes, live });
                 }
             } else if self.more {

@@ -177,17 +177,26 @@ impl CausalContext {
         if body.get_u128() != address_hash(hash_of_key(address, &key), address.sort()) {
             return Err(ContextError::Address);
         }
+        Self::from_unverified_token(token).ok_or(ContextError::Length(token.len()))
+    }
+
+    /// Decodes a token from a node's reply, without the key that authenticates it. Returns `None` if it is malformed.
+    #[must_use]
+    pub fn from_unverified_token(token: &[u8]) -> Option<Self> {
+        if token.len() < FIXED_BYTES || token.first() != Some(&FORMAT) {
+            return None;
+        }
+        let mut body = &token[1 + 1 + 16..token.len() - 16];
         let hlc = Hlc::from_bits(body.get_u64());
         let own = Dot::from_bits(body.get_u128());
         let own = (own.counter() > 0).then_some(own);
         let count = body.get_u16();
         let (has_open_receipt, count) = (count & OPEN_RECEIPT != 0, usize::from(count & !OPEN_RECEIPT));
         if count > VECTOR_ENTRIES_MAX || body.remaining() != count * ENTRY_BYTES {
-            return Err(ContextError::Length(token.len()));
+            return None;
         }
         let entries = (0..count).map(|_| VectorEntry::decode(&mut body)).collect();
-        let vector = VersionVector::from_sorted(entries).ok_or(ContextError::Length(token.len()))?;
-        Ok(Self { vector, own, hlc, has_open_receipt })
+        Some(Self { vector: VersionVector::from_sorted(entries)?, own, hlc, has_open_receipt })
     }
 
     /// Returns whether a token encodes the empty context. This does not verify the MAC, so use it only for display.

@@ -235,6 +235,10 @@ kinds! {
     Activity = 114,
     /// A [`super::NodeActivity`].
     ActivityReply = 115,
+    /// Long-polls the feed log of one shard: a [`super::ChangesRequest`]. Since protocol version 8.
+    Changes = 116,
+    /// A page of a feed log: a [`super::ChangesReply`].
+    ChangesReply = 117,
 }
 
 impl Kind {
@@ -270,7 +274,7 @@ impl Kind {
                 AccessRule::Authenticated
             }
             Self::Tables | Self::Usage => AccessRule::Filtered,
-            Self::Get | Self::Range | Self::Inspect => AccessRule::Table(TableOperation::Read),
+            Self::Get | Self::Range | Self::Inspect | Self::Changes => AccessRule::Table(TableOperation::Read),
             Self::Put => AccessRule::Table(TableOperation::Put),
             Self::Update => AccessRule::Table(TableOperation::Update),
             Self::Scan => AccessRule::Table(TableOperation::Scan),
@@ -332,6 +336,7 @@ impl Kind {
             | Self::UpdateReply
             | Self::Vote
             | Self::ScanReply
+            | Self::ChangesReply
             | Self::UsageReply
             | Self::QuotaUsageReply
             | Self::InspectReply

@@ -14,6 +14,7 @@
 mod activity;
 mod backup;
 mod body;
+mod changes;
 mod codec;
 mod control;
 mod exchange;
@@ -37,6 +38,10 @@ pub use activity::{
 };
 pub use backup::{BackupStatus, RecordBackupRequest};
 pub use body::{Body, Sink};
+pub use changes::{
+    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, FeedMembers, LogEntry, LogPosition, LogStart, LogStatus, LogTime,
+    LoggedState,
+};
 pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
     AbsentMember, ClientCertificate, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch,
@@ -88,6 +93,8 @@ pub fn decode_any(body: &bytes::Bytes) -> usize {
         Vote::decode(body.clone()).is_ok(),
         ScanRequest::decode(body.clone()).is_ok(),
         ScanReply::decode(body.clone()).is_ok(),
+        ChangesRequest::decode(body.clone()).is_ok(),
+        ChangesReply::decode(body.clone()).is_ok(),
         UsageRequest::decode(body.clone()).is_ok(),
         decode_usage_reply(body).is_ok(),
         InspectRequest::decode(body.clone()).is_ok(),

@@ -111,6 +111,8 @@ fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) ->
         | Kind::Range
         | Kind::RangeReply
         | Kind::Usage
+        | Kind::Changes
+        | Kind::ChangesReply
         | Kind::UsageReply
         | Kind::Findings
         | Kind::FindingsReply
