@@ -14,12 +14,14 @@
 //! | [`registers`] | Conditional writes, counters, atomic updates and locks in linearizable tables |
 //! | [`objects`] | Buckets of objects of any size |
 //! | [`expiry`] | Setting, keeping and changing the expiry of an item |
+//! | [`feed`] | The change feed of a table |
 //! | [`tables`] | Changes of table settings, and operations on all items of a key |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
 //! | `timestamp` | [`WriteStamp`], which orders writes where a model must choose the later one |
 
 pub mod expiry;
+pub mod feed;
 pub mod item_store;
 pub mod json;
 pub mod objects;

@@ -1,0 +1,300 @@
+//! The feed logs that a watch follows, and the accounting of lost ones.
+//!
+//! A node's logs are *lost* if they may lack an entry that the watch has not read: the node was removed, its disk was
+//! replaced, a log was trimmed or is turned off, or the node was down when the watch began. Each write that this hides
+//! is also in another node's log, where it was logged no later than `write_time_max` after the loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_protocol::types::{Instant, NodeId};
+use quorate_protocol::wire::{ChangesReply, FeedMembers, LogStart, LogStatus, LogTime};
+
+use super::cursor::{LogCursor, LogsCursor};
+use super::progress::{Failures, LogId, Progress};
+use super::{Bugs, FeedBug, FeedError, LOGS_MAX};
+
+/// The size of the open entries at which a watch stops polling. The logs share it equally.
+const OPEN_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The least share of a log, so that a few failed writes do not hold it up.
+const LOG_OPEN_BYTES_MIN: usize = 16 * 1024;
+/// The interval at which a log that is closed or turned off is polled. Such a log replies at once.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A point in a feed log.
+#[derive(Debug, Clone, Copy)]
+struct LogMark {
+    start: LogStart,
+    complete_until: LogTime,
+    is_closed: bool,
+}
+
+#[derive(Debug)]
+struct Log {
+    progress: Progress<LogMark>,
+    covers_loss_at: Option<LogTime>,
+    /// The number of the poll in flight.
+    poll: Option<u64>,
+    poll_at: Instant,
+    failures: Failures,
+    is_off: bool,
+}
+
+impl Log {
+    fn new(LogCursor { start, is_closed, covers_loss_at }: LogCursor) -> Self {
+        Self {
+            progress: Progress::new(LogMark { start, complete_until: LogTime::default(), is_closed }),
+            covers_loss_at,
+            poll: None,
+            poll_at: Instant::default(),
+            failures: Failures::default(),
+            is_off: false,
+        }
+    }
+
+    fn from(start: LogStart) -> Self {
+        Self::new(LogCursor { start, is_closed: false, covers_loss_at: None })
+    }
+
+    fn has_position(&self) -> bool {
+        matches!(self.progress.read().start, LogStart::After(_))
+    }
+
+    fn covers_loss(&self) -> bool {
+        let done = self.progress.done();
+        done.is_closed || self.covers_loss_at.is_some_and(|time| done.complete_until >= time)
+    }
+}
+
+/// A poll of a feed log. The number is unique within a watch.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PollId {
+    pub(super) log: LogId,
+    pub(super) number: u64,
+}
+
+/// The feed logs of all members.
+#[derive(Debug)]
+pub(super) struct Logs {
+    /// The logs of each member, by shard. A removed member stays until the entries of its closed logs are done.
+    members: BTreeMap<NodeId, Vec<Log>>,
+    removed: BTreeSet<NodeId>,
+    members_digest: u64,
+    lost: Option<NodeId>,
+    /// Whether the watch is still collecting its first positions. Until then it has promised nothing.
+    is_starting: bool,
+    replicas: u8,
+    write_time_max: Duration,
+    polls: u64,
+    pub(super) bugs: Bugs,
+}
+
+impl Logs {
+    /// Continues from `cursor`, or starts at the end of every log.
+    pub(super) fn new(cursor: Option<LogsCursor>, replicas: u8, write_time_max: Duration) -> Self {
+        let is_starting = cursor.is_none();
+        let LogsCursor { members, removed, lost } = cursor.unwrap_or_default();
+        let members = members.into_iter().map(|(node, logs)| (node, logs.into_iter().map(Log::new).collect()));
+        Self {
+            members: members.collect(),
+            removed,
+            members_digest: 0,
+            lost,
+            is_starting,
+            replicas,
+            write_time_max,
+            polls: 0,
+            bugs: Bugs::default(),
+        }
+    }
+
+    pub(super) const fn is_starting(&self) -> bool {
+        self.is_starting
+    }
+
+    pub(super) const fn members_digest(&self) -> u64 {
+        self.members_digest
+    }
+
+    /// Adds the members and removals that the watch does not know yet.
+    pub(super) fn merge_members(&mut self, theirs: &FeedMembers) -> Result<(), FeedError> {
+        let start = if self.is_starting { LogStart::End } else { LogStart::Beginning };
+        for node in theirs.active.difference(&self.removed) {
+            self.members.entry(*node).or_insert_with(|| vec![Log::from(start)]);
+        }
+        for node in &theirs.removed {
+            let logs = self.members.get(node);
+            let is_read = logs.is_some_and(|logs| logs.iter().all(|log| log.progress.read().is_closed));
+            let is_ignored = self.is_starting || logs.is_none() && self.bugs.has(FeedBug::UnseenNodesNotCounted);
+            if self.removed.insert(*node) && !is_read {
+                self.members.remove(node);
+                if !is_ignored {
+                    self.record_loss(*node)?;
+                }
+            }
+        }
+        let active = self.members.keys().filter(|node| !self.removed.contains(node)).copied().collect();
+        self.members_digest = FeedMembers { active, removed: self.removed.clone() }.digest();
+        self.check_count()
+    }
+
+    fn count(&self) -> usize {
+        self.members.values().map(Vec::len).sum()
+    }
+
+    fn check_count(&self) -> Result<(), FeedError> {
+        if self.count() > LOGS_MAX { Err(FeedError::TooManyShards) } else { Ok(()) }
+    }
+
+    /// Returns whether the logs of other nodes have the writes that `node` has acknowledged.
+    fn is_redundant(&self, node: NodeId) -> bool {
+        self.replicas > 1
+            && self.members.iter().any(|(other, logs)| *other != node && logs.iter().any(Log::has_position))
+    }
+
+    fn record_loss(&mut self, node: NodeId) -> Result<(), FeedError> {
+        let is_second = self.lost.is_some_and(|lost| lost != node);
+        if (is_second || !self.is_redundant(node)) && !self.bugs.has(FeedBug::NoExpiry) {
+            return Err(FeedError::CursorExpired);
+        }
+        self.lost = Some(node);
+        self.members.values_mut().flatten().for_each(|log| log.covers_loss_at = None);
+        Ok(())
+    }
+
+    /// Ends the start once all members have given their positions, or all but one that has failed or `is_late`.
+    pub(super) fn try_start(&mut self, is_late: bool) -> Result<(), FeedError> {
+        let missing: Vec<_> = self.members.iter().filter(|(_, logs)| !logs.iter().all(Log::has_position)).collect();
+        let off = missing.iter().filter(|(_, logs)| logs.iter().any(|log| log.is_off)).count();
+        if off > usize::from(self.replicas > 1 && self.members.len() > 1) {
+            return Err(FeedError::TurnedOff);
+        }
+        let has_failed = |log: &Log| log.is_off || log.failures.any();
+        match missing[..] {
+            [] => self.is_starting = false,
+            [(node, logs)] if self.is_redundant(*node) && (is_late || logs.iter().any(has_failed)) => {
+                self.lost = Some(*node);
+                self.is_starting = false;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the logs that may be polled, with the earliest time for that.
+    fn pollable(&self) -> impl Iterator<Item = (LogId, Instant)> {
+        let open_bytes_max = (OPEN_BYTES_MAX / self.count().max(1)).max(LOG_OPEN_BYTES_MIN);
+        let active = self.members.iter().filter(|(node, _)| !self.removed.contains(node));
+        let logs =
+            active.flat_map(|(node, logs)| (0..).zip(logs).map(|(shard, log)| (LogId { node: *node, shard }, log)));
+        logs.filter(move |(_, log)| log.poll.is_none() && log.progress.open_bytes() < open_bytes_max)
+            .filter(|(_, log)| !(self.is_starting && log.has_position()))
+            .map(|(id, log)| (id, log.poll_at))
+    }
+
+    pub(super) fn next_poll_at(&self) -> Option<Instant> {
+        self.pollable().map(|(_, at)| at).min()
+    }
+
+    /// Returns a log that is to be polled now, and the point from which to read it.
+    pub(super) fn poll(&mut self, now: Instant) -> Option<(PollId, LogStart)> {
+        let (id, _) = self.pollable().find(|(_, at)| *at <= now)?;
+        self.polls += 1;
+        let number = self.polls;
+        let log = self.log_mut(id)?;
+        log.poll = Some(number);
+        Some((PollId { log: id, number }, log.progress.read().start))
+    }
+
+    fn log_mut(&mut self, id: LogId) -> Option<&mut Log> {
+        self.members.get_mut(&id.node)?.get_mut(usize::from(id.shard))
+    }
+
+    /// Ends a poll. Returns `None` if its log has been dropped in the meantime.
+    fn finish_poll(&mut self, poll: PollId) -> Option<&mut Log> {
+        let log = self.log_mut(poll.log).filter(|log| log.poll == Some(poll.number))?;
+        log.poll = None;
+        Some(log)
+    }
+
+    /// Schedules the retry of a failed poll.
+    pub(super) fn handle_failure(&mut self, now: Instant, poll: PollId) {
+        if let Some(log) = self.finish_poll(poll) {
+            log.poll_at = log.failures.record(now);
+        }
+    }
+
+    /// Returns the time for which most members have been failing, or enough of them to keep the watch from starting.
+    pub(super) fn outage(&self, now: Instant) -> Duration {
+        let of_member = |logs: &Vec<Log>| logs.iter().map(|log| log.failures.duration(now)).max().unwrap_or_default();
+        let mut durations: Vec<_> = self.members.values().map(of_member).collect();
+        durations.sort_unstable_by(|a, b| b.cmp(a));
+        let tolerated = if self.is_starting { 0 } else { durations.len() / 2 };
+        durations.get(tolerated).copied().unwrap_or_default()
+    }
+
+    /// Handles the reply to a poll, of whose entries `open_bytes` are not done.
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Instant,
+        poll: PollId,
+        reply: &ChangesReply,
+        open_bytes: usize,
+    ) -> Result<(), FeedError> {
+        if let Some(members) = &reply.members {
+            self.merge_members(members)?;
+        }
+        let covers_loss_at = self.lost.map(|_| reply.now.after(self.write_time_max));
+        let Some(log) = self.finish_poll(poll) else { return Ok(()) };
+        let start = log.progress.read().start;
+        let is_closed = reply.status == LogStatus::Closed;
+        let end = LogMark { start: LogStart::After(reply.position), complete_until: reply.complete_until, is_closed };
+        log.failures = Failures::default();
+        log.is_off = reply.status == LogStatus::Off;
+        log.poll_at = if is_closed || log.is_off { now.after(IDLE_POLL_INTERVAL) } else { now };
+        // A restart can set the log's clock back, so a later reply may give an earlier time.
+        log.covers_loss_at = covers_loss_at.map(|time| log.covers_loss_at.map_or(time, |earlier| earlier.min(time)));
+        let is_lost = start == LogStart::End || matches!(reply.status, LogStatus::Lost | LogStatus::Off);
+        match (log.is_off, is_lost) {
+            (true, _) => log.progress = Progress::new(LogMark { start: LogStart::End, ..end }),
+            (false, true) => log.progress = Progress::new(end),
+            (false, false) => log.progress.add_page(poll.number, end, open_bytes),
+        }
+        // The first reply of a member tells its number of shards. That changes later only together with a loss.
+        let other_shards = if is_lost { LogStart::End } else { LogStart::Beginning };
+        let logs = self.members.get_mut(&poll.log.node).expect("the poll's log exists");
+        let has_dropped_logs = logs.len() > usize::from(reply.shards);
+        logs.resize_with(usize::from(reply.shards).min(LOGS_MAX + 1), || Log::from(other_shards));
+        self.check_count()?;
+        if (is_lost || has_dropped_logs) && !self.is_starting { self.record_loss(poll.log.node) } else { Ok(()) }
+    }
+
+    /// Records that an entry from the reply to a poll is done.
+    pub(super) fn finish_entry(&mut self, poll: PollId, bytes: usize) {
+        if let Some(log) = self.log_mut(poll.log) {
+            log.progress.finish_entry(poll.number, bytes);
+        }
+    }
+
+    /// Forgets what the done entries allow, and returns the cursor.
+    pub(super) fn checkpoint(&mut self) -> LogsCursor {
+        let is_finished = |logs: &[Log]| logs.iter().all(|log| log.progress.done().is_closed);
+        self.members.retain(|node, logs| !(self.removed.contains(node) && is_finished(logs)));
+        let is_covered = |(node, logs): (&NodeId, &Vec<Log>)| {
+            logs.iter().all(if self.lost == Some(*node) { Log::has_position } else { Log::covers_loss })
+        };
+        if self.members.iter().all(is_covered) || self.bugs.has(FeedBug::LossForgottenEarly) {
+            self.lost = None;
+        }
+        let cursor_of = |log: &Log| {
+            let LogMark { start, is_closed, .. } = *log.progress.done();
+            LogCursor { start, is_closed, covers_loss_at: log.covers_loss_at.filter(|_| self.lost.is_some()) }
+        };
+        LogsCursor {
+            members: self.members.iter().map(|(node, logs)| (*node, logs.iter().map(cursor_of).collect())).collect(),
+            // A watch that resumes cannot read the rest of a removed member's logs, and must count them as lost.
+            removed: self.removed.iter().filter(|node| !self.members.contains_key(node)).copied().collect(),
+            lost: self.lost,
+        }
+    }
+}

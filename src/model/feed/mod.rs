@@ -1,0 +1,290 @@
+//! The change feed: a resumable stream of the changed items of one table.
+//!
+//! Every shard keeps a *feed log* of the keys whose writes it has acknowledged. A [`Watch`] long-polls the logs of all
+//! members, reads each logged item with a strict quorum, and returns its current state. The nodes keep nothing about a
+//! watch, so its [`WatchCursor`] works on every node. `src/docs/change-feed.md` has the guarantees for users.
+//!
+//! ```text
+//!   feed logs --entries--> pending items --strict read--> Change
+//!   scan (snapshot) ------------^              |
+//!                                              +--entry is done--> the cursor advances --> Checkpoint
+//! ```
+//!
+//! # Invariants
+//!
+//! I33 (the feed skips nothing) rests on three rules:
+//!
+//! - An owner logs a write before the write has its quorum, so a read can come too early. An entry is *done* when a
+//!   read shows its state or a later one, or starts after the write's time has run out (`items`).
+//! - The cursor passes only entries that are done, and whose change the caller has received (`progress`).
+//! - A write with a W of 2 is in the logs of two nodes, so those of one node may be *lost*. The loss is forgotten when
+//!   all other logs have been read beyond it. A second loss before that expires the cursor (`logs`).
+//!
+//! `reader` combines these parts without any I/O, and [`Watch`] executes its requests.
+
+mod cursor;
+mod items;
+mod logs;
+mod progress;
+mod reader;
+mod snapshot;
+
+use std::future::Future;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::types::limits::{BUDGET_MS_MAX, KEY_BYTES_MAX};
+use quorate_protocol::types::{Address, ClusterId, Consistency, NodeId, TableName, TableOwner};
+use quorate_protocol::wire::{ChangesReply, ChangesRequest, GetReply, GetRequest};
+use tokio::sync::mpsc;
+
+pub use self::cursor::{WatchCursor, WatchCursorError};
+use self::reader::{Reader, Request, Response};
+use crate::item_store::ScanStore;
+use crate::registers::SpawningStore;
+
+/// Maximum number of shards in a cluster that can be watched. Each costs a request in flight and about 20 bytes of the
+/// cursor.
+pub const LOGS_MAX: usize = 1_024;
+
+/// A store that can read the feed logs of the members.
+pub trait FeedStore: ScanStore + SpawningStore {
+    /// Returns the properties of the cluster that a watch needs. They may be outdated.
+    fn feed_cluster(&self) -> Result<FeedCluster, Self::Error>;
+
+    /// Sends one attempt of `request`, with a timeout that starts after its wait.
+    ///
+    /// If the member or the shard is unknown, removed or unreachable, the error must satisfy `is_unavailable`. Any
+    /// other error ends a watch.
+    fn changes(&self, request: ChangesRequest) -> impl Future<Output = Result<ChangesReply, Self::Error>> + Send;
+
+    /// Returns a time within which every write has been acknowledged or has failed.
+    fn write_time_max(&self) -> Duration {
+        2 * Duration::from_millis(BUDGET_MS_MAX.into())
+    }
+}
+
+/// A store's knowledge of its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FeedCluster {
+    /// The ID of the cluster.
+    pub id: ClusterId,
+    /// Some or all of the members. Their replies name the others.
+    pub members: Vec<NodeId>,
+    /// The result of [`quorate_protocol::replica::overlapping_read_quorum`].
+    pub read_quorum: u8,
+}
+
+/// The point at which a [`Watch`] begins.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum WatchStart {
+    /// The writes that are sent after the first checkpoint.
+    #[default]
+    Now,
+    /// Like `Now`, and also every item that exists.
+    Snapshot,
+    /// A checkpoint of an earlier watch with the same table and prefix. An unfinished snapshot continues.
+    Cursor(WatchCursor),
+}
+
+/// An event of a [`Watch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchEvent {
+    /// The current state of an item that may have changed.
+    Change(ItemChange),
+    /// A cursor that covers no more than the changes before this event. It is the first event of a watch, follows the
+    /// end of a snapshot, and recurs every second.
+    Checkpoint(WatchCursor),
+}
+
+/// The state of an item, as a strict read has returned it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ItemChange {
+    /// The address of the item.
+    pub address: Address,
+    /// The versions and the context or revision. A deleted or expired item has no versions.
+    pub item: GetReply,
+}
+
+/// The reason why a watch cannot begin or continue. A retry with the same arguments cannot succeed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FeedError {
+    /// Changes that follow the cursor may be missing from the logs.
+    #[error(
+        "the cursor has expired: the feed logs no longer have all changes since it was taken, because they were \
+         trimmed or their nodes were replaced; discard what you derived from the feed and start with a snapshot"
+    )]
+    CursorExpired,
+    /// The cursor is malformed or belongs to another watch.
+    #[error(transparent)]
+    Cursor(#[from] WatchCursorError),
+    /// The table is internal.
+    #[error("table {0:?} is internal and has no change feed; watch a table of your application")]
+    InternalTable(TableName),
+    /// The prefix has this many bytes, more than any key.
+    #[error("the prefix has {0} bytes; the limit is {KEY_BYTES_MAX}")]
+    PrefixTooLong(usize),
+    /// Too many members keep no log.
+    #[error("the change feed is turned off; set feed.bytes_max above 0 on all nodes")]
+    TurnedOff,
+    /// The members have more than [`LOGS_MAX`] shards.
+    #[error("cannot watch a cluster of more than {LOGS_MAX} shards; lower the setting `shards` on its nodes")]
+    TooManyShards,
+    /// A node has listed an item that cannot exist.
+    #[error("the feed log of node {0} has an invalid key; restart that node once with feed.bytes_max = 0")]
+    InvalidEntry(NodeId),
+}
+
+/// A failure of a [`Watch`].
+#[derive(Debug, thiserror::Error)]
+pub enum WatchError<E> {
+    /// The watch has ended.
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+    /// Most members, or the owners of a changed item, have been unavailable for ten seconds. Nothing was lost: the
+    /// caller may keep calling [`Watch::next`], or resume elsewhere.
+    #[error("the change feed is delayed: {0}")]
+    Unavailable(E),
+    /// A request was refused, for example because a grant was revoked. The last checkpoint stays valid.
+    #[error(transparent)]
+    Store(E),
+}
+
+/// A bug that `Watch::inject_bug` switches on, to prove that the simulator's checker works.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FeedBug {
+    /// An entry is done after one read, even if that came before the write's quorum.
+    OneReadPerEntry,
+    /// A second lost log does not expire the cursor.
+    NoExpiry,
+    /// A loss is forgotten before the other logs have been read beyond it.
+    LossForgottenEarly,
+    /// The removal of a member that the watch has never seen is no loss.
+    UnseenNodesNotCounted,
+}
+
+/// The injected bug of a watch, if any.
+#[derive(Debug, Clone, Copy, Default)]
+struct Bugs(Option<FeedBug>);
+
+impl Bugs {
+    fn has(self, bug: FeedBug) -> bool {
+        cfg!(any(test, feature = "fault-injection")) && self.0 == Some(bug)
+    }
+}
+
+/// A stream of the changes of one table.
+///
+/// A watch sends requests only while [`Watch::next`] is awaited, so a slow caller delays it without making it grow.
+/// Dropping it cancels its requests.
+#[derive(Debug)]
+pub struct Watch<S: FeedStore> {
+    store: S,
+    reader: Reader,
+    read_quorum: u8,
+    /// Each request is a task, because a future that its caller suspends could block other users of the store. The
+    /// reader bounds their number.
+    sender: mpsc::UnboundedSender<(Response, Option<S::Error>)>,
+    responses: mpsc::UnboundedReceiver<(Response, Option<S::Error>)>,
+}
+
+impl<S: FeedStore> Watch<S> {
+    /// Prepares a watch of the items in `table` whose keys start with `prefix`. Sends nothing yet.
+    ///
+    /// # Errors
+    /// Fails if the table is internal, the prefix is too long, or the cursor belongs to another watch.
+    pub fn new(store: S, table: TableName, prefix: Bytes, start: WatchStart) -> Result<Self, WatchError<S::Error>> {
+        if TableOwner::of(table.as_bytes()) != TableOwner::Application {
+            return Err(FeedError::InternalTable(table).into());
+        }
+        if prefix.len() > KEY_BYTES_MAX {
+            return Err(FeedError::PrefixTooLong(prefix.len()).into());
+        }
+        let cluster = store.feed_cluster().map_err(WatchError::Store)?;
+        let scope = reader::Scope {
+            cluster: cluster.id,
+            table,
+            prefix,
+            order: store.scan_order().map_err(WatchError::Store)?,
+            replicas: store.replicas(),
+            write_time_max: store.write_time_max(),
+        };
+        let mut reader = Reader::new(scope, start, store.instant())?;
+        reader.add_members(&cluster.members)?;
+        let (sender, responses) = mpsc::unbounded_channel();
+        Ok(Self { store, reader, read_quorum: cluster.read_quorum, sender, responses })
+    }
+
+    /// Injects a bug, so that a test can show that a checker detects it.
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub fn inject_bug(&mut self, bug: FeedBug) {
+        self.reader.set_bugs(Bugs(Some(bug)));
+    }
+
+    /// Waits for the next event. No event is lost if the future is dropped.
+    pub async fn next(&mut self) -> Result<WatchEvent, WatchError<S::Error>> {
+        loop {
+            let now = self.store.instant();
+            if let Some(cursor) = self.reader.poll_checkpoint(now)? {
+                self.refresh_cluster()?;
+                return Ok(WatchEvent::Checkpoint(cursor));
+            }
+            while let Some(request) = self.reader.poll_request(now) {
+                self.send(request);
+            }
+            let (response, error) = tokio::select! {
+                biased;
+                Some(response) = self.responses.recv() => response,
+                () = self.store.sleep_until(self.reader.next_wake(now)) => continue,
+            };
+            let now = self.store.instant();
+            if let Some(change) = self.reader.handle_response(now, response)? {
+                return Ok(WatchEvent::Change(change));
+            }
+            match error {
+                Some(error) if !S::is_unavailable(&error) => return Err(WatchError::Store(error)),
+                Some(error) if self.reader.take_stall(now) => return Err(WatchError::Unavailable(error)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Follows changes of the default quorums, and finds the cluster even if every member in the cursor has left.
+    fn refresh_cluster(&mut self) -> Result<(), WatchError<S::Error>> {
+        let cluster = self.store.feed_cluster().map_err(WatchError::Store)?;
+        self.read_quorum = cluster.read_quorum;
+        Ok(self.reader.add_members(&cluster.members)?)
+    }
+
+    fn send(&self, request: Request) {
+        fn split<T, E>(result: Result<T, E>) -> (Option<T>, Option<E>) {
+            result.map_or_else(|error| (None, Some(error)), |reply| (Some(reply), None))
+        }
+        let store = self.store.clone();
+        let consistency = Consistency::strict(self.read_quorum);
+        let response = async move {
+            match request {
+                Request::Changes(poll, request) => {
+                    let (reply, error) = split(store.changes(request).await);
+                    (Response::Changes(poll, reply), error)
+                }
+                Request::Get(address) => {
+                    let (reply, error) = split(store.get(GetRequest { address: address.clone(), consistency }).await);
+                    (Response::Get(address, reply), error)
+                }
+                Request::Scan(request) => {
+                    let (reply, error) = split(store.scan(request).await);
+                    (Response::Scan(reply), error)
+                }
+            }
+        };
+        let sender = self.sender.clone();
+        self.store.spawn(async move {
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                response = response => drop(sender.send(response)),
+            }
+        });
+    }
+}

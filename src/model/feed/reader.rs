@@ -1,0 +1,231 @@
+//! The state machine of a watch. It does no I/O: it returns requests, and is given their responses.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::replica::ScanOrder;
+use quorate_protocol::types::{Address, ClusterId, Instant, NodeId, TableName};
+use quorate_protocol::wire::{
+    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, FeedMembers, GetReply, LogEntry, ScanReply, ScanRequest,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::cursor::{CursorState, SnapshotCursor};
+use super::items::{Entry, PendingItems};
+use super::logs::{Logs, PollId};
+use super::progress::PageId;
+use super::snapshot::Snapshot;
+use super::{FeedError, ItemChange, WatchCursor, WatchCursorError, WatchStart};
+
+/// The interval between checkpoints. A new watch waits equally long for a member that does not reply.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which requests fail before the caller is informed. It outlasts the detection of a failed node.
+const STALL_TIME: Duration = Duration::from_secs(10);
+
+/// The items that a watch covers, and the fixed properties of their cluster.
+#[derive(Debug)]
+pub(super) struct Scope {
+    pub(super) cluster: ClusterId,
+    pub(super) table: TableName,
+    pub(super) prefix: Bytes,
+    pub(super) order: ScanOrder,
+    pub(super) replicas: u8,
+    pub(super) write_time_max: Duration,
+}
+
+impl Scope {
+    /// Returns the address of an item, or `None` if it is invalid or lacks the prefix.
+    pub(super) fn address(&self, key: Bytes, sort: Bytes) -> Option<Address> {
+        Address::new(self.table.as_bytes().clone(), key, sort).ok().filter(|it| it.key().starts_with(&self.prefix))
+    }
+
+    fn validate(&self, cursor: &CursorState) -> Result<(), WatchCursorError> {
+        if cursor.cluster != self.cluster {
+            Err(WatchCursorError::OtherCluster(cursor.cluster))
+        } else if cursor.table != self.table.as_str() {
+            Err(WatchCursorError::OtherTable(cursor.table.clone()))
+        } else if cursor.prefix_hash != xxh3_64(&self.prefix) {
+            Err(WatchCursorError::OtherPrefix)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// A request that the caller of a [`Reader`] must send, and answer with one [`Response`].
+#[derive(Debug)]
+pub(super) enum Request {
+    Changes(PollId, ChangesRequest),
+    Get(Address),
+    Scan(ScanRequest),
+}
+
+/// The reply to a [`Request`], or `None` if the request failed.
+#[derive(Debug)]
+pub(super) enum Response {
+    Changes(PollId, Option<ChangesReply>),
+    Get(Address, Option<GetReply>),
+    Scan(Option<ScanReply>),
+}
+
+/// The state of a watch.
+#[derive(Debug)]
+pub(super) struct Reader {
+    scope: Scope,
+    logs: Logs,
+    items: PendingItems,
+    /// The snapshot, until a checkpoint has reported its end.
+    snapshot: Option<Snapshot>,
+    checkpoint_at: Instant,
+    /// The time for which the request that failed last has been failing.
+    failing_for: Duration,
+    stall_reported_at: Instant,
+    /// The error that has ended the watch.
+    error: Option<FeedError>,
+}
+
+impl Reader {
+    pub(super) fn new(scope: Scope, start: WatchStart, now: Instant) -> Result<Self, FeedError> {
+        let (logs, snapshot) = match start {
+            WatchStart::Now => (None, SnapshotCursor::Finished),
+            WatchStart::Snapshot => (None, SnapshotCursor::Beginning),
+            WatchStart::Cursor(WatchCursor(cursor)) => {
+                scope.validate(&cursor)?;
+                (Some(cursor.logs), cursor.snapshot)
+            }
+        };
+        let snapshot = Some(snapshot).filter(|cursor| *cursor != SnapshotCursor::Finished);
+        Ok(Self {
+            checkpoint_at: if logs.is_some() { now } else { now.after(CHECKPOINT_INTERVAL) },
+            logs: Logs::new(logs, scope.replicas, scope.write_time_max),
+            items: PendingItems::default(),
+            snapshot: snapshot.map(|cursor| Snapshot::new(&scope, cursor)).transpose()?,
+            failing_for: Duration::ZERO,
+            stall_reported_at: now,
+            error: None,
+            scope,
+        })
+    }
+
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub(super) fn set_bugs(&mut self, bugs: super::Bugs) {
+        self.logs.bugs = bugs;
+    }
+
+    /// Adds the members that the store knows.
+    pub(super) fn add_members(&mut self, members: &[NodeId]) -> Result<(), FeedError> {
+        let members = FeedMembers { active: members.iter().copied().collect(), ..FeedMembers::default() };
+        self.logs.merge_members(&members).inspect_err(|error| self.error = Some(error.clone()))
+    }
+
+    /// Returns the cursor if a checkpoint is due. The caller must have delivered all changes so far.
+    pub(super) fn poll_checkpoint(&mut self, now: Instant) -> Result<Option<WatchCursor>, FeedError> {
+        self.error.clone().map_or(Ok(()), Err)?;
+        let is_due = now >= self.checkpoint_at;
+        if self.logs.is_starting() {
+            self.logs.try_start(is_due)?;
+            if self.logs.is_starting() {
+                return Ok(None);
+            }
+        } else if self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_none() && !is_due {
+            return Ok(None);
+        }
+        self.checkpoint_at = now.after(CHECKPOINT_INTERVAL);
+        Ok(Some(WatchCursor(Box::new(CursorState {
+            cluster: self.scope.cluster,
+            table: self.scope.table.as_str().to_owned(),
+            prefix_hash: xxh3_64(&self.scope.prefix),
+            logs: self.logs.checkpoint(),
+            snapshot: self.snapshot.as_ref().map_or(SnapshotCursor::Finished, |snapshot| snapshot.cursor().clone()),
+        }))))
+    }
+
+    /// Returns a request that is due.
+    pub(super) fn poll_request(&mut self, now: Instant) -> Option<Request> {
+        if let Some((poll, start)) = self.logs.poll(now) {
+            let request = ChangesRequest {
+                table: self.scope.table.clone(),
+                prefix: self.scope.prefix.clone(),
+                node: poll.log.node,
+                shard: poll.log.shard,
+                start,
+                wait_ms: u32::try_from(CHANGES_WAIT_MAX.min(self.scope.write_time_max).as_millis()).ok()?,
+                members_digest: self.logs.members_digest(),
+            };
+            return Some(Request::Changes(poll, request));
+        }
+        let snapshot = self.snapshot.as_mut().filter(|_| !self.logs.is_starting());
+        let scan = snapshot.and_then(|snapshot| snapshot.poll(now, &mut self.items));
+        scan.map(Request::Scan).or_else(|| self.items.poll_read(now).map(Request::Get))
+    }
+
+    /// Returns the time at which a checkpoint or a request is due, unless a response arrives first.
+    pub(super) fn next_wake(&self, now: Instant) -> Instant {
+        let snapshot = self.snapshot.as_ref().filter(|_| !self.logs.is_starting());
+        if snapshot.is_some_and(|snapshot| *snapshot.cursor() == SnapshotCursor::Finished) {
+            return now;
+        }
+        // A watch that has not started by the time of its first checkpoint waits for responses.
+        let checkpoint_at = if self.checkpoint_at > now { self.checkpoint_at } else { now.after(CHECKPOINT_INTERVAL) };
+        let requests = [self.logs.next_poll_at(), self.items.next_read_at(), snapshot.and_then(Snapshot::next_scan_at)];
+        requests.into_iter().flatten().fold(checkpoint_at, Instant::min)
+    }
+
+    /// Handles a response, and returns the change that it has found.
+    pub(super) fn handle_response(
+        &mut self,
+        now: Instant,
+        response: Response,
+    ) -> Result<Option<ItemChange>, FeedError> {
+        match response {
+            Response::Changes(poll, Some(reply)) => {
+                self.handle_changes(now, poll, reply).inspect_err(|error| self.error = Some(error.clone()))?;
+            }
+            Response::Changes(poll, None) => {
+                self.logs.handle_failure(now, poll);
+                self.failing_for = self.logs.outage(now);
+            }
+            Response::Get(address, Some(item)) => return Ok(self.handle_item(now, ItemChange { address, item })),
+            Response::Get(address, None) => self.failing_for = self.items.handle_failure(now, address),
+            Response::Scan(page) => {
+                let snapshot = self.snapshot.as_mut().expect("a snapshot ends after its last page");
+                match page {
+                    Some(page) => snapshot.handle_page(now, page),
+                    None => self.failing_for = snapshot.handle_failure(now),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn handle_changes(&mut self, now: Instant, poll: PollId, mut reply: ChangesReply) -> Result<(), FeedError> {
+        let mut open_bytes = 0;
+        for LogEntry { key, sort, time, state } in std::mem::take(&mut reply.entries) {
+            // The copies keep a delivered state from holding on to the buffer of the whole reply.
+            let address = self.scope.address(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&sort));
+            let address = address.ok_or(FeedError::InvalidEntry(poll.log.node))?;
+            let decided_at = now.after(self.scope.write_time_max.saturating_sub(reply.now.since(time)));
+            let entry = Entry { page: PageId::Log(poll.log, poll.number), state, decided_at };
+            open_bytes += self.items.add(now, address, entry);
+        }
+        self.logs.handle_reply(now, poll, &reply, open_bytes)
+    }
+
+    fn handle_item(&mut self, now: Instant, change: ItemChange) -> Option<ItemChange> {
+        let bugs = self.logs.bugs;
+        self.items.handle_reply(now, change, bugs, |page, bytes| match (page, &mut self.snapshot) {
+            (PageId::Log(log, number), _) => self.logs.finish_entry(PollId { log, number }, bytes),
+            (PageId::Snapshot(page), Some(snapshot)) => snapshot.finish_entry(page, bytes),
+            (PageId::Snapshot(_), None) => unreachable!("a snapshot ends after its last entry"),
+        })
+    }
+
+    /// Returns whether the caller is to be informed of the failure that it has just passed in.
+    pub(super) fn take_stall(&mut self, now: Instant) -> bool {
+        let is_stalled = self.failing_for.min(now.since(self.stall_reported_at)) >= STALL_TIME;
+        if is_stalled {
+            self.stall_reported_at = now;
+        }
+        is_stalled
+    }
+}
