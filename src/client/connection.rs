@@ -11,17 +11,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::{CredentialsWatch, ExpectedNode};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
 use quorate_protocol::types::{HostPort, NodeId};
-use quorate_protocol::wire::{Body, Frame, Header, Hello, Kind};
+use quorate_protocol::wire::{Body, ChangesRequest, Frame, Header, Hello, Kind};
 use quorate_transport::{
     CallError, ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, PendingCall, PendingCalls,
     SessionOptions, StreamClass,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::dialer::Dialer;
@@ -39,6 +40,9 @@ const LIVENESS_RTT_FACTOR: u32 = 3;
 /// The most time that the client subtracts from a request's timeout before sending that timeout to a node. The margin
 /// lets the node's reply arrive before the client gives up.
 const GRACE: Duration = Duration::from_millis(50);
+
+/// Maximum number of long polls on one connection. It leaves three quarters of the calls to other requests.
+const LONG_POLLS_MAX: usize = 4_096;
 
 /// A callback that receives the node's handshake message whenever a connection is established.
 pub(crate) type OnUp = Box<dyn Fn(&Hello) + Send + Sync>;
@@ -81,6 +85,7 @@ impl From<Kind> for RequestKind {
 pub(crate) struct NodeConnection {
     link: Link,
     calls: Arc<PendingCalls>,
+    long_polls: Semaphore,
     opened_at: Instant,
     /// The client tries a node last for a while after a request to it times out. This is the end of that period, in
     /// milliseconds after `opened_at`, or 0 if there is none.
@@ -135,6 +140,7 @@ impl NodeConnection {
         Ok(Self {
             link,
             calls,
+            long_polls: Semaphore::new(LONG_POLLS_MAX),
             opened_at: Instant::now(),
             suspect_until: AtomicU64::new(0),
             liveness: Liveness::default(),
@@ -276,6 +282,30 @@ impl NodeConnection {
         }
         self.mark_suspect();
         Err(CallError::TimedOut(budget))
+    }
+
+    /// Sends a long poll and waits for its reply. The wait says nothing about the node, so it affects neither the
+    /// node's rank nor its liveness.
+    pub(crate) async fn long_poll(
+        &self,
+        layout: LayoutId,
+        request: &ChangesRequest,
+        timeout: Duration,
+    ) -> Result<Frame, CallError> {
+        let poll = async {
+            let _permit = self.long_polls.acquire().await.expect("the semaphore is never closed");
+            let call = self.calls.register()?;
+            let header =
+                Header::new(Kind::Changes, call.correlation(), budget_ms(timeout.saturating_sub(GRACE)), layout);
+            self.send(StreamClass::Normal, Frame::encode(header, request))?;
+            call.await
+        };
+        tokio::time::timeout(timeout, poll).await.unwrap_or(Err(CallError::TimedOut(timeout)))
+    }
+
+    /// Returns the highest format level that the node supports, or `None` while the connection is down.
+    pub(crate) fn supported_level(&self) -> Option<FormatLevel> {
+        self.link.peer().map(|peer| peer.hello().supported_level())
     }
 
     fn send(&self, class: StreamClass, frame: Bytes) -> Result<(), CallError> {

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore, drop_corrupt_items};
 use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_protocol::register::Change;
-use quorate_protocol::replica::ScanOrder;
+use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{self, Address, WallTime};
 use quorate_protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply,
-    ScanRequest, UpdateReply, UpdateRequest,
+    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply,
+    RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
 };
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -23,6 +24,7 @@ use crate::error::ClientError;
 use crate::request::{check_size, verify_checksums, write};
 use crate::retry::{RequestSpec, RetryingRequest, retry_delay};
 use crate::shared::ClientInner;
+use crate::watch::poll_log;
 
 /// Timeout for each request of an object operation, including retries.
 ///
@@ -134,6 +136,21 @@ impl ScanStore for ClientItemStore {
             RetryingRequest::for_partition(&self.shared, request.partition, Kind::Scan.into(), self.next_timeout());
         let decode = |body: Bytes| Ok(ScanReply::decode_for(&request, body)?);
         retrying.run(RequestSpec { body: &request, reply_kind: Kind::ScanReply, decode }).await
+    }
+}
+
+impl FeedStore for ClientItemStore {
+    fn feed_cluster(&self) -> Result<FeedCluster, ClientError> {
+        let view = &self.shared.map().view;
+        Ok(FeedCluster {
+            id: view.cluster,
+            members: view.roster.members().iter().map(|member| member.id).collect(),
+            read_quorum: overlapping_read_quorum(view.parameters.replicas, view.read_quorum, view.write_quorum),
+        })
+    }
+
+    async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, ClientError> {
+        poll_log(&self.shared, &request, self.next_timeout()).await
     }
 }
 

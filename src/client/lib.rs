@@ -112,6 +112,7 @@
 //! | `liveness` | Detection of connections on which no packets arrive |
 //! | `range` | Paginated reads of the items of one key |
 //! | `keys`, `scan` | Listing of keys and of item addresses |
+//! | `watch` | [`Client::watch`], and the routing of its long polls |
 //! | `set` | Keys with many values, and a cursor over them |
 //! | `record` | Items with individually updatable attributes |
 //! | `row` | Keys with columns grouped in families |
@@ -160,6 +161,7 @@ mod tables;
 pub mod test_util;
 mod touch;
 mod versions;
+mod watch;
 
 pub use admin::AdminClient;
 pub use batch::{Batch, BatchRequest, BatchResponse};
@@ -173,6 +175,7 @@ pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use policy_session::PolicySession;
 pub use quorate_model::expiry::Ttl;
+pub use quorate_model::feed::{FeedError, ItemChange, Watch, WatchCursor, WatchCursorError, WatchError, WatchEvent};
 pub use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
@@ -181,7 +184,7 @@ pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;
 pub use quorate_protocol::register::{Condition, Outcome, Revision};
 pub use quorate_protocol::replica::{KeysCursor, ScanEntry, ScanOrder, ScanPosition};
-pub use quorate_protocol::types::{Address, HostPort};
+pub use quorate_protocol::types::{Address, HostPort, TableName};
 pub use quorate_protocol::wire::{Cursor, CursorError, Decision};
 pub use range::{Page, Range, RangeItem};
 pub use record::Record;
@@ -194,6 +197,7 @@ pub use set::{SetEntry, ValueSet};
 pub use tables::{ClusterUsage, TableAdmin, TableChangeResult};
 pub use touch::Touch;
 pub use versions::{Context, Value, Versions, WriteResult};
+pub use watch::WatchBuilder;
 
 #[cfg(test)]
 mod tests;

@@ -104,6 +104,13 @@ pub(crate) fn to_versions_unchecked(reply: GetReply) -> Versions {
     Versions { context: Context::from_token(reply.token), values: reply.versions.into_iter().map(value).collect() }
 }
 
+impl From<GetReply> for Versions {
+    /// Converts the item of an [`ItemChange`](crate::ItemChange), whose checksums the client has verified.
+    fn from(reply: GetReply) -> Self {
+        to_versions_unchecked(reply)
+    }
+}
+
 /// Returns the reply if every version in it has a valid end-to-end checksum.
 pub(crate) fn verify_checksums(reply: GetReply, address: &Address) -> Result<GetReply, RetryableFailure> {
     match reply.versions.iter().find(|version| !version.has_valid_checksum(address)) {
