@@ -28,6 +28,8 @@ mod logs;
 mod progress;
 mod reader;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 
 use std::future::Future;
 use std::time::Duration;

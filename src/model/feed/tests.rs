@@ -1,0 +1,500 @@
+//! The reader against scripted logs. The simulator runs it against real shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use quorate_protocol::replica::{ItemKey, ScanOrder};
+use quorate_protocol::ring::KeyHash;
+use quorate_protocol::types::{ActorId, Address, ClusterId, Expiry, Hlc, Instant, NodeId, TableName, WriteId};
+use quorate_protocol::version::{CausalContext, Dot, TokenKey, TokenKeys, Version};
+use quorate_protocol::wire::{
+    ChangesReply, ChangesRequest, FeedMembers, GetReply, LogEntry, LogPosition, LogStart, LogStatus, LogTime,
+    LoggedState, ScanReply, ScanRequest, ScannedItem,
+};
+
+use super::reader::{Reader, Request, Response, Scope};
+use super::{FeedError, LOGS_MAX, WatchCursor, WatchCursorError, WatchStart};
+
+const WRITE_TIME_MAX: Duration = Duration::from_mins(2);
+const ORDER: ScanOrder = ScanOrder { hash_seed: 1, partitions: 4 };
+const SECOND: Duration = Duration::from_secs(1);
+
+fn scope() -> Scope {
+    Scope {
+        cluster: ClusterId::new(1),
+        table: TableName::new("t".into()).unwrap(),
+        prefix: Bytes::new(),
+        order: ORDER,
+        replicas: 3,
+        write_time_max: WRITE_TIME_MAX,
+    }
+}
+
+fn address(key: u16) -> Address {
+    scope().address(key.to_string().into(), Bytes::new()).unwrap()
+}
+
+fn key_of(address: &Address) -> u16 {
+    str::from_utf8(address.key()).unwrap().parse().unwrap()
+}
+
+fn dot(counter: u64) -> Dot {
+    Dot::new(ActorId::new(1), counter)
+}
+
+/// A node whose first shard has all entries.
+#[derive(Debug)]
+struct Node {
+    boot: u64,
+    shards: u16,
+    entries: Vec<LogEntry>,
+    status: LogStatus,
+    is_up: bool,
+}
+
+/// A cluster in which the value of an item is the counter of its dot, and one watch of it.
+#[derive(Debug)]
+struct Fixture {
+    now: Instant,
+    nodes: BTreeMap<u8, Node>,
+    removed: BTreeSet<NodeId>,
+    /// The values that a strict read shows.
+    items: BTreeMap<u16, u64>,
+    are_reads_failing: bool,
+    reader: Reader,
+    /// The polls that wait for the clock to advance.
+    waiting: Vec<Request>,
+    changes: Vec<(u16, Option<u64>)>,
+    cursor: Option<WatchCursor>,
+    reads: usize,
+    stalls: usize,
+}
+
+impl Fixture {
+    /// Creates a cluster of nodes 1 to 3, and a watch that has sent nothing yet.
+    fn new(start: WatchStart) -> Self {
+        let now = Instant::default();
+        let mut fixture = Self {
+            now,
+            nodes: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            items: BTreeMap::new(),
+            are_reads_failing: false,
+            reader: Reader::new(scope(), start, now).unwrap(),
+            waiting: Vec::new(),
+            changes: Vec::new(),
+            cursor: None,
+            reads: 0,
+            stalls: 0,
+        };
+        (1..=3).for_each(|node| fixture.join(node));
+        fixture.reader.add_members(&[NodeId::new(1), NodeId::new(2)]).unwrap();
+        fixture
+    }
+
+    fn started() -> Self {
+        let mut fixture = Self::new(WatchStart::Now);
+        fixture.run(SECOND).unwrap();
+        fixture
+    }
+
+    fn join(&mut self, node: u8) {
+        self.nodes.insert(node, Node { boot: 0, shards: 2, entries: Vec::new(), status: LogStatus::Open, is_up: true });
+    }
+
+    fn node(&mut self, node: u8) -> &mut Node {
+        self.nodes.get_mut(&node).unwrap()
+    }
+
+    fn wipe(&mut self, node: u8) {
+        self.node(node).boot += 1;
+        self.node(node).entries.clear();
+    }
+
+    fn remove(&mut self, node: u8) {
+        self.nodes.remove(&node);
+        self.removed.insert(NodeId::new(node.into()));
+    }
+
+    fn log_time(&self) -> LogTime {
+        LogTime::default().after(self.now.since(Instant::default()))
+    }
+
+    fn log(&mut self, nodes: &[u8], key: u16, value: u64) {
+        let state = LoggedState::Dots(vec![dot(value)]);
+        let entry = LogEntry { key: address(key).key().clone(), sort: Bytes::new(), time: self.log_time(), state };
+        for node in nodes {
+            self.node(*node).entries.push(entry.clone());
+        }
+    }
+
+    fn write(&mut self, nodes: &[u8], key: u16, value: u64) {
+        self.log(nodes, key, value);
+        self.items.insert(key, value);
+    }
+
+    /// Replaces the watch with one that starts from the text of the last checkpoint.
+    fn resume(&mut self) {
+        let cursor = self.cursor.as_ref().unwrap().to_string().parse().unwrap();
+        self.reader = Reader::new(scope(), WatchStart::Cursor(cursor), self.now).unwrap();
+        self.waiting.clear();
+    }
+
+    /// Runs the watch until it is idle, once for each second of `duration`.
+    fn run(&mut self, duration: Duration) -> Result<(), FeedError> {
+        for _ in 0..duration.as_secs() {
+            for request in std::mem::take(&mut self.waiting) {
+                self.serve(request)?;
+            }
+            while self.step()? {}
+            assert!(self.reader.next_wake(self.now) > self.now, "an idle watch must not spin");
+            self.now = self.now.after(SECOND);
+        }
+        self.step().map(drop)
+    }
+
+    /// Takes one checkpoint or request. Returns `false` if there is neither.
+    fn step(&mut self) -> Result<bool, FeedError> {
+        if let Some(cursor) = self.reader.poll_checkpoint(self.now)? {
+            self.cursor = Some(cursor);
+            return Ok(true);
+        }
+        match self.reader.poll_request(self.now) {
+            Some(request @ Request::Changes(_, ChangesRequest { start: LogStart::After(_), .. })) => {
+                self.waiting.push(request);
+            }
+            Some(request) => self.serve(request)?,
+            None => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn serve(&mut self, request: Request) -> Result<(), FeedError> {
+        let response = match request {
+            Request::Changes(poll, request) => Response::Changes(poll, self.poll(&request)),
+            Request::Get(address) => {
+                self.reads += 1;
+                let item = Some(self.get(&address)).filter(|_| !self.are_reads_failing);
+                Response::Get(address, item)
+            }
+            Request::Scan(request) => Response::Scan(Some(self.scan(&request))),
+        };
+        let has_failed = matches!(response, Response::Changes(_, None) | Response::Get(_, None));
+        if let Some(change) = self.reader.handle_response(self.now, response)? {
+            let value = change.item.versions.first().map(|version| version.dot.counter());
+            self.changes.push((key_of(&change.address), value));
+        }
+        self.stalls += usize::from(has_failed && self.reader.take_stall(self.now));
+        Ok(())
+    }
+
+    fn poll(&self, request: &ChangesRequest) -> Option<ChangesReply> {
+        let node = self.nodes.get(&request.node.as_u128().try_into().unwrap())?;
+        if !node.is_up || request.shard >= node.shards {
+            return None;
+        }
+        let entries = if request.shard == 0 { &node.entries[..] } else { &[] };
+        let (status, first) = match request.start {
+            _ if node.status == LogStatus::Off => (LogStatus::Off, entries.len()),
+            LogStart::End => (node.status, entries.len()),
+            LogStart::Beginning if node.boot == 0 => (node.status, 0),
+            LogStart::After(after) if after.boot == node.boot => (node.status, after.sequence.try_into().unwrap()),
+            LogStart::Beginning | LogStart::After(_) => (LogStatus::Lost, entries.len()),
+        };
+        let active = self.nodes.keys().map(|node| NodeId::new((*node).into())).collect();
+        let members = FeedMembers { active, removed: self.removed.clone() };
+        Some(ChangesReply {
+            status,
+            shards: node.shards,
+            position: LogPosition { boot: node.boot, sequence: entries.len() as u64 },
+            complete_until: self.log_time(),
+            now: self.log_time(),
+            entries: entries[first..].to_vec(),
+            members: Some(members).filter(|members| members.digest() != request.members_digest),
+        })
+    }
+
+    fn get(&self, address: &Address) -> GetReply {
+        let dot = self.items.get(&key_of(address)).copied().map(dot);
+        let mut context = CausalContext::default();
+        dot.inspect(|dot| context.vector.add(*dot, Hlc::ZERO));
+        let version = dot.map(|dot| Version {
+            dot,
+            hlc: Hlc::ZERO,
+            write_id: WriteId::new(1),
+            tombstone: false,
+            expires_at: Expiry::NEVER,
+            context_hash: 0,
+            policy_flipped: false,
+            replaceable: false,
+            preserved_time: None,
+            checksum: 0,
+            value: Bytes::new(),
+        });
+        let token = context.to_token(address, &TokenKeys { current: TokenKey::new(0, [0; 16]), previous: None });
+        GetReply { token, versions: version.into_iter().collect(), horizon: Hlc::ZERO }
+    }
+
+    fn scan(&self, request: &ScanRequest) -> ScanReply {
+        let addresses =
+            self.items.keys().map(|key| address(*key)).filter(|at| ORDER.partition(at) == request.partition);
+        let keys = addresses.map(|at| ItemKey::new(&at, KeyHash::of(&at, ORDER.hash_seed)).as_bytes().clone());
+        let keys: BTreeSet<_> = keys.filter(|key| *key > request.after).collect();
+        let items = keys.into_iter().map(|key| ScannedItem { key, hash: None, bytes: 1, live: true });
+        ScanReply { more: false, items: items.collect() }
+    }
+
+    fn take_changes(&mut self) -> Vec<(u16, Option<u64>)> {
+        std::mem::take(&mut self.changes)
+    }
+}
+
+#[test]
+fn write_in_three_logs_costs_one_read_and_one_change() {
+    let mut fixture = Fixture::started();
+    fixture.write(&[1, 2], 7, 1);
+    fixture.run(SECOND).unwrap();
+    fixture.log(&[3], 7, 1);
+    fixture.run(SECOND).unwrap();
+    assert_eq!((fixture.take_changes(), fixture.reads), (vec![(7, Some(1))], 1));
+
+    // A repair needs a read, but its unchanged state is not delivered.
+    let repair = LogEntry { state: LoggedState::Unknown, ..fixture.node(1).entries[0].clone() };
+    fixture.node(3).entries.push(repair);
+    fixture.run(SECOND).unwrap();
+    assert_eq!((fixture.take_changes(), fixture.reads), (vec![], 2));
+
+    fixture.resume();
+    fixture.run(3 * SECOND).unwrap();
+    assert_eq!(fixture.changes, []);
+}
+
+#[test]
+fn early_read_and_lost_log_lose_nothing() {
+    for resumes in [false, true] {
+        let mut fixture = Fixture::started();
+        fixture.log(&[1], 7, 1);
+        fixture.run(50 * SECOND).unwrap();
+        assert_eq!(fixture.changes, [], "the state before the write is no change");
+        if resumes {
+            fixture.resume();
+        }
+        fixture.write(&[2], 7, 1);
+        fixture.wipe(2);
+        fixture.run(40 * SECOND).unwrap();
+        assert_eq!(fixture.changes, [(7, Some(1))]);
+    }
+}
+
+#[test]
+fn entry_that_no_read_shows_is_delivered_as_absent_after_the_write_time() {
+    let mut fixture = Fixture::started();
+    fixture.log(&[1], 7, 1);
+    fixture.write(&[1, 2], 8, 1);
+    fixture.run(WRITE_TIME_MAX).unwrap();
+    assert_eq!(fixture.take_changes(), [(8, Some(1))]);
+    fixture.run(2 * SECOND).unwrap();
+    assert_eq!(fixture.take_changes(), [(7, None)]);
+    assert!(fixture.reads < 20, "{} reads", fixture.reads);
+
+    // An entry that is already old needs a single read.
+    fixture.log(&[1], 9, 1);
+    fixture.now = fixture.now.after(WRITE_TIME_MAX);
+    fixture.run(SECOND).unwrap();
+    assert_eq!(fixture.changes, [(9, None)]);
+}
+
+#[test]
+fn second_loss_of_any_kind_expires_the_cursor_until_the_first_is_forgotten() {
+    let losses: [fn(&mut Fixture, u8); 4] = [
+        Fixture::wipe,
+        Fixture::remove,
+        |fixture, node| {
+            fixture.wipe(node);
+            fixture.node(node).shards += 1;
+        },
+        |fixture, node| {
+            fixture.join(node + 10);
+            fixture.remove(node + 10);
+        },
+    ];
+    for (first, second) in losses.iter().flat_map(|first| losses.iter().map(move |second| (first, second))) {
+        for (seconds, expected) in [(110, Err(FeedError::CursorExpired)), (130, Ok(()))] {
+            let mut fixture = Fixture::started();
+            first(&mut fixture, 1);
+            // Short runs forget a loss as well as one long run.
+            for _ in 0..seconds / 10 {
+                fixture.run(10 * SECOND).unwrap();
+                fixture.resume();
+            }
+            second(&mut fixture, 2);
+            assert_eq!(fixture.run(3 * SECOND), expected, "after {seconds} s");
+            assert_eq!(fixture.step().map(drop), expected);
+        }
+    }
+}
+
+#[test]
+fn loss_is_remembered_while_another_log_is_unread() {
+    let mut fixture = Fixture::started();
+    fixture.node(2).is_up = false;
+    fixture.wipe(1);
+    fixture.run(3 * WRITE_TIME_MAX).unwrap();
+    assert_eq!(fixture.stalls, 0);
+    fixture.remove(2);
+    assert_eq!(fixture.run(3 * SECOND), Err(FeedError::CursorExpired));
+}
+
+#[test]
+fn first_loss_expires_the_cursor_without_a_second_copy() {
+    let mut single_replica = Fixture::new(WatchStart::Now);
+    single_replica.reader = Reader::new(Scope { replicas: 1, ..scope() }, WatchStart::Now, single_replica.now).unwrap();
+    let mut single_node = Fixture::new(WatchStart::Now);
+    single_node.remove(2);
+    single_node.remove(3);
+    for mut fixture in [single_replica, single_node] {
+        fixture.reader.add_members(&[NodeId::new(1)]).unwrap();
+        fixture.run(SECOND).unwrap();
+        fixture.wipe(1);
+        assert_eq!(fixture.run(SECOND), Err(FeedError::CursorExpired));
+    }
+}
+
+#[test]
+fn node_that_is_down_at_the_start_is_one_loss_and_is_not_replayed() {
+    let mut fixture = Fixture::new(WatchStart::Now);
+    fixture.write(&[1, 2, 3], 6, 1);
+    fixture.node(3).is_up = false;
+    fixture.run(SECOND).unwrap();
+    fixture.write(&[1, 2], 7, 1);
+    fixture.run(2 * WRITE_TIME_MAX).unwrap();
+    fixture.node(3).is_up = true;
+    fixture.run(5 * SECOND).unwrap();
+    assert_eq!(fixture.changes, [(7, Some(1))]);
+    fixture.wipe(1);
+    assert_eq!(fixture.run(SECOND), Err(FeedError::CursorExpired));
+}
+
+#[test]
+fn new_member_is_read_from_its_beginning() {
+    let mut fixture = Fixture::started();
+    fixture.join(4);
+    fixture.write(&[4], 7, 1);
+    fixture.run(2 * SECOND).unwrap();
+    assert_eq!(fixture.changes, [(7, Some(1))]);
+}
+
+#[test]
+fn closed_log_is_lost_only_if_its_entries_were_not_done() {
+    for (resumes, expected) in [(false, Ok(())), (true, Err(FeedError::CursorExpired))] {
+        let mut fixture = Fixture::started();
+        fixture.are_reads_failing = true;
+        fixture.write(&[1], 7, 1);
+        fixture.node(1).status = LogStatus::Closed;
+        fixture.run(2 * SECOND).unwrap();
+        fixture.remove(1);
+        fixture.run(2 * SECOND).unwrap();
+        if resumes {
+            fixture.resume();
+        }
+        fixture.are_reads_failing = false;
+        fixture.run(5 * SECOND).unwrap();
+        fixture.resume();
+        fixture.wipe(2);
+        assert_eq!(fixture.run(2 * SECOND), expected);
+    }
+}
+
+#[test]
+fn outage_is_reported_and_loses_nothing() {
+    let outages: [fn(&mut Fixture, bool); 2] = [
+        |fixture, is_down| fixture.are_reads_failing = is_down,
+        |fixture, is_down| (1..=2).for_each(|node| fixture.node(node).is_up = !is_down),
+    ];
+    for outage in outages {
+        let mut fixture = Fixture::started();
+        fixture.write(&[1, 2], 7, 1);
+        outage(&mut fixture, true);
+        fixture.run(28 * SECOND).unwrap();
+        assert_eq!(fixture.stalls, 2);
+        outage(&mut fixture, false);
+        fixture.run(5 * SECOND).unwrap();
+        assert_eq!(fixture.changes, [(7, Some(1))]);
+    }
+}
+
+#[test]
+fn watch_does_not_start_without_enough_logs_or_with_too_many() {
+    let mut fixture = Fixture::new(WatchStart::Now);
+    (2..=3).for_each(|node| fixture.node(node).is_up = false);
+    fixture.run(15 * SECOND).unwrap();
+    assert_eq!((fixture.cursor, fixture.stalls), (None, 1));
+
+    let mut fixture = Fixture::new(WatchStart::Now);
+    (2..=3).for_each(|node| fixture.node(node).status = LogStatus::Off);
+    assert_eq!(fixture.run(SECOND), Err(FeedError::TurnedOff));
+
+    let mut fixture = Fixture::new(WatchStart::Now);
+    fixture.node(1).shards = LOGS_MAX.try_into().unwrap();
+    assert_eq!(fixture.run(SECOND), Err(FeedError::TooManyShards));
+}
+
+#[test]
+fn interrupted_snapshot_continues_and_includes_later_writes() {
+    let mut fixture = Fixture::new(WatchStart::Snapshot);
+    fixture.items = (0..1_000).map(|key| (key, 1)).collect();
+    while fixture.changes.len() < 500 {
+        fixture.step().unwrap();
+    }
+    fixture.now = fixture.now.after(SECOND);
+    fixture.step().unwrap();
+    assert!(fixture.cursor.as_ref().unwrap().is_in_snapshot());
+
+    let (first, _) = fixture.changes[0];
+    fixture.write(&[1, 2], first, 2);
+    fixture.resume();
+    fixture.run(2 * SECOND).unwrap();
+    assert!(!fixture.cursor.unwrap().is_in_snapshot());
+    assert_eq!(fixture.changes.len(), 1_001);
+    let mirror: BTreeMap<_, _> = fixture.changes.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
+    assert_eq!(mirror, fixture.items);
+}
+
+#[test]
+fn cursor_of_another_watch_is_refused() {
+    let cursor = Fixture::started().cursor.unwrap();
+    let table = TableName::new("u".into()).unwrap();
+    for (scope, expected) in [
+        (Scope { cluster: ClusterId::new(2), ..scope() }, WatchCursorError::OtherCluster(ClusterId::new(1))),
+        (Scope { table, ..scope() }, WatchCursorError::OtherTable("t".to_owned())),
+        (Scope { prefix: "a".into(), ..scope() }, WatchCursorError::OtherPrefix),
+    ] {
+        let error = Reader::new(scope, WatchStart::Cursor(cursor.clone()), Instant::default()).unwrap_err();
+        assert_eq!(error, expected.into());
+    }
+}
+
+/// Applications store cursors, so every later release must read this one.
+#[test]
+fn cursor_encoding_is_stable() {
+    const TEXT: &str = "AQEBdMKpzsbTgKCDLQIBAgIAAQABqLEHAgAAAAGosQcCAgIAAQABqLEHAgAAAAGosQcBAwEDAv0QM4_6t3ut";
+    let mut fixture = Fixture::started();
+    fixture.write(&[1, 2], 7, 1);
+    fixture.remove(3);
+    fixture.run(3 * SECOND).unwrap();
+    assert_eq!(fixture.cursor.as_ref().unwrap().to_string(), TEXT);
+    assert_eq!(TEXT.parse().ok(), fixture.cursor);
+}
+
+proptest! {
+    #[test]
+    fn changed_or_truncated_cursor_is_refused(at in any::<prop::sample::Index>(), replacement in "[ -~]?") {
+        let text = Fixture::started().cursor.unwrap().to_string();
+        let at = at.index(text.len());
+        let changed = format!("{}{replacement}{}", &text[..at], &text[at + 1..]);
+        prop_assert!(changed == text || changed.parse::<WatchCursor>() == Err(WatchCursorError::Malformed));
+        prop_assert_eq!(text[..at].parse::<WatchCursor>(), Err(WatchCursorError::Malformed));
+    }
+}
