@@ -78,13 +78,13 @@ impl ItemPage {
     }
 }
 
-/// Decodes the `items` of a table, and calls `visitor` for all of them concurrently.
+/// Decodes the `items` of a table, and calls `handler` for all of them concurrently.
 pub(super) async fn visit<S: Store, T, F: Future<Output = Result<T, Error>>>(
     table: &LeasedTable<S>,
     items: Vec<(Address, GetReply)>,
-    visitor: impl Fn(LeasedTable<S>, Address, StoredItem) -> F,
+    handler: impl Fn(LeasedTable<S>, Address, StoredItem) -> F,
 ) -> Visits<T> {
-    let visitor = &visitor;
+    let handler = &handler;
     let mut calls = Vec::new();
     for (address, reply) in items {
         calls.push(async move {
@@ -92,7 +92,7 @@ pub(super) async fn visit<S: Store, T, F: Future<Output = Result<T, Error>>>(
             match stored {
                 Ok(stored) => {
                     let item = table.decode(&address, &stored)?;
-                    Ok(visitor(table.clone(), address, item).await)
+                    Ok(handler(table.clone(), address, item).await)
                 }
                 Err(error) => Ok(Err(error)),
             }

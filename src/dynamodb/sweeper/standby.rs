@@ -53,7 +53,7 @@ pub(super) struct Standby(BTreeMap<TableName, PendingWork>);
 impl Standby {
     /// Returns a stalled table of each of `partitions` that has one. It sends one request at a time.
     ///
-    /// What cannot be read is skipped, because this node could not sweep it either.
+    /// An unreadable table is skipped, because this node could not sweep it either.
     pub(super) async fn run_round<S: Store>(
         &mut self,
         store: &S,

@@ -97,13 +97,13 @@ impl Sweep {
         slice.reading = cx.store.instant().since(began);
 
         let now = cx.agreed_time();
-        let visitor = |table, address, item: StoredItem| async move {
+        let handler = |table, address, item: StoredItem| async move {
             let has_event = matches!(item.envelope.pending, Some(Pending::Event(_)));
             let result = sweep_item(table, address, item, now).await;
             // Only a failure that may leave an event behind counts as one of the visit, and holds up the streams.
             if has_event { result.map(Ok) } else { Ok(result) }
         };
-        let mut visits = visit(&table, page.items, visitor).await;
+        let mut visits = visit(&table, page.items, handler).await;
         let deleted = visits.results.iter().filter(|result| matches!(result, Ok(true))).count();
         cx.database.stats.expired_items.add(deleted as u64);
         let credit = self.credit.saturating_add(deleted * READS_PER_DELETION).checked_sub(visits.results.len().max(1));
