@@ -23,11 +23,12 @@ use quorate_protocol::types::{
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, Version, checksum};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Body, ClusterSpec, EncodedItems, EncodedPage, Failure, FailureCode, Frame, GetReply, GetRequest, Header, Kind,
+    Body, ChangesReply, ChangesRequest, ClusterSpec, EncodedItems, EncodedPage, Failure, FailureCode, FeedMembers,
+    Frame, GetReply, GetRequest, Header, Kind, LogEntry, LogPosition, LogStart, LogStatus, LogTime, LoggedState,
     PutReply, PutRequest, RangeRequest, ScanRequest, StoredCopies, StoredCopy, UpdateRequest, WriteMode,
     encode_control,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::audit::AuditEvent;
 use crate::system::wall_clock;
@@ -76,6 +77,10 @@ struct State {
     is_revoked: bool,
     audit_events: Vec<AuditEvent>,
     time: Option<WallTime>,
+    /// The written items, in order. It serves as the only feed log of every member.
+    feed_log: Vec<Address>,
+    /// The number of rows of `feed_log` that count as trimmed.
+    feed_trimmed: usize,
 }
 
 /// An in-memory `Backend`. Clones share their state.
@@ -85,6 +90,8 @@ pub struct FakeBackend {
     state: Arc<Mutex<State>>,
     counters: Arc<HttpCounters>,
     started: std::time::Instant,
+    /// Wakes the polls of the feed log.
+    written: Arc<Notify>,
 }
 
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -120,7 +127,13 @@ impl FakeBackend {
     }
 
     pub fn uninitialized() -> Self {
-        Self { view: None, state: Arc::default(), counters: Arc::default(), started: std::time::Instant::now() }
+        Self {
+            view: None,
+            state: Arc::default(),
+            counters: Arc::default(),
+            written: Arc::default(),
+            started: std::time::Instant::now(),
+        }
     }
 
     /// Returns a node whose cluster has enabled `level`.
@@ -175,6 +188,12 @@ impl FakeBackend {
         self.state.lock().unwrap().is_revoked = true;
     }
 
+    /// Trims all rows of the feed logs, which expires the cursors that have not passed them.
+    pub fn trim_feed(&self) {
+        let mut state = self.state.lock().unwrap();
+        state.feed_trimmed = state.feed_log.len();
+    }
+
     pub fn audit_events(&self) -> Vec<AuditEvent> {
         self.state.lock().unwrap().audit_events.clone()
     }
@@ -201,6 +220,11 @@ impl FakeBackend {
         timeout: Duration,
     ) -> Result<Frame, Failure> {
         match script {
+            None if kind == Kind::Changes => {
+                let request = ChangesRequest::decode(body.clone()).unwrap();
+                drop(tokio::time::timeout(request.wait(), self.wait_for_changes(&request)).await);
+                self.execute(kind, body, timeout)
+            }
             None => self.execute(kind, body, timeout),
             Some(ScriptedReply::Reply(result)) => result,
             Some(ScriptedReply::Lost) => {
@@ -229,6 +253,18 @@ impl FakeBackend {
                 *body.last_mut().unwrap() ^= 1;
                 Ok(Frame::new(frame.header, body.into()))
             }
+        }
+    }
+
+    /// Waits until a poll has a reason to return.
+    async fn wait_for_changes(&self, request: &ChangesRequest) {
+        while let Some(view) = &self.view {
+            let written = self.written.notified();
+            let reply = changes(&self.state.lock().unwrap(), view, request, self.instant());
+            if request.start == LogStart::End || reply.status != LogStatus::Open || !reply.entries.is_empty() {
+                return;
+            }
+            written.await;
         }
     }
 
@@ -263,6 +299,8 @@ impl FakeBackend {
             Kind::Put => {
                 let request = PutRequest::decode(body).map_err(|error| bad(error.to_string()))?;
                 put(&mut state, view, &request, timeout)?.encode(&mut out);
+                state.feed_log.push(request.address);
+                self.written.notify_waiters();
                 Kind::PutReply
             }
             Kind::Update => {
@@ -273,6 +311,8 @@ impl FakeBackend {
                 evaluate(item, &request, is_repeat, wall_clock())
                     .map_err(|code| Failure::new(code, "write ID"))?
                     .encode(&mut out);
+                state.feed_log.push(request.address);
+                self.written.notify_waiters();
                 Kind::UpdateReply
             }
             Kind::Range => {
@@ -284,6 +324,10 @@ impl FakeBackend {
                 let request = ScanRequest::decode(body).map_err(|error| bad(error.to_string()))?;
                 scan_page(&state.items, ScanOrder::of(&view.layout), &request).encode(&mut out);
                 Kind::ScanReply
+            }
+            Kind::Changes => {
+                changes(&state, view, &ChangesRequest::decode(body).unwrap(), self.instant()).encode(&mut out);
+                Kind::ChangesReply
             }
             other => return Err(Failure::new(FailureCode::Unsupported, format!("{other:?}"))),
         };
@@ -307,6 +351,33 @@ fn range(state: &State, request: &RangeRequest) -> EncodedPage {
         }
     }
     EncodedPage { end: true, last_sort_key: Bytes::new(), items }
+}
+
+/// Returns the rest of the feed log in one page. A write is complete when it is logged, so the key alone is enough.
+fn changes(state: &State, view: &View, request: &ChangesRequest, now: Instant) -> ChangesReply {
+    let now = LogTime::default().after(now.since(Instant::default()));
+    let first = match request.start {
+        LogStart::Beginning => 0,
+        LogStart::End => state.feed_log.len(),
+        LogStart::After(position) => usize::try_from(position.sequence).unwrap(),
+    };
+    let rows = state.feed_log.get(first..).filter(|_| first >= state.feed_trimmed);
+    let matches = |item: &&Address| *item.table() == request.table && item.key().starts_with(&request.prefix);
+    let entry = |item: &Address| LogEntry {
+        key: item.key().clone(),
+        sort: item.sort().clone(),
+        time: now,
+        state: LoggedState::Unknown,
+    };
+    ChangesReply {
+        status: if rows.is_some() { LogStatus::Open } else { LogStatus::Lost },
+        shards: 1,
+        position: LogPosition { boot: 1, sequence: state.feed_log.len() as u64 },
+        complete_until: now,
+        now,
+        entries: rows.unwrap_or_default().iter().filter(matches).map(entry).collect(),
+        members: Some(FeedMembers::of(&view.registry)).filter(|it| it.digest() != request.members_digest),
+    }
 }
 
 fn error_frame(failure: &Failure) -> Frame {

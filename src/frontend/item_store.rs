@@ -5,14 +5,17 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_pki::Role;
-use quorate_protocol::replica::ScanOrder;
+use quorate_protocol::access::{AccessLevel, Resource};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
-    Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest,
-    UpdateReply, UpdateRequest,
+    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply,
+    RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
 };
 
 use crate::system::random;
@@ -160,6 +163,31 @@ impl ScanStore for NodeItemStore {
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
         self.shards.scan(&self.client, &request, self.next_timeout(&request.table)).await
+    }
+}
+
+impl FeedStore for NodeItemStore {
+    fn feed_cluster(&self) -> Result<FeedCluster, Failure> {
+        let view = self.shards.backend.view().ok_or_else(Failure::uninitialized)?;
+        view.formats.require(FormatLevel::V2, "the change feed")?;
+        Ok(FeedCluster {
+            id: view.cluster,
+            members: view.roster.members().iter().map(|member| member.id).collect(),
+            read_quorum: overlapping_read_quorum(
+                view.layout.parameters().replicas,
+                view.read_quorum,
+                view.write_quorum,
+            ),
+        })
+    }
+
+    async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, Failure> {
+        let reply = self.shards.changes(&self.client, &request, self.timeout).await?;
+        // The grant may have been revoked during the wait.
+        if let ClientIdentity::Principal(principal) = &self.client {
+            self.shards.backend.authorize(principal, Resource::table(&request.table), AccessLevel::Read)?;
+        }
+        Ok(reply)
     }
 }
 

@@ -13,8 +13,9 @@ use quorate_model::registers::{OpenAttempts, RegisterSession, WriteError};
 use quorate_protocol::merkle::PartitionUsage;
 use quorate_protocol::types::{Address, TableName, TableOwner, backoff};
 use quorate_protocol::wire::{
-    Body as _, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply, RangeRequest,
-    ScanReply, ScanRequest, UpdateReply, UpdateRequest, UsageRequest, decode_control, decode_usage_reply,
+    Body as _, ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest, UsageRequest, decode_control,
+    decode_usage_reply,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -190,6 +191,18 @@ impl ShardClient {
         let message = ShardRequest::new(client, Kind::Scan, request.to_body(), timeout);
         let decode = |body| ScanReply::decode_for(request, body).map_err(malformed_reply);
         self.call(message, None, Kind::ScanReply, decode).await
+    }
+
+    /// Long-polls a feed log, in one attempt. The `timeout` starts after the wait of the request.
+    pub(crate) async fn changes(
+        &self,
+        client: &ClientIdentity,
+        request: &ChangesRequest,
+        timeout: Duration,
+    ) -> Result<ChangesReply, Failure> {
+        let message = ShardRequest::new(client, Kind::Changes, request.to_body(), request.wait() + timeout);
+        let body = receive_body(self.backend.submit(&message), Kind::ChangesReply).await?;
+        ChangesReply::decode(body).map_err(malformed_reply)
     }
 
     /// Returns the size of each table in one partition.

@@ -15,6 +15,12 @@ use quorate_protocol::wire::{ClientInterface, FailureCode, RequestCounts, Reques
 pub struct HttpCounters {
     stats: Mutex<(HttpStats, RequestCounts)>,
     rejected: Arc<AtomicU64>,
+    /// The number of watches that are open.
+    pub watches_active: AtomicU64,
+    /// The number of changes that watches have sent.
+    pub watch_changes: AtomicU64,
+    /// The number of watches that were refused or ended because their cursor had expired.
+    pub watch_cursors_expired: AtomicU64,
 }
 
 impl HttpCounters {

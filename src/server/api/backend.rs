@@ -12,10 +12,10 @@ use quorate_frontend::{
 use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::ring::{KeyHash, Layout, partition_of};
-use quorate_protocol::types::{Address, Instant, NodeId, PartitionId, TableOwner, WallTime};
+use quorate_protocol::types::{Address, Instant, NodeId, TableOwner, WallTime};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    Failure, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
+    ChangesRequest, Failure, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, UpdateRequest,
 };
 use tokio::sync::oneshot;
 
@@ -30,7 +30,8 @@ const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Backend for NodeShared {
     fn submit(&self, request: &ShardRequest<'_>) -> Result<PendingReply, Failure> {
-        let permit = self.admission.for_http_client(request.client).admit(request.body.len())?;
+        let permit =
+            self.admission.for_http_client(request.client).admit_kind(Some(request.kind), request.body.len())?;
         self.enqueue(request, permit)
     }
 
@@ -135,8 +136,7 @@ impl NodeShared {
         let layout = &self.require_view()?.layout;
         self.quotas.admit_write(kind, body)?;
         // Shards forward misrouted requests and reject malformed ones.
-        let partition = partition_of_request(request, layout);
-        let inbox = &self.inboxes[partition.map_or(0, |partition| partition.as_index() % self.inboxes.len())];
+        let inbox = &self.inboxes[routing_index(request, layout).unwrap_or(0) % self.inboxes.len()];
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
         let header = Header::new(kind, 0, timeout_ms, layout.id()).as_unrouted().with_receipt_key(receipt_key);
         let frame = Frame::new(attempt.mark(header), body.clone());
@@ -163,11 +163,13 @@ fn address_of(kind: Kind, body: &Bytes) -> Option<Address> {
     }
 }
 
-/// Returns the partition that a request is for, or `None` if it has none or is malformed.
-fn partition_of_request(request: &ShardRequest<'_>, layout: &Layout) -> Option<PartitionId> {
-    if request.kind == Kind::Scan {
-        return ScanRequest::decode(request.body.clone()).ok().map(|scan| scan.partition);
+/// Returns the number of the partition or feed log that a request is for, or `None` if it has none or is malformed.
+fn routing_index(request: &ShardRequest<'_>, layout: &Layout) -> Option<usize> {
+    match request.kind {
+        Kind::Scan => return ScanRequest::decode(request.body.clone()).ok().map(|scan| scan.partition.as_index()),
+        Kind::Changes => return ChangesRequest::decode(request.body.clone()).ok().map(|poll| poll.shard.into()),
+        _ => {}
     }
     let address = address_of(request.kind, &request.body)?;
-    Some(partition_of(KeyHash::of(&address, layout.parameters().hash_seed), layout.partition_bits()))
+    Some(partition_of(KeyHash::of(&address, layout.parameters().hash_seed), layout.partition_bits()).as_index())
 }

@@ -12,15 +12,19 @@
 //!
 //! Large uploads always have more chunks than fit, so chunks wait in a FIFO queue. If they were rejected and retried in
 //! random order, some uploads would starve.
+//!
+//! Polls of feed logs wait for seconds and do no work meanwhile. They have their own limit, which is shared in the same
+//! way, so that watches and other requests cannot displace each other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_frontend::ClientIdentity;
+use quorate_frontend::{ClientIdentity, RateLimitedLog};
 use quorate_pki::Role;
+use quorate_protocol::types::limits::KEY_BYTES_MAX;
 use quorate_protocol::types::plural;
-use quorate_protocol::wire::Failure;
+use quorate_protocol::wire::{Failure, Kind};
 use quorate_transport::client_quota::{ClientUsage, within_fair_share};
 use tokio::time::{Instant, sleep};
 
@@ -31,6 +35,13 @@ pub(crate) const NODE_REQUESTS_MAX: usize = 16_384;
 pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The factor by which the limits on in-flight requests from other cluster members exceed those for clients.
 const MEMBER_LIMIT_FACTOR: usize = 2;
+/// Maximum number of polls of feed logs that a node holds for clients. The same limit applies to those that members
+/// forward. One client's share is enough for 200 watches of a cluster of 160 shards.
+pub(crate) const NODE_POLLS_MAX: usize = 65_536;
+/// An upper bound on the size of a valid poll, most of which is its prefix.
+const POLL_BYTES_MAX: usize = KEY_BYTES_MAX + 256;
+/// The retry delay suggested for a rejected poll. Polls end much more slowly than other requests.
+const POLL_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum total size of the replies that a node's clients have not yet read (see `transport::memory_budget`).
 pub(crate) const REPLY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum total size of partially received client frames.
@@ -52,6 +63,16 @@ pub(crate) struct Admission {
     /// The in-flight requests and bytes of each HTTP client that has no client or administrator certificate.
     http_clients: ClientUsage<InFlightUsage, ClientIdentity>,
     rejected: Arc<AtomicU64>,
+    polls: Arc<NodePolls>,
+}
+
+/// The polls of feed logs that a node holds.
+#[derive(Debug, Default)]
+struct NodePolls {
+    of_clients: Arc<InFlightUsage>,
+    of_members: Arc<InFlightUsage>,
+    rejected: AtomicU64,
+    rejection_log: RateLimitedLog,
 }
 
 /// The number and total size of the requests in flight, for one requester or for the node.
@@ -59,6 +80,8 @@ pub(crate) struct Admission {
 struct InFlightUsage {
     requests: AtomicUsize,
     bytes: AtomicUsize,
+    /// The polls of feed logs, which count toward neither `requests` nor `bytes`.
+    polls: AtomicUsize,
     /// A fair mutex that serves as the FIFO admission queue for large requests: the request at the front holds the
     /// lock. The guarded value is the time at which a queued request was last admitted.
     queue: tokio::sync::Mutex<Option<Instant>>,
@@ -89,7 +112,14 @@ pub(crate) struct RequesterAdmission {
 pub(crate) struct AdmissionPermit {
     node: Arc<InFlightUsage>,
     own: Arc<InFlightUsage>,
-    bytes: usize,
+    charge: Charge,
+}
+
+/// The part of an [`InFlightUsage`] that one permit holds.
+#[derive(Debug, Clone, Copy)]
+enum Charge {
+    Request { bytes: usize },
+    Poll,
 }
 
 /// The identity of a client or member, which is unique for as long as one of its permits exists.
@@ -138,6 +168,11 @@ impl Admission {
         self.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Returns the total number of polls that exceeded their sender's share of [`NODE_POLLS_MAX`].
+    pub(crate) fn rejected_polls(&self) -> u64 {
+        self.polls.rejected.load(Ordering::Relaxed)
+    }
+
     /// Returns the total size in bytes of the requests in flight.
     pub(crate) fn bytes(&self) -> usize {
         self.node.bytes.load(Ordering::Relaxed)
@@ -145,6 +180,43 @@ impl Admission {
 }
 
 impl RequesterAdmission {
+    /// Acquires the permit for a request of any kind, without waiting. Fails like [`Self::admit`].
+    pub(crate) fn admit_kind(&self, kind: Option<Kind>, bytes: usize) -> Result<AdmissionPermit, Failure> {
+        // A larger frame is no valid poll, and its size must count.
+        if kind == Some(Kind::Changes) && bytes <= POLL_BYTES_MAX { self.admit_poll() } else { self.admit(bytes) }
+    }
+
+    fn admit_poll(&self) -> Result<AdmissionPermit, Failure> {
+        let polls = &self.admission.polls;
+        let node = if self.requester == Requester::Member { &polls.of_members } else { &polls.of_clients };
+        let own = self.own.polls.load(Ordering::Relaxed);
+        let total = node.polls.load(Ordering::Relaxed);
+        if within_fair_share(own, total, NODE_POLLS_MAX) {
+            return Ok(self.permit(node, Charge::Poll));
+        }
+        let name = match &self.requester {
+            Requester::Client(client) => client.to_string(),
+            Requester::HttpClient(client) => client.to_string(),
+            Requester::Member => "the forwarding member".to_owned(),
+        };
+        let text = format!(
+            "too many watches: this node holds {total} polls of feed logs, including {own} from {name}; the limit is \
+             {NODE_POLLS_MAX}, and a sender may use at most as many as remain free; a watch takes one poll per shard \
+             of the cluster; close some watches, or spread them over more nodes"
+        );
+        polls.rejected.fetch_add(1, Ordering::Relaxed);
+        if let Some(count) = polls.rejection_log.record() {
+            tracing::warn!(count, latest = text, "rejected polls of feed logs");
+        }
+        Err(Failure::overloaded(text, POLL_RETRY_AFTER))
+    }
+
+    fn permit(&self, node: &Arc<InFlightUsage>, charge: Charge) -> AdmissionPermit {
+        self.own.add(charge);
+        node.add(charge);
+        AdmissionPermit { node: node.clone(), own: self.own.clone(), charge }
+    }
+
     /// Acquires a permit for a request of `bytes` bytes, without waiting.
     ///
     /// # Errors
@@ -166,9 +238,7 @@ impl RequesterAdmission {
             self.admission.rejected.fetch_add(1, Ordering::Relaxed);
             return Err(Failure::overloaded(self.rejection_message(own, total), RETRY_AFTER));
         }
-        self.own.add(bytes);
-        self.admission.node.add(bytes);
-        Ok(AdmissionPermit { node: self.admission.node.clone(), own: self.own.clone(), bytes })
+        Ok(self.permit(&self.admission.node, Charge::Request { bytes }))
     }
 
     /// Waits until a large request fits entirely, then acquires its permit. Each requester's large requests are
@@ -231,21 +301,35 @@ impl InFlightUsage {
         (self.requests.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 
-    fn add(&self, bytes: usize) {
-        self.requests.fetch_add(1, Ordering::Relaxed);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    fn add(&self, charge: Charge) {
+        match charge {
+            Charge::Request { bytes } => {
+                self.requests.fetch_add(1, Ordering::Relaxed);
+                self.bytes.fetch_add(bytes, Ordering::Relaxed);
+            }
+            Charge::Poll => {
+                self.polls.fetch_add(1, Ordering::Relaxed);
+            }
+        }
     }
 
-    fn remove(&self, bytes: usize) {
-        self.requests.fetch_sub(1, Ordering::Relaxed);
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+    fn remove(&self, charge: Charge) {
+        match charge {
+            Charge::Request { bytes } => {
+                self.requests.fetch_sub(1, Ordering::Relaxed);
+                self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+            }
+            Charge::Poll => {
+                self.polls.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
     }
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
-        self.own.remove(self.bytes);
-        self.node.remove(self.bytes);
+        self.own.remove(self.charge);
+        self.node.remove(self.charge);
     }
 }
 
@@ -300,6 +384,25 @@ mod tests {
         assert!(admission.for_http_client(&ClientIdentity::UnixUser(1)).admit(MIB).is_ok());
         drop(permits);
         assert_eq!((admission.bytes(), admission.rejected()), (0, 8));
+    }
+
+    #[test]
+    fn polls_have_their_own_share_and_displace_no_request() {
+        let admission = Admission::default();
+        let poll = |role: &Role| admission.for_role(role).admit_kind(Some(Kind::Changes), 100);
+        let member = Role::Node(NodeId::new(1));
+        let polls = [&client("app"), &member].map(|role| std::iter::from_fn(|| poll(role).ok()).collect::<Vec<_>>());
+        assert_eq!(polls.each_ref().map(Vec::len), [NODE_POLLS_MAX / 2; 2]);
+        assert_eq!((admission.bytes(), admission.rejected(), admission.rejected_polls()), (0, 0, 2));
+        let failure = poll(&client("app")).unwrap_err();
+        assert!(failure.message.contains("32768 from client app; the limit is 65536"), "{failure}");
+        assert!(poll(&client("other")).is_ok() && poll(&Role::Node(NodeId::new(2))).is_ok());
+
+        let (requests, _) = fill(&admission.for_role(&client("app")), 100);
+        assert_eq!(requests.len(), NODE_REQUESTS_MAX / 2);
+        drop(polls);
+        assert!(poll(&client("app")).is_ok());
+        assert!(admission.for_role(&client("app")).admit_kind(Some(Kind::Changes), MIB).is_err());
     }
 
     #[test]

@@ -111,8 +111,12 @@ impl Meters {
     }
 
     fn admit_request(&self, role: &Role) -> Result<(), Failure> {
-        let Role::Client(principal) = role else { return Ok(()) };
-        self.principals.get(principal.as_str()).map_or(Ok(()), |meter| meter.admit())
+        self.rate_meter(role).map_or(Ok(()), RateMeter::admit)
+    }
+
+    fn rate_meter(&self, role: &Role) -> Option<&RateMeter> {
+        let Role::Client(principal) = role else { return None };
+        self.principals.get(principal.as_str()).map(Arc::as_ref)
     }
 
     /// Adopts the replies of the other members to queries that were sent at `sent`.
@@ -181,6 +185,8 @@ impl QuotaControl {
     /// Checks an authorized QUIC frame against all quotas.
     pub(crate) fn admit_frame(&self, role: &Role, frame: &Frame) -> Result<(), Failure> {
         self.check(|meters| match frame.kind() {
+            // A poll is counted when it ends, and only if it was not idle.
+            Some(Kind::Changes) => meters.rate_meter(role).map_or(Ok(()), RateMeter::require_token),
             Some(kind) if !matches!(role, Role::Node(_)) && matches!(kind.access_rule(), AccessRule::Table(_)) => {
                 meters.admit_request(role)?;
                 meters.admit_write(kind, &frame.body)?;

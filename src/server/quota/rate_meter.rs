@@ -43,6 +43,11 @@ impl RateMeter {
         taken.map(drop).map_err(|_| self.reject())
     }
 
+    /// Fails like [`Self::admit`], but counts no request.
+    pub(super) fn require_token(&self) -> Result<(), Failure> {
+        if self.tokens.load(Relaxed) < REQUEST_TOKENS { Err(self.reject()) } else { Ok(()) }
+    }
+
     #[cold]
     fn reject(&self) -> Failure {
         self.rejections.fetch_add(1, Relaxed);

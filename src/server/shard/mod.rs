@@ -6,6 +6,7 @@
 //! | `driver` | The turn loop: handles inputs, commits the batch and sends the outputs |
 //! | `inbox` | The queue of inputs from other tasks and threads, drained once per turn |
 //! | `fair_queue` | The sharing of a shard's slots and memory among its requesters |
+//! | `poll_guard` | The checks that follow a client's poll of a feed log |
 //! | `links` | Links to the shards of peers |
 //! | `ack_batch` | Batching of a turn's merge acknowledgments into one frame per peer and outcome |
 //! | `reachability` | The members that the shards can reach, for status and readiness |
@@ -19,6 +20,7 @@ mod fair_queue;
 pub(crate) mod inbox;
 pub(crate) mod links;
 pub(crate) mod orphan_log;
+mod poll_guard;
 pub(crate) mod reachability;
 pub(crate) mod slow_log;
 pub(crate) mod status;

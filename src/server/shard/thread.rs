@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
+use bytes::Bytes;
 use quorate_pki::tls::quic_server_config;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
 use quorate_protocol::replica::ReadError;
@@ -23,6 +24,7 @@ use tokio::sync::oneshot;
 use super::driver::{ShardDriver, ShardExit};
 use super::inbox::{Inbox, ReplyTo, ShardInput};
 use super::links::{LinkContext, ShardLinks};
+use super::poll_guard::poll_guard;
 use super::reachability::Reachability;
 use crate::audit;
 use crate::clock::Clock;
@@ -227,18 +229,25 @@ impl SessionHandler for ShardSessionHandler {
         let admission = self.admission.for_role(&session.peer().identity().role);
         let Self { inbox, stats, clock, credentials, shared, .. } = self;
         let gate = Some(inbox.gate());
-        let on_frame = move |peer: &Peer, sender: &FrameSender, frame: Frame| {
+        let on_frame = move |peer: &Peer, sender: &FrameSender, mut frame: Frame| {
             let is_from_client = peer.node().is_none() && frame.kind().is_some_and(Kind::is_item_request);
             let authorized = shared.access.authorize_frame(&peer.identity().role, &frame);
             let authorized = authorized.inspect_err(|_| audit::frames::record_denied(&shared, peer, &frame));
             let supported = authorized.and_then(|()| shared.format_gate.check_request(peer, &frame));
             let supported = supported.and_then(|()| shared.quotas.admit_frame(&peer.identity().role, &frame));
-            match supported.and_then(|()| admission.admit(frame.body.len())) {
+            match supported.and_then(|()| admission.admit_kind(frame.kind(), frame.body.len())) {
                 Ok(permit) => {
+                    if frame.kind() == Some(Kind::Changes) {
+                        // Otherwise, a waiting poll would hold on to the read buffer of its stream.
+                        frame.body = Bytes::copy_from_slice(&frame.body);
+                    }
                     let reply_to = match frame.kind() {
                         Some(Kind::Usage) => ReplyTo::Local(shared.access.usage_filter(peer, sender), permit),
                         Some(Kind::Scan) if shared.access.needs_scan_guard(&peer.identity().role, &frame) => {
                             ReplyTo::Local(shared.access.scan_guard(peer, sender), permit)
+                        }
+                        Some(Kind::Changes) if peer.node().is_none() => {
+                            ReplyTo::Local(poll_guard(&shared, peer, sender, &frame), permit)
                         }
                         Some(Kind::Update) => match audit::frames::start(&shared, peer, &frame) {
                             Some(pending) => {

@@ -1,0 +1,37 @@
+//! The checks that follow a QUIC client's poll of a feed log, because their result is unknown when it arrives.
+
+use std::sync::Arc;
+
+use quorate_protocol::wire::{CHANGES_WAIT_MAX, Frame};
+use quorate_transport::{FrameSender, Peer, failure_frame};
+use tokio::sync::oneshot;
+
+use super::driver::send_reply;
+use crate::state::NodeShared;
+
+/// Returns a channel that passes the reply to `poll` on to `peer`, unless its grant was revoked in the meantime.
+///
+/// The poll counts toward the rate quota only if it ends early. Idle watches would otherwise use up the quota.
+pub(super) fn poll_guard(
+    shared: &Arc<NodeShared>,
+    peer: &Peer,
+    sender: &FrameSender,
+    poll: &Frame,
+) -> oneshot::Sender<Frame> {
+    let shared = shared.clone();
+    let role = peer.identity().role.clone();
+    let sender = sender.clone();
+    let poll = poll.clone();
+    let idle_at = shared.clock.instant().after(CHANGES_WAIT_MAX / 2);
+    let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
+    tokio::spawn(async move {
+        let Ok(reply) = reply_rx.await else { return };
+        let mut allowed = shared.access.authorize_frame(&role, &poll);
+        if shared.clock.instant() < idle_at {
+            allowed = allowed.and_then(|()| shared.quotas.admit_request(&role));
+        }
+        let denial = |failure| failure_frame(poll.header.correlation, &failure);
+        send_reply(&sender, allowed.map_or_else(denial, |()| reply.to_bytes()));
+    });
+    reply_tx
+}
