@@ -11,10 +11,10 @@ from contextlib import suppress
 from ssl import SSLContext
 from typing import Any
 
-from ._runtime import HttpRequest, NoResponse, Response, T
+from ._runtime import HttpRequest, NoResponse, Response, T, starts_stream
 
 try:
-    from aiohttp import ClientError, EofStream
+    from aiohttp import ClientError, EofStream, StreamReader
     from aiohttp.client_proto import ResponseHandler
     from aiohttp.http import HttpProcessingError
 except ImportError as error:
@@ -24,6 +24,8 @@ except ImportError as error:
 ATTEMPTS_MAX = 64
 # The limit of `http.client`. aiohttp's default is too small for the largest contexts.
 HEADER_BYTES_MAX = 65_536
+
+IO_ERRORS = (OSError, ClientError, EofStream, HttpProcessingError)
 
 
 class AsyncioConnection:
@@ -51,16 +53,20 @@ class AsyncioConnection:
                     self._transport, _ = await self._loop.create_connection(
                         lambda: self._protocol, self._ip, self._port, ssl=self.tls, server_hostname=self._name
                     )
-            self._protocol.set_response_params(auto_decompress=False, max_field_size=HEADER_BYTES_MAX)
+            self._protocol.set_response_params(
+                auto_decompress=False, max_field_size=HEADER_BYTES_MAX, read_until_eof=request.is_stream
+            )
             was_sent = True
             self._transport.write(data)
             async with asyncio.timeout_at(deadline):
                 while True:
                     head, body = await self._protocol.read()
+                    if starts_stream(request, head.code, head.headers):
+                        return Response(head.code, head.reason, head.headers, b"", AsyncioStream(self._transport, body))
                     # Skip informational responses.
                     if head.code >= 200:
                         return Response(head.code, head.reason, head.headers, await body.read())
-        except (OSError, ClientError, EofStream, HttpProcessingError) as error:
+        except IO_ERRORS as error:
             # asyncio's text for a failure to connect omits the reason.
             text = os.strerror(error.errno) if isinstance(error, ConnectionError) and error.errno else str(error)
             raise NoResponse(text or "timed out", was_sent=was_sent) from error
@@ -75,6 +81,28 @@ class AsyncioConnection:
             self._protocol.abort()
         else:
             self._loop.call_soon_threadsafe(self._protocol.abort)
+
+
+class AsyncioStream:
+    def __init__(self, transport: asyncio.Transport, body: StreamReader) -> None:
+        self._transport = transport
+        self._body = body
+        self._pid = os.getpid()
+        self._loop = asyncio.get_running_loop()
+
+    async def read(self, timeout: float) -> bytes:
+        if self._pid != os.getpid() or self._loop is not asyncio.get_running_loop():
+            return b""
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._body.readany()
+        except IO_ERRORS as error:
+            raise NoResponse(str(error) or "timed out", was_sent=True) from error
+
+    def close(self) -> None:
+        # See `AsyncioConnection.close`.
+        if self._pid == os.getpid() and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._transport.abort)
 
 
 class AsyncioTask:

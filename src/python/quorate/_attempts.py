@@ -68,20 +68,20 @@ class Attempts:
         self._deadline = time.monotonic() + timeout
         self._cycle = Cycle()
         self._backoff = BACKOFF_MIN
-        self._address: Address | None = None
+        self.address: Address | None = None
         self._credentials: Credentials | None = None
         self._has_new_credentials = False
         self._is_first_cycle = True
 
     async def send(self, request: Request, headers: dict[str, str]) -> Response | Failure:
         """Makes one attempt, whose outcome the caller must pass to `record`."""
-        self._address = None
+        self.address = None
         credentials = self._credentials = await self.transport.credentials.current()
         release = None
         if not self._is_urgent and not (release := await self.transport.runtime.acquire_slot(self._spare_time())):
             return Failure("the client's earlier requests used up the timeout; start fewer at once", no_effect=True)
         try:
-            address = self._address = self._balancer.select(self._cycle.tried) or await self._resolve()
+            address = self.address = self._balancer.select(self._cycle.tried) or await self._resolve()
             if address is None:
                 errors = [f"{host.url} ({host.lookup_error})" for host in self._balancer.hosts if not host.addresses]
                 return Failure(f"failed to resolve {', '.join(errors) or 'another address'}", no_effect=True)
@@ -102,7 +102,7 @@ class Attempts:
 
     def record(self, failure: Failure | None) -> None:
         """Updates the health of the addresses with the outcome of the last attempt."""
-        if (address := self._address) is None:
+        if (address := self.address) is None:
             return
         if failure is not None:
             LOG.debug("an attempt at %s failed: %s", address, failure.message)
@@ -167,11 +167,12 @@ class Attempts:
         if credentials.token is not None:
             headers["Authorization"] = f"Bearer {credentials.token}"
         try:
-            http = HttpRequest(request.method, target, request.body, headers, limit, connect_limit)
+            http = HttpRequest(request.method, target, request.body, headers, limit, connect_limit, request.is_stream)
             response = await address.send(http, credentials.tls)
         except NoResponse as error:
             return self._classify(address, error)
-        return response if _is_result(response) else Failure.from_response(str(address), response)
+        is_served = response.stream is not None if request.is_stream else _is_result(response)
+        return response if is_served else Failure.from_response(str(address), response)
 
     def _classify(self, address: Address, error: NoResponse) -> Failure:
         message = f"no response from {address}: {error}"

@@ -131,9 +131,9 @@ class Address:
         self.failed_at = now
 
     async def send(self, request: HttpRequest, tls: SSLContext | None) -> Response:
-        """Sends one request on a pooled connection."""
+        """Sends one request on a pooled connection, or for a stream on a new one."""
         idle = self._idle
-        connection = self._take_connection(tls)
+        connection = self._new_connection(tls) if request.is_stream else self._take_connection(tls)
         started = time.monotonic()
         try:
             response = await self._exchange(connection, request)
@@ -151,6 +151,8 @@ class Address:
                 self.mark_failed()
                 self.close()
             raise
+        if response.stream is not None:
+            return response
         if idle is self._idle and len(idle) < IDLE_MAX:
             idle.append(connection)
         else:
@@ -193,7 +195,8 @@ class Address:
             response = await connection.send(request)
             # Without a length, the end of the stream looks like the end of the headers or of the body.
             headers = response.headers
-            if "content-length" not in headers and "chunked" not in headers.get("transfer-encoding", "").lower():
+            has_length = "content-length" in headers or "chunked" in headers.get("transfer-encoding", "").lower()
+            if not has_length and response.stream is None:
                 message = f"HTTP status {response.status} came without a length, so it may be truncated"
                 raise NoResponse(message, was_sent=True)
         except NoResponse:

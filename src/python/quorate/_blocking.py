@@ -13,6 +13,7 @@ from ._models import AsyncRecord, AsyncRow, AsyncSet
 from ._runtime import Runtime, T, run
 from ._table import AsyncTable
 from ._values import Duration, TableInfo
+from ._watch import AsyncWatch, Change, Checkpoint
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -113,6 +114,35 @@ class Lock:
         run(self._inner.__aexit__(kind))
 
 
+class Watch:
+    __doc__ = AsyncWatch.__doc__
+
+    def __init__(self, inner: AsyncWatch) -> None:
+        self._inner = inner
+
+    @property
+    def cursor(self) -> str | None:
+        """The cursor of the last checkpoint, or before that the one that was passed."""
+        return self._inner.cursor
+
+    close = blocking(AsyncWatch.close)
+
+    def __enter__(self) -> Self:
+        run(self._inner.__aenter__())
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change | Checkpoint:
+        if (event := run(self._inner._next())) is None:
+            raise StopIteration
+        return event
+
+
 class Table:
     __doc__ = AsyncTable.__doc__
 
@@ -141,6 +171,7 @@ class Table:
     resolve = blocking(AsyncTable.resolve)
     range = iterating(AsyncTable.range)
     keys = iterating(AsyncTable.keys)
+    watch = adapt(AsyncTable.watch, Watch)
     set = adapt(AsyncTable.set, Set)
     record = adapt(AsyncTable.record, Record)
     row = adapt(AsyncTable.row, Row)

@@ -9,11 +9,15 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from http.client import HTTPConnection, HTTPException
+from contextlib import suppress
+from http.client import HTTPConnection, HTTPException, HTTPResponse
 from ssl import SSLContext, SSLWantReadError
 from typing import Any
 
-from ._runtime import HttpRequest, NoResponse, Response, T, run
+from ._runtime import HttpRequest, NoResponse, Response, T, run, starts_stream
+
+# The most bytes of a stream that are read at once.
+READ_BYTES_MAX = 65_536
 
 
 class BlockingConnection:
@@ -48,8 +52,12 @@ class BlockingConnection:
             was_sent = True
             http.request(request.method, request.target, request.body, request.headers)
             http.sock.settimeout(_time_until(deadline))
-            with http.getresponse() as response:
-                headers = {name.lower(): value for name, value in response.headers.raw_items()}
+            sock = http.sock
+            response = http.getresponse()
+            headers = {name.lower(): value for name, value in response.headers.raw_items()}
+            if starts_stream(request, response.status, headers):
+                return Response(response.status, response.reason, headers, b"", BlockingStream(sock, response))
+            with response:
                 return Response(response.status, response.reason, headers, response.read())
         except (OSError, HTTPException) as error:
             raise NoResponse(str(error), was_sent=was_sent) from error
@@ -57,6 +65,43 @@ class BlockingConnection:
     def close(self) -> None:
         # Closing a forked child's descriptor sends nothing, so the parent keeps its connection.
         self._http.close()
+
+
+class BlockingStream:
+    def __init__(self, sock: socket.socket, response: HTTPResponse) -> None:
+        self._socket = sock
+        self._response = response
+        self._pid = os.getpid()
+        self._is_reading = False
+        self._is_closed = False
+
+    async def read(self, timeout: float) -> bytes:
+        self._is_reading = True
+        try:
+            if self._is_closed or self._pid != os.getpid():
+                return b""
+            self._socket.settimeout(_time_until(time.monotonic() + timeout))
+            return self._response.read1(READ_BYTES_MAX)
+        except BaseException as error:
+            # Even a `KeyboardInterrupt` may have consumed a part of the framing.
+            self._is_closed = True
+            if isinstance(error, OSError | HTTPException):
+                raise NoResponse(str(error), was_sent=True) from error
+            raise
+        finally:
+            self._is_reading = False
+            if self._is_closed:
+                self.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        if not self._is_reading:
+            self._response.close()
+            self._socket.close()
+        elif self._pid == os.getpid():
+            # This wakes the reader, which then closes. `SSLSocket.shutdown` would remove the TLS state that it uses.
+            with suppress(OSError):
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
 
 class ThreadTask:

@@ -56,6 +56,10 @@ class AccessDenied(Rejected):
     """The credentials are missing or invalid, or lack a grant."""
 
 
+class CursorExpired(Rejected):
+    """Changes since the cursor of a watch may be lost. Discard what you derived from it, and start with a snapshot."""
+
+
 class ConditionFailed(NotApplied):
     """The state of an item in a `.cas` table did not allow the write."""
 

@@ -51,6 +51,7 @@ class Request:
     body: bytes | None = None
     headers: dict[str, str] = field(default_factory=dict)
     may_escape: bool = True
+    is_stream: bool = False
 
     def target(self, timeout_ms: int) -> str:
         query = "".join([f"&{name}={_encode(value)}" for name, value in self.query.items() if value is not None])

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from typing import Self
 
-from ._errors import AccessDenied, ConditionFailed, Error, Indeterminate, Rejected, Unavailable
+from ._errors import AccessDenied, ConditionFailed, CursorExpired, Error, Indeterminate, Rejected, Unavailable
 from ._runtime import Response
 from ._transport import Transport
 from ._values import Fields, Item
@@ -121,6 +121,8 @@ class Operation:
     def _classify(self, failure: Failure) -> Error:
         if failure.code in DENIED:
             return AccessDenied(failure.message)
+        if failure.code == "cursor_expired":
+            return CursorExpired(failure.message)
         return Unavailable(failure.message) if failure.retryable else Rejected(failure.message)
 
 

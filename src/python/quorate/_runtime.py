@@ -27,20 +27,33 @@ class HttpRequest:
     headers: dict[str, str]
     timeout: float
     connect_timeout: float
+    is_stream: bool = False
+    """Whether a response with server-sent events is expected, whose body the time limits do not cover."""
 
     def __repr__(self) -> str:
         # The headers contain the token.
         return f"<HttpRequest {self.method} {self.target}>"
 
 
+class Stream(Protocol):
+    """The body of a response with server-sent events. It owns its connection."""
+
+    async def read(self, timeout: float) -> bytes:
+        """Returns the bytes that have arrived, and none at the end, or raises `NoResponse`."""
+
+    def close(self) -> None:
+        """Closes the connection, and so ends a `read`. Any thread may call this."""
+
+
 @dataclass(slots=True)
 class Response:
-    """An entire response. Look up its headers in lower case."""
+    """A response with its entire body, or else with `stream`. Look up its headers in lower case."""
 
     status: int
     reason: str | None
     headers: Mapping[str, str]
     data: bytes
+    stream: Stream | None = None
 
     def json(self) -> Any:
         return json.loads(self.data)
@@ -107,6 +120,10 @@ class Runtime(Protocol):
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task: ...
 
     def event(self) -> Event: ...
+
+
+def starts_stream(request: HttpRequest, status: int, headers: Mapping[str, str]) -> bool:
+    return request.is_stream and status == 200 and headers.get("content-type", "").startswith("text/event-stream")
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:

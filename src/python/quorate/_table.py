@@ -37,6 +37,7 @@ from ._values import (
     to_json,
     to_millis,
 )
+from ._watch import AsyncWatch
 
 
 class AsyncTable:
@@ -231,6 +232,14 @@ class AsyncTable:
     def keys(self) -> Listing[bytes]:
         """Yields all keys of the table in hash order. `r` and `strict` do not apply."""
         return Listing(self._endpoint, self._endpoint.path("keys"), "keys", {}, lambda it: decode_key(it, "key"))
+
+    def watch(self, *, prefix: Data = b"", cursor: str | None = None, snapshot: bool = False) -> AsyncWatch:
+        """Returns an iterator and context manager with the changes of the items whose keys start with `prefix`.
+
+        It continues after `cursor`, which must come from a watch of the same table and prefix. Without one, it starts
+        now, and with `snapshot` also yields every existing item. Its reads are always strict.
+        """
+        return AsyncWatch(self._endpoint, to_bytes(prefix), cursor, snapshot=snapshot)
 
     def set(self, key: Data) -> AsyncSet:
         """Returns a handle for the set under `key`."""
