@@ -119,6 +119,18 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate keys --table packages --prefix lib", "List the keys that start with lib"),
         ],
     ),
+    (
+        "watch",
+        &[
+            ("quorate watch --table carts --prefix eu/", "Print the changes of some keys from now on"),
+            (
+                "quorate watch --table carts --snapshot --cursor-file carts.cursor",
+                "Print all items and then their changes; after a restart, continue where it stopped",
+            ),
+            ("quorate watch --table carts --snapshot --exit-after snapshot", "Print all items and a cursor, and exit"),
+            ("quorate watch --table jobs.cas --exit-after 1", "Wait for a change"),
+        ],
+    ),
     ("set add", &[("quorate set add ann bob --table friends", "Add bob to the set ann")]),
     ("set remove", &[("quorate set remove ann bob --table friends", "Remove bob from the set ann")]),
     (

@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use quorate_backup::BackupError;
-use quorate_client::ClientError;
+use quorate_client::{ClientError, FeedError};
 use quorate_model::objects::ObjectError;
 use quorate_protocol::types::TableKindError;
 use quorate_server::node::NodeError;
@@ -24,6 +24,9 @@ const EXIT_STALE_DIRECTORY: u8 = 6;
 
 /// The exit code of a request for which the client lacks a grant or an administrator certificate.
 const EXIT_ACCESS_DENIED: u8 = 8;
+
+/// The exit code of a watch whose feed logs no longer have all changes since its cursor.
+const EXIT_CURSOR_EXPIRED: u8 = 9;
 
 /// The outcome of a command that has printed all of its output. It determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +98,13 @@ pub(super) fn exit_code_for(error: &anyhow::Error) -> u8 {
     if is_unknown_outcome(error) || matches!(error.downcast_ref(), Some(ObjectError::<ClientError>::OutcomeUnknown(_)))
     {
         return EXIT_QUORUM_NOT_MET;
+    }
+    if let Some(error) = error.downcast_ref::<FeedError>() {
+        return match error {
+            FeedError::CursorExpired => EXIT_CURSOR_EXPIRED,
+            FeedError::Cursor(_) | FeedError::InternalTable(_) | FeedError::PrefixTooLong(_) => EXIT_USAGE,
+            _ => 1,
+        };
     }
     if let Some(error) = error.downcast_ref::<BackupError>() {
         return match error.without_item() {

@@ -12,7 +12,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
         "Data commands",
         &[
             "get", "put", "delete", "touch", "add", "resolve", "range", "keys", "set", "record", "row", "object",
-            "lock", "import", "export",
+            "lock", "watch", "import", "export",
         ],
     ),
     (

@@ -15,6 +15,7 @@
 //! | 6 | Condition failed; for `server`, the data directory is too old to rejoin its cluster |
 //! | 7 | `lock` lost its lease and stopped its command, whose exit code it otherwise passes on |
 //! | 8 | Access denied |
+//! | 9 | The cursor of `watch` has expired |
 //!
 //! Results go to standard output and diagnostics to standard error. Colors are used only on a terminal, and never if
 //! `NO_COLOR` is set.
@@ -58,6 +59,7 @@ mod status;
 mod tables;
 mod top;
 mod touch;
+mod watch;
 
 mod address;
 mod confirm;
@@ -83,7 +85,7 @@ use exit_code::CommandOutcome;
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 siblings found, 4 not found, 5 quorum not met \
                   or outcome unknown (a write or change may still take effect), 6 condition failed (server: stale data \
-                  directory), 7 lock lost, 8 access denied."
+                  directory), 7 lock lost, 8 access denied, 9 watch cursor expired."
 )]
 struct Cli {
     /// Client profile with the node addresses and your certificate. Default: `QUORATE_PROFILE`, then
@@ -109,6 +111,7 @@ enum Command {
     Resolve(register::ResolveArgs),
     Range(range::RangeArgs),
     Keys(keys::KeysArgs),
+    Watch(watch::WatchArgs),
     Set(set::SetArgs),
     Record(record::RecordArgs),
     Row(row::RowArgs),
@@ -179,6 +182,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Resolve(args) => register::resolve(&args, &connector),
         Command::Range(args) => range::run(&args, &connector),
         Command::Keys(args) => keys::run(&args, &connector),
+        Command::Watch(args) => watch::run(&args, &connector),
         Command::Set(args) => set::run(&args, &connector),
         Command::Record(args) => record::run(&args, &connector),
         Command::Row(args) => row::run(&args, &connector),

@@ -7,7 +7,9 @@
 //! The program's own escape sequences begin with [`ESCAPE_TOKEN`], which [`render`] replaces after it has escaped the
 //! text.
 
+use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Write};
+use std::path::Path;
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -18,6 +20,7 @@ pub(super) use quorate_model::json::format_time;
 use quorate_protocol::ring::Roster;
 use quorate_protocol::types::plural;
 pub(super) use quorate_report::cell::TextStyle;
+use rustix::fs::{FileType, fdatasync, fstat};
 use serde_json::{Value as Json, json};
 
 use super::escape;
@@ -151,6 +154,26 @@ pub(super) fn print_stderr(text: &str) {
 /// Writes text to standard error without ending the line.
 pub(super) fn write_stderr(text: &str) -> io::Result<()> {
     io::stderr().write_all(render(text.as_bytes()).as_bytes())
+}
+
+/// Makes the flushed output durable, if standard output is a file.
+pub(super) fn sync_stdout() -> io::Result<()> {
+    if FileType::from_raw_mode(fstat(io::stdout())?.st_mode) == FileType::RegularFile {
+        fdatasync(io::stdout())?;
+    }
+    Ok(())
+}
+
+/// Replaces a file atomically and durably, by way of `PATH.new`.
+pub(super) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_added_extension("new");
+    let mut file = File::create(&temp_path)?;
+    file.write_all(contents)?;
+    file.sync_all()?;
+    fs::rename(&temp_path, path)?;
+    // Without a directory fsync, a power loss could undo the rename.
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(parent)?.sync_all()
 }
 
 /// Formats a causal context as the line that `--print-context` writes to standard error.

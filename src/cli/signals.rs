@@ -1,4 +1,4 @@
-//! The signals that `quorate lock` and the init process pass on to their command.
+//! The signals that `quorate lock` and the init process pass on to their command, and that end a watch.
 
 use std::fs::File;
 use std::task::Poll;

@@ -12,14 +12,16 @@
 //! their write IDs. The file is replaced atomically.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use quorate_protocol::types::WriteId;
 use serde::{Deserialize, Serialize};
+
+use crate::cli::output;
 
 /// The suffix that is appended to the input's file name to name the progress file.
 const SUFFIX: &str = ".quorate-progress";
@@ -81,15 +83,7 @@ impl ImportCheckpoint {
             || format!("cannot write the progress file {}; choose another path with --progress", path.display());
         let run = self.run_id.to_string();
         let raw = CheckpointFile { digest: format!("{:032x}", self.digest), run, line: self.line, bad: self.invalid };
-        let mut temp_path = path.as_os_str().to_owned();
-        temp_path.push(".new");
-        let mut file = File::create(&temp_path).with_context(write_error)?;
-        file.write_all(&serde_json::to_vec(&raw)?).with_context(write_error)?;
-        file.sync_all().with_context(write_error)?;
-        fs::rename(&temp_path, path).with_context(write_error)?;
-        // Without a directory fsync, a power loss could undo the rename and lose the run ID.
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(parent).and_then(|parent| parent.sync_all()).with_context(write_error)
+        output::replace_file(path, &serde_json::to_vec(&raw)?).with_context(write_error)
     }
 
     /// Removes the progress file of a completed import, if it exists.
