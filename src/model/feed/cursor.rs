@@ -35,6 +35,9 @@ pub enum WatchCursorError {
     /// The cursor was taken in the cluster with this ID.
     #[error("the cursor belongs to another cluster, {0}; start with a snapshot")]
     OtherCluster(ClusterId),
+    /// The cursor was taken in another cluster with the same CA, for example before a restore.
+    #[error("the cursor belongs to another cluster that was created with the same CA; start with a snapshot")]
+    RecreatedCluster,
     /// The cursor was taken for the table with this name.
     #[error("the cursor belongs to table {0:?}; watch that table, or start without the cursor")]
     OtherTable(String),
@@ -51,6 +54,8 @@ pub struct WatchCursor(pub(super) Box<CursorState>);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CursorState {
     pub(super) cluster: ClusterId,
+    /// A short hash of the hash seed. It distinguishes the clusters of one CA, which share their ID.
+    pub(super) seed_hash: u64,
     pub(super) table: String,
     pub(super) prefix_hash: u64,
     pub(super) logs: LogsCursor,

@@ -39,9 +39,16 @@ impl Scope {
         Address::new(self.table.as_bytes().clone(), key, sort).ok().filter(|it| it.key().starts_with(&self.prefix))
     }
 
+    /// Returns too few bits to reveal the seed to HTTP clients, which could use it to overload one partition.
+    fn seed_hash(&self) -> u64 {
+        xxh3_64(&self.order.hash_seed.to_be_bytes()) >> 36
+    }
+
     fn validate(&self, cursor: &CursorState) -> Result<(), WatchCursorError> {
         if cursor.cluster != self.cluster {
             Err(WatchCursorError::OtherCluster(cursor.cluster))
+        } else if cursor.seed_hash != self.seed_hash() {
+            Err(WatchCursorError::RecreatedCluster)
         } else if cursor.table != self.table.as_str() {
             Err(WatchCursorError::OtherTable(cursor.table.clone()))
         } else if cursor.prefix_hash != xxh3_64(&self.prefix) {
@@ -133,6 +140,7 @@ impl Reader {
         self.checkpoint_at = now.after(CHECKPOINT_INTERVAL);
         Ok(Some(WatchCursor(Box::new(CursorState {
             cluster: self.scope.cluster,
+            seed_hash: self.scope.seed_hash(),
             table: self.scope.table.as_str().to_owned(),
             prefix_hash: xxh3_64(&self.scope.prefix),
             logs: self.logs.checkpoint(),
