@@ -111,7 +111,7 @@ impl Client {
 
     /// Returns a builder that acquires the lock stored in an item of a `.cas` table.
     pub fn lock(&self, address: Address) -> Lock<ClientItemStore> {
-        Lock::new(ClientItemStore::new(&self.0, self.0.timeouts.request), address)
+        Lock::with_feed(ClientItemStore::new(&self.0, self.0.timeouts.request), address)
     }
 
     /// Settles a write to a `.cas` table whose outcome is unknown.

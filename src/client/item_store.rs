@@ -11,7 +11,7 @@ use quorate_model::objects::require_known;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
-use quorate_protocol::types::{self, Address, WallTime};
+use quorate_protocol::types::{self, Address, NodeId, PartitionId, WallTime};
 use quorate_protocol::wire::{
     ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, Kind, PutReply, PutRequest, RangeReply,
     RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
@@ -151,6 +151,10 @@ impl FeedStore for ClientItemStore {
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, ClientError> {
         poll_log(&self.shared, &request, self.next_timeout()).await
+    }
+
+    fn owners(&self, partition: PartitionId) -> Vec<NodeId> {
+        self.shared.map().owners(partition).map(|(_, node)| node.id).collect()
     }
 }
 

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, KEY_BYTES_MAX};
-use quorate_protocol::types::{Address, ClusterId, Consistency, NodeId, TableName, TableOwner};
+use quorate_protocol::types::{Address, ClusterId, Consistency, NodeId, PartitionId, TableName, TableOwner};
 use quorate_protocol::wire::{ChangesReply, ChangesRequest, GetReply, GetRequest};
 use tokio::sync::mpsc;
 
@@ -59,6 +59,12 @@ pub trait FeedStore: ScanStore + SpawningStore {
     /// If the member or the shard is unknown, removed or unreachable, the error must satisfy `is_unavailable`. Any
     /// other error ends a watch.
     fn changes(&self, request: ChangesRequest) -> impl Future<Output = Result<ChangesReply, Self::Error>> + Send;
+
+    /// Returns the members whose logs a lock's waiter tries in turn for an item of `partition`. The default is all
+    /// members, for a store that does not know the owners.
+    fn owners(&self, _partition: PartitionId) -> Vec<NodeId> {
+        self.feed_cluster().map(|cluster| cluster.members).unwrap_or_default()
+    }
 
     /// Returns a time within which every write has been acknowledged or has failed.
     fn write_time_max(&self) -> Duration {

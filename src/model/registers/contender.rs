@@ -10,6 +10,10 @@
 //!
 //! Every write is conditional on the revision. A write of unknown outcome therefore needs no resolve: it extends no
 //! lease, yields no token, and cannot apply after the contender's next applied write.
+//!
+//! The change feed only tells a waiter when to read (`wakeups`). Every heartbeat is a change, so waking all waiters
+//! would cost the square of their number. The next waiter therefore always follows the feed. Those behind it pause
+//! between their reads, and follow the feed only if heartbeats are rarer than these reads.
 
 use std::time::Duration;
 
@@ -19,6 +23,7 @@ use quorate_protocol::wire::FailureCode;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
+use super::wakeups::{WaitLimits, Wakeups};
 use super::{LEASE_RANGE, Lock, LockError, Snapshot, SpawningStore, WriteError, jitter, write};
 
 /// Maximum number of holders and waiters. Every heartbeat rewrites all entries.
@@ -26,7 +31,12 @@ pub(super) const ENTRIES_MAX: usize = 256;
 /// The interval at which a waiter polls after the queue has advanced.
 const POLL_MIN: Duration = Duration::from_millis(10);
 /// The interval at which a waiter polls a queue that has not advanced for a long time.
-const POLL_MAX: Duration = Duration::from_secs(1);
+pub(super) const POLL_MAX: Duration = Duration::from_secs(1);
+/// The polling intervals for which a waiter pauses behind as many or more other waiters. That saves more requests than
+/// heartbeats cost the next waiter. Longer pauses would add up when a queue drains.
+const PAUSE_INTERVALS_MAX: u32 = 2;
+/// The longest time for which a waiter relies on the feed's silence. It matters only if all leases are long.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The time for which a new contender leaves the lock to a late renewal: enough for two intercontinental round trips.
 const LATE_RENEWAL_PAUSE: Duration = Duration::from_millis(300);
 /// The pause after a failed request, which the store has already retried.
@@ -144,6 +154,8 @@ impl<S: SpawningStore> Contender<S> {
     async fn wait(&mut self) -> Result<Revision, LockError<S::Error>> {
         let started = self.now();
         let (mut blockers, mut advanced_at, mut setbacks) = (0, started, 0);
+        let feed = self.lock.feed.take();
+        let mut wakeups = feed.map(|feed| Wakeups::new(self.lock.store.clone(), self.lock.address.clone(), feed));
         let mut last_request = self.read().await;
         // A stream of short acquisitions could otherwise outrun every renewal of a more distant holder.
         if self.queue.iter().any(|it| self.is_renewal_late(it)) {
@@ -182,10 +194,15 @@ impl<S: SpawningStore> Contender<S> {
                 None if is_full => self.now().after(POLL_MAX),
                 None => started,
             };
-            let pause = if self.now() < write_at {
-                let interval =
-                    (self.now().since(advanced_at) / 8).clamp(POLL_MIN, POLL_MAX).min(write_at.since(self.now()));
-                if patience.is_zero() { interval } else { interval.min(patience) }
+            if self.now() < write_at {
+                let limit = if patience.is_zero() { SILENCE_MAX } else { SILENCE_MAX.min(patience) };
+                let end = self.now().after(limit).min(write_at);
+                let may_have_changed = self.wait_for_change(wakeups.as_mut(), advanced_at, end).await;
+                // The write is conditional, so it needs no read unless it is likely to fail.
+                if !may_have_changed && end == write_at {
+                    last_request = Ok(());
+                    continue;
+                }
             } else {
                 setbacks = SETBACKS_MAX.min(setbacks + 1);
                 let sent = self.now();
@@ -195,12 +212,47 @@ impl<S: SpawningStore> Contender<S> {
                     continue;
                 }
                 // Waiters back off and holders do not, so that waiters cannot crowd out a renewal.
-                jitter(&self.lock.store, (self.now().since(sent) * 2 * setbacks).min(self.entry.lease() / 10))
-            };
-            self.pause_until(self.now().after(pause)).await;
+                let limit = (self.now().since(sent) * 2 * setbacks).min(self.entry.lease() / 10);
+                self.pause_until(self.now().after(jitter(&self.lock.store, limit))).await;
+            }
             last_request = self.read().await;
         }
         Err(LockError::Canceled)
+    }
+
+    /// Waits until the next read is due, at most until `end`. Returns false if the feed has shown no change by then.
+    async fn wait_for_change(&self, wakeups: Option<&mut Wakeups<S>>, advanced_at: Instant, end: Instant) -> bool {
+        let now = self.now();
+        let ahead = self.waiters_ahead();
+        let intervals = ahead.min(PAUSE_INTERVALS_MAX);
+        let interval = (now.since(advanced_at) / 8).min(POLL_MAX);
+        // Each of the waiters ahead needs a few milliseconds, even if it releases the lock at once.
+        let pause = (interval * intervals).max(POLL_MIN / 2 * ahead);
+        let interval = interval.max(POLL_MIN).max(pause);
+        let Some(wakeups) = wakeups.filter(|_| !self.expects_heartbeat_within(POLL_MAX * intervals)) else {
+            self.pause_until(now.after(interval).min(end)).await;
+            return true;
+        };
+        let may_have_changed = tokio::select! {
+            biased;
+            () = self.expiry.closed() => true,
+            may_have_changed = wakeups.wait(self.revision, WaitLimits { interval, end }) => may_have_changed,
+        };
+        self.pause_until(now.after(pause).min(end)).await;
+        may_have_changed
+    }
+
+    /// Returns the number of earlier entries that do not hold the lock.
+    fn waiters_ahead(&self) -> u32 {
+        let holders = self.queue.iter().take_while(|it| it.entry.mode == LockMode::Shared).count().max(1);
+        let ahead = self.queue.iter().take_while(|it| it.entry.id != self.entry.id).skip(holders).count();
+        u32::try_from(ahead).expect("a queue is short")
+    }
+
+    /// Returns whether the contenders together send at least one heartbeat per `period`.
+    fn expects_heartbeat_within(&self, period: Duration) -> bool {
+        let thousandths = |it: &ObservedEntry| 3 * period.as_micros() / u128::from(it.entry.lease_ms);
+        self.queue.iter().map(thousandths).sum::<u128>() >= 1_000
     }
 
     /// Renews the lease until it has ended or the guard is dropped.

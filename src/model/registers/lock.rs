@@ -12,6 +12,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::SpawningStore;
 use super::contender::{Contender, ENTRIES_MAX, LockMode};
+use super::wakeups::FeedAccess;
+use crate::feed::FeedStore;
 
 /// The lease of a lock unless [`Lock::lease`] sets another.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(15);
@@ -55,13 +57,21 @@ pub struct Lock<S> {
     pub(super) mode: LockMode,
     pub(super) lease: Duration,
     pub(super) wait: Duration,
+    pub(super) feed: Option<FeedAccess<S>>,
     /// The injected bug `LeaseFromReply`: the lease counts from the reply to a heartbeat.
     #[cfg(test)]
     pub(super) lease_from_reply: bool,
 }
 
+impl<S: FeedStore> Lock<S> {
+    /// Like [`Lock::new`], but the change feed wakes the waiter. It polls only if the feed fails or would cost more.
+    pub fn with_feed(store: S, address: Address) -> Self {
+        Self { feed: Some(FeedAccess::new()), ..Self::new(store, address) }
+    }
+}
+
 impl<S: SpawningStore> Lock<S> {
-    /// Creates a builder for the lock at `address`. Nothing else may write that item.
+    /// Creates a builder for the lock at `address`, whose waiter polls. Nothing else may write that item.
     pub const fn new(store: S, address: Address) -> Self {
         Self {
             store,
@@ -69,6 +79,7 @@ impl<S: SpawningStore> Lock<S> {
             mode: LockMode::Exclusive,
             lease: DEFAULT_LEASE,
             wait: Duration::MAX,
+            feed: None,
             #[cfg(test)]
             lease_from_reply: false,
         }

@@ -15,6 +15,7 @@ pub mod test_util;
 #[cfg(test)]
 mod tests;
 mod update;
+mod wakeups;
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use crate::registers::contender::ENTRIES_MAX;
 const LEASE: Duration = Duration::from_secs(3);
 
 fn lock(store: &TestStore) -> Lock<TestStore> {
-    Lock::new(store.clone(), address()).lease(LEASE)
+    Lock::with_feed(store.clone(), address()).lease(LEASE)
 }
 
 #[test]

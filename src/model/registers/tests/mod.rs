@@ -2,6 +2,7 @@
 
 mod lock;
 mod update;
+mod wakeups;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use quorate_protocol::register::{Evaluation, ProposalId, RegisterClock, Register
 use quorate_protocol::types::{Expiry, Hlc, Instant, WallTime};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{PutReply, PutRequest, RangeReply, RangeRequest};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::*;
@@ -75,6 +76,9 @@ struct Server {
     contended: bool,
     /// The write that [`Fault::DelayRequest`] has held back.
     delayed: Option<UpdateRequest>,
+    /// The revision after each evaluated write, as in the feed log of an owner.
+    log: Vec<Revision>,
+    log_grew: watch::Sender<()>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -89,6 +93,10 @@ struct Link {
     is_down: bool,
     next_write: Option<Fault>,
     clock_ahead_ms: u64,
+    /// The faults of the feed logs of the three owners.
+    feed_faults: [Option<wakeups::FeedFault>; 3],
+    /// The number of reads, writes and long polls sent so far.
+    requests: usize,
 }
 
 /// A client with its own session and its own link to the register.
@@ -111,6 +119,8 @@ impl Server {
         let Evaluation::Executed(receipt) = self.state.apply(request, false, &clock) else { panic!("{request:?}") };
         let is_applied = receipt.outcome.is_applied();
         self.applied += usize::from(is_applied);
+        self.log.push(self.state.revision());
+        self.log_grew.send_replace(());
         UpdateReply::Decided(Decision {
             outcome: receipt.outcome,
             revision: receipt.revision,
@@ -127,7 +137,16 @@ impl Server {
 impl TestStore {
     fn new() -> Self {
         let state = RegisterState::of(&Siblings::default(), Hlc::ZERO);
-        let server = Server { state, started: now(), random: 0, applied: 0, contended: false, delayed: None };
+        let server = Server {
+            state,
+            started: now(),
+            random: 0,
+            applied: 0,
+            contended: false,
+            delayed: None,
+            log: Vec::new(),
+            log_grew: watch::Sender::new(()),
+        };
         Self { server: Arc::new(Mutex::new(server)), link: Arc::default(), session: Arc::default() }
     }
 
@@ -149,6 +168,7 @@ impl TestStore {
 
     /// Runs `handle` on the server after 1 ms, and returns its result after the link's delay.
     async fn call<T>(&self, handle: impl FnOnce(&mut Server) -> T) -> Result<T, Failure> {
+        self.link().requests += 1;
         sleep_ms(1).await;
         let link = *self.link();
         if link.is_down {
