@@ -290,6 +290,29 @@ groups:
           description: "With durability sync, every write waits for an fsync."
           runbook: "On {{ $labels.node }}, run `iostat -xz 5 3`. A busy disk is overloaded; an idle but slow one may be failing. See deploy/README.md#slow-disk."
 
+  - name: quorate-feed
+    rules:
+      # The logs of a busy cluster are short even if nothing reads them, which does no harm.
+      - alert: QuorateFeedLogsShort
+        expr: >-
+          quorate_feed_log_age_seconds < quorate_feed_retention_seconds / 4
+          and increase(quorate_feed_rows_trimmed_early_total[15m]) > 0
+          and on (cluster) sum by (cluster) (increase(quorate_feed_polls_total[1d])) > 0
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: the feed logs of {{ $labels.node }} reach back only {{ $value | humanizeDuration }}"
+          description: "They are trimmed long before feed.retention. A watch that pauses for longer can fail with cursor_expired."
+          runbook: "Run `quorate status`, then raise feed.bytes_max or free disk space. See deploy/README.md#change-feed."
+      - alert: QuorateFeedPollsRejected
+        expr: rate(quorate_feed_polls_rejected_total[5m]) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} has too many watches"
+          description: "Some watches are delayed. No change is lost, and other requests are not affected."
+          runbook: "On {{ $labels.node }}, run `journalctl -u quorate -g 'feed logs'` to find the client. See deploy/README.md#change-feed."
+
   - name: quorate-dynamodb
     rules:
       - alert: QuorateDynamoDbBackfillStalled

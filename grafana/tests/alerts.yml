@@ -1259,3 +1259,66 @@ tests:
         summary: 'c: quorate status reports zone_failure_not_survived'
         description: The finding states its effect on users, and its remedies with the safest first.
         runbook: Run `quorate status`, or open the web console. See deploy/README.md#findings.
+- name: short feed logs fire only if they are trimmed early and watched
+  interval: 1m
+  input_series:
+  - series: quorate_feed_log_age_seconds{cluster="c", node="n1"}
+    values: '3600x50'
+  - series: quorate_feed_retention_seconds{cluster="c", node="n1"}
+    values: '86400x50'
+  - series: quorate_feed_rows_trimmed_early_total{cluster="c", node="n1"}
+    values: '0+100x50'
+  - series: quorate_feed_log_age_seconds{cluster="c", node="n2"}
+    values: '43200x50'
+  - series: quorate_feed_retention_seconds{cluster="c", node="n2"}
+    values: '86400x50'
+  - series: quorate_feed_rows_trimmed_early_total{cluster="c", node="n2"}
+    values: '0+100x50'
+  - series: quorate_feed_log_age_seconds{cluster="c", node="n3"}
+    values: '3600x50'
+  - series: quorate_feed_retention_seconds{cluster="c", node="n3"}
+    values: '86400x50'
+  - series: quorate_feed_rows_trimmed_early_total{cluster="c", node="n3"}
+    values: '0x50'
+  - series: quorate_feed_log_age_seconds{cluster="unwatched", node="n1"}
+    values: '3600x50'
+  - series: quorate_feed_retention_seconds{cluster="unwatched", node="n1"}
+    values: '86400x50'
+  - series: quorate_feed_rows_trimmed_early_total{cluster="unwatched", node="n1"}
+    values: '0+100x50'
+  - series: quorate_feed_polls_total{cluster="c", node="n2"}
+    values: '0+6x50'
+  - series: quorate_feed_polls_total{cluster="unwatched", node="n1"}
+    values: '0x50'
+  alert_rule_test:
+  - eval_time: 45m
+    alertname: QuorateFeedLogsShort
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: ticket
+      exp_annotations:
+        summary: 'c: the feed logs of n1 reach back only 1h 0m 0s'
+        description: They are trimmed long before feed.retention. A watch that pauses for longer can fail with
+          cursor_expired.
+        runbook: Run `quorate status`, then raise feed.bytes_max or free disk space. See deploy/README.md#change-feed.
+- name: rejected polls fire only if they continue
+  interval: 1m
+  input_series:
+  - series: quorate_feed_polls_rejected_total{cluster="c", node="n1"}
+    values: '0+60x30'
+  - series: quorate_feed_polls_rejected_total{cluster="c", node="n2"}
+    values: '0 60x29'
+  alert_rule_test:
+  - eval_time: 20m
+    alertname: QuorateFeedPollsRejected
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        severity: ticket
+      exp_annotations:
+        summary: 'c: n1 has too many watches'
+        description: Some watches are delayed. No change is lost, and other requests are not affected.
+        runbook: On n1, run `journalctl -u quorate -g 'feed logs'` to find the client. See deploy/README.md#change-feed.

@@ -15,7 +15,7 @@ use quorate_report::findings::{Finding, Observation, Placement, Severity, expiri
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use quorate_report::status_lines::{
-    backup_lines, cluster_formats, format_line, horizon_line, is_member, last_backups, ports_line,
+    backup_lines, cluster_formats, feed_line, format_line, horizon_line, is_member, last_backups, ports_line,
 };
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -242,6 +242,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
     let summary = format_line(members)
         .into_iter()
         .chain(horizon_line(members))
+        .chain(feed_line(members))
         .chain(backup_lines(members))
         .chain(ports_line(members));
     for (style, text) in summary {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::purge::PurgeBlocker;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{BackupStatus, NodeStatus};
+use quorate_protocol::wire::{BackupStatus, FeedUsage, NodeStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -56,6 +56,32 @@ pub struct NodeCondition {
     purge: Option<PurgeCondition>,
     /// The last verified backup of each repository, newest first. The node reads them once a minute. Null until it has.
     backups: Option<Vec<LastBackup>>,
+    /// The usage of the logs from which the change feed is read. Null until format level 2 is enabled.
+    feed: Option<FeedCondition>,
+}
+
+/// The size and the age of a node's feed logs.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "FeedLogs")]
+struct FeedCondition {
+    /// The size of the logs, before compression.
+    bytes: u64,
+    /// The setting `feed.bytes_max`, which is 0 if the logs are turned off.
+    bytes_max: u64,
+    /// The milliseconds that the logs reach back, or 0 if they are empty.
+    retained_ms: u64,
+    /// The setting `feed.retention` in milliseconds.
+    retention_ms: u64,
+}
+
+impl From<FeedUsage> for FeedCondition {
+    fn from(FeedUsage { bytes, bytes_max, retained, retention }: FeedUsage) -> Self {
+        Self { bytes, bytes_max, retained_ms: millis(retained), retention_ms: millis(retention) }
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl From<NodeStatus> for NodeCondition {
@@ -68,6 +94,7 @@ impl From<NodeStatus> for NodeCondition {
                 .map(|it| [it.control_port, it.control_port.saturating_add(status.shards)]),
             settings: crate::settings::values(&status).into_iter().collect(),
             backups: status.backups.map(|backups| backups.into_iter().map(LastBackup::from).collect()),
+            feed: status.health.feed.map(FeedCondition::from),
             version: status.version,
             role: status.role,
             partitions: status.partitions,
@@ -157,7 +184,6 @@ impl PurgeCondition {
     #[must_use]
     pub fn of(node: &NodeStatus) -> Option<Self> {
         let summary = node.purge.as_ref()?;
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let blockers = summary.status.blocked_by.iter();
         Some(Self {
             admitted: summary.admitted,

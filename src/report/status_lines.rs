@@ -1,4 +1,4 @@
-//! The lines below the status table: the format level, the purge horizon and the last backups.
+//! The lines below the status table: the format level, the purge horizon, the feed logs and the last backups.
 //!
 //! A line in the style `Warn` is also a finding. Commands are in backticks.
 
@@ -54,6 +54,28 @@ pub fn horizon_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     };
     let style = if is_late { TextStyle::Warn } else { TextStyle::Dim };
     Some((style, format!("purge horizon: {horizon} (purge_after {}){cause}", age(purge.purge_after_ms))))
+}
+
+/// Returns the status line with the disk use of the feed logs and the time that they reach back.
+#[must_use]
+pub fn feed_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
+    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    let logs = reports.filter_map(|status| Some((status.name.as_str(), status.health.feed?)));
+    let (off, on): (Vec<_>, Vec<_>) = logs.partition(|(_, feed)| feed.bytes_max == 0);
+    let mut parts = Vec::new();
+    if let Some((name, largest)) = on.iter().max_by_key(|(_, feed)| feed.bytes) {
+        let total = units::bytes(on.iter().fold(0, |sum, (_, feed)| feed.bytes.saturating_add(sum)));
+        let [bytes, bytes_max] = [largest.bytes, largest.bytes_max].map(units::bytes);
+        parts.push(format!("{total} in all, with {bytes} of {bytes_max} on {name}"));
+    }
+    if let Some((name, shortest)) = on.iter().filter(|(_, feed)| feed.bytes > 0).min_by_key(|(_, feed)| feed.retained) {
+        let [retained, retention] = [shortest.retained, shortest.retention].map(units::age);
+        parts.push(format!("the shortest reach back {retained} of {retention} on {name}"));
+    }
+    if !off.is_empty() {
+        parts.push(format!("turned off on {}", off.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")));
+    }
+    (!parts.is_empty()).then(|| (TextStyle::Dim, format!("feed logs: {}", parts.join("; "))))
 }
 
 /// Returns the highest format levels that any member reports, or `None` if no member responds.
@@ -133,7 +155,7 @@ pub fn ports_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
 mod tests {
     use quorate_protocol::purge::{PurgeBlocker, PurgeStatus};
     use quorate_protocol::types::{NodeId, WallTime};
-    use quorate_protocol::wire::{BackupStatus, NodeStatus, PurgeSummary};
+    use quorate_protocol::wire::{BackupStatus, FeedUsage, NodeHealth, NodeStatus, PurgeSummary};
 
     use super::*;
     use crate::test_util::{member, peer, status};
@@ -154,6 +176,21 @@ mod tests {
         assert!(line(5, 7, Vec::new()).contains("; delayed for 7 more epochs"));
         let stalled = line(5, 1, vec![(NodeId::new(3), PurgeBlocker::Unreachable)]);
         assert!(stalled.starts_with("purge horizon: 5h old") && stalled.ends_with("n3 is unreachable"), "{stalled}");
+    }
+
+    #[test]
+    fn feed_line_names_the_largest_and_the_shortest_logs() {
+        let hours = |count: u64| Duration::from_secs(count * 3_600);
+        let node = |n, bytes, bytes_max, retained| {
+            let feed = Some(FeedUsage { bytes, bytes_max, retained: hours(retained), retention: hours(12) });
+            let health = NodeHealth { feed, ..NodeHealth::default() };
+            member(n, Ok(NodeStatus { name: format!("n{n}"), health, ..status() }))
+        };
+        let members = [node(1, 200, 900, 5), node(2, 100, 900, 3), node(3, 0, 900, 0), node(4, 0, 0, 0)];
+        let expected = "feed logs: 300 B in all, with 200 B of 900 B on n1; the shortest reach back 3h of 12h on n2; \
+            turned off on n4";
+        assert_eq!(feed_line(&members).unwrap().1, expected);
+        assert_eq!(feed_line(&[member(1, Ok(status()))]), None);
     }
 
     #[test]

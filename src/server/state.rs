@@ -520,6 +520,7 @@ impl NodeShared {
             dynamodb_certificate_expires_in: dynamodb.and_then(|it| it.not_after).map(until),
             dynamodb_plain_http: self.config.dynamodb.as_ref().is_some_and(|it| it.tls.exposes_plain_http(it.listen)),
             client_certificates: self.client_certificates(reader),
+            feed: None,
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }

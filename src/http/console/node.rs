@@ -47,12 +47,20 @@ pub(super) fn page(snapshot: &Snapshot, name: &str) -> Result<Page, ApiError> {
 
 fn tiles(status: &NodeStatus) -> Element {
     let size = |bytes| Cell::new(units::bytes(bytes));
-    Element::Tiles(vec![
+    let mut tiles = vec![
         Tile::new("Stored", size(status.stored_bytes), &format!("{} live", units::bytes(status.live_bytes))),
         Tile::new("Free disk", size(status.disk_free), &format!("{} reserved", units::bytes(status.disk_reserve))),
         Tile::new("Hints", hints_cell(status), "waiting for delivery"),
         Tile::new("Repair age", repair_age_cell(status), "since all replicas matched"),
-    ])
+    ];
+    tiles.extend(status.health.feed.map(|feed| match feed.bytes_max {
+        0 => Tile::new("Feed logs", Cell::new("off"), "feed.bytes_max is 0"),
+        max => {
+            let detail = format!("of {}, reaching back {}", units::bytes(max), units::age(feed.retained));
+            Tile::new("Feed logs", size(feed.bytes), &detail)
+        }
+    }));
+    Element::Tiles(tiles)
 }
 
 fn links(roster: &Roster, status: &NodeStatus, details: &NodeDetails) -> Element {

@@ -661,6 +661,7 @@ fn node_status() -> NodeStatus {
             certificate_expires_in: Some(Duration::from_secs(27)),
             expiring_credentials: Some(wire::ExpiringCredentials { count: 28, first_expires_in: purge_after }),
             down_for: vec![(node, Duration::from_secs(29))],
+            feed: Some(wire::FeedUsage { bytes: 30, bytes_max: 31, retained: purge_after, retention: purge_after }),
             ..wire::NodeHealth::default()
         },
     }

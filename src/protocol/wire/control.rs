@@ -443,7 +443,7 @@ pub struct NodeStatus {
     pub health: NodeHealth,
 }
 
-/// The facts in a node's status that only its findings need. The default describes a node of release 0.2.
+/// The facts in a node's status that release 0.2 lacks, mainly for findings. The default describes such a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeHealth {
     /// The time until the node's certificate expires, by the node's clock.
@@ -474,6 +474,21 @@ pub struct NodeHealth {
     pub client_certificates: Vec<ClientCertificate>,
     /// The time since this process began to connect to the other members. Release 0.2 does not report it.
     pub member_for: Option<Duration>,
+    /// The usage of the node's feed logs, or `None` until format level 2 is enabled.
+    pub feed: Option<FeedUsage>,
+}
+
+/// The size and the age of a node's feed logs, with their limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeedUsage {
+    /// The size of the rows in all logs, before compression.
+    pub bytes: u64,
+    /// The setting `feed.bytes_max`, which is 0 if the logs are turned off.
+    pub bytes_max: u64,
+    /// The time that all logs with rows reach back, or zero if none has any.
+    pub retained: Duration,
+    /// The setting `feed.retention`.
+    pub retention: Duration,
 }
 
 /// The certificate that a client or an administrator presented in its latest handshake with a node.
