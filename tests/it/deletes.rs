@@ -20,7 +20,7 @@ const STRICT_ITEM: &str = "/v1/kv/default/k?quorum=strict";
 const NEIGHBOR: &str = "/v1/kv/default/k/neighbor";
 
 /// Starts a cluster with few partitions, so that starts and purge epochs are cheap.
-fn start(nodes: usize, purge_after: &str) -> TestCluster {
+pub(crate) fn start(nodes: usize, purge_after: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(ClusterOptions { nodes, ..ClusterOptions::SMALL });
     cluster.set_purge_after(purge_after);
     for node in 0..nodes {
@@ -57,7 +57,7 @@ fn wait_for_copies(cluster: &TestCluster, what: &str, condition: impl Fn(&Json) 
     });
 }
 
-fn wait_until_purged(cluster: &TestCluster) {
+pub(crate) fn wait_until_purged(cluster: &TestCluster) {
     wait_for_copies(cluster, "no owner has a record", |copy| copy["versions"].is_null());
 }
 

@@ -36,6 +36,7 @@
 //! | `chaos` | Crashes, pauses and network partitions under load: no data is lost, and replicas converge |
 //! | `cas_chaos` | Registers, counters and locks under faults and cluster changes |
 //! | `lock_command` | `quorate lock` |
+//! | `watch` | The change feed and `quorate watch` |
 //! | `crash_recovery` | Crashes and restarts |
 //! | `rejoin` | Members that return with an empty disk |
 //! | `revocation` | Expired access keys and revoked certificates |
@@ -157,6 +158,7 @@ mod tables;
 mod ttl;
 mod unknown_outcome;
 mod upgrade;
+mod watch;
 
 use std::time::{Duration, Instant};
 

@@ -9,6 +9,7 @@ use quorate_protocol::access::{AccessPolicy, ResourcePattern};
 use crate::support::cluster::{ClusterOptions, TestCluster, runtime};
 use crate::support::fault_proxy::{FaultProxy, NodePorts, ProxyPeer};
 use crate::support::workload::address;
+use crate::watch::Watcher;
 
 /// With four nodes of two shards each, the seed has to pass requests both to another shard and to other owners.
 #[test]
@@ -37,11 +38,14 @@ fn client_behind_a_port_mapping() {
             assert_eq!(runtime.block_on(client.add(address("t.cas", &key), 1).send()).unwrap().sum, round);
         }
     };
-    write_and_read(1);
-    assert!(runtime.block_on(client.tables().usage()).missing.is_empty());
-
     let tls = "certificate = \"certs/ops.crt\"\nkey = \"certs/ops.key\"\nca = \"certs/ca.crt\"\n";
     fs::write(cluster.path("mapped.toml"), format!("nodes = [\"{}\"]\n{tls}", mappings[0].advertised)).unwrap();
+    let mut watcher = Watcher::start(&cluster, "mapped.toml", "t");
+    write_and_read(1);
+    assert_eq!(watcher.wait_for_mirror(&cluster, "mapped.toml"), 40);
+    drop(watcher);
+    assert!(runtime.block_on(client.tables().usage()).missing.is_empty());
+
     let run = |line: &str| cluster.command("mapped.toml").args(line.split(' ')).run().expect_code(0);
     assert_eq!(run("get k7 --table t").text(), "v");
     assert_eq!(run("export --table t").item_lines().len(), 40);

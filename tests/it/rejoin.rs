@@ -27,7 +27,7 @@ fn start_with_seeds(nodes: usize, seeds: usize) -> TestCluster {
     cluster
 }
 
-fn restart_empty(cluster: &mut TestCluster, node: usize) {
+pub(crate) fn restart_empty(cluster: &mut TestCluster, node: usize) {
     cluster.nodes[node].kill();
     fs::remove_dir_all(cluster.path(&format!("n{}", node + 1))).expect("failed to remove the data directory");
     cluster.start_node(node);

@@ -285,13 +285,19 @@ fn old_node_is_a_member_until_enabling_and_is_then_refused_with_the_remedy() {
     // Only old members are left to receive the changes.
     cluster.nodes[0].kill();
     crate::formats::assert_access_changes_need_level_2(&cluster);
+    let watch = cluster.quorate().args(["watch", "--exit-after", "0"]);
+    watch.clone().run().expect_code(1).expect_stderr(&["needs format level 2", "enable-formats"]);
     start(&mut cluster, 0, PROGRAM);
 
     (1..3).for_each(|node| cluster.nodes[node].kill());
     shell("cp -a n3 copy", &cluster.path("")).expect_code(0);
     (1..3).for_each(|node| start(&mut cluster, node, PROGRAM));
     cluster.wait_ready(&[0, 1, 2]);
+    watch.run().expect_code(1).expect_stderr(&["needs format level 2", "enable-formats"]);
     assert_prints(admin(&cluster, "cluster enable-formats"), "format level 2 is now enabled on 3 members");
+    cluster.quorate().args(["watch", "--exit-after", "0", "--cursor-file", "cursor"]).run().expect_code(0);
+    cluster.quorate().args(["put", "upgraded", "v"]).run().expect_code(0);
+    assert_prints(cluster.quorate().args(["watch", "--exit-after", "1", "--cursor-file", "cursor"]), "upgraded");
 
     let add = admin(&cluster, &format!("cluster change --add n4={}", cluster.address(3)));
     add.clone().run().expect_code(1).expect_stderr(&["cannot add n4; nothing was changed", TOO_OLD]);
