@@ -145,6 +145,8 @@ pub(super) struct PendingItems {
     queue: BTreeMap<(Instant, u64), Address>,
     queued: u64,
     reads: usize,
+    /// The size of all open entries.
+    open_bytes: usize,
     delivered: DeliveredStates,
 }
 
@@ -155,6 +157,7 @@ impl PendingItems {
             return 0;
         }
         let bytes = entry.bytes(&address);
+        self.open_bytes += bytes;
         let Some(item) = self.items.get_mut(&address) else {
             let read = ItemRead::Queued(now, 0);
             let item = PendingItem { entries: vec![entry], read, early_reads: 0, failures: Failures::default() };
@@ -172,6 +175,14 @@ impl PendingItems {
             item.read = ItemRead::Queued(now, number);
         }
         bytes
+    }
+
+    pub(super) const fn memory_bytes(&self) -> usize {
+        self.open_bytes + self.delivered.bytes
+    }
+
+    pub(super) fn forget_delivered(&mut self) {
+        self.delivered = DeliveredStates::default();
     }
 
     fn enqueue(&mut self, at: Instant, address: Address, item: PendingItem) {
@@ -233,6 +244,7 @@ impl PendingItems {
             let is_done = state.covers(&entry.state) || is_older && entry.final_read_at(bugs) <= started_at;
             if is_done {
                 is_wanted |= matches!(entry.page, PageId::Log(..)) || !change.item.versions.is_empty();
+                self.open_bytes -= entry.bytes(address);
                 finish(entry.page, entry.bytes(address));
             }
             has_new_entry |= !is_done && !is_older;

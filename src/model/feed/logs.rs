@@ -38,6 +38,8 @@ struct Log {
     poll_at: Instant,
     failures: Failures,
     is_off: bool,
+    /// Whether a poll has ended, with a reply or a failure.
+    has_responded: bool,
 }
 
 impl Log {
@@ -49,6 +51,7 @@ impl Log {
             poll_at: Instant::default(),
             failures: Failures::default(),
             is_off: false,
+            has_responded: false,
         }
     }
 
@@ -83,6 +86,8 @@ pub(super) struct Logs {
     lost: Option<NodeId>,
     /// Whether the watch is still collecting its first positions. Until then it has promised nothing.
     is_starting: bool,
+    /// Whether a resumed watch is waiting for the first response of each log.
+    pub(super) is_verifying: bool,
     replicas: u8,
     write_time_max: Duration,
     polls: u64,
@@ -101,6 +106,7 @@ impl Logs {
             members_digest: 0,
             lost,
             is_starting,
+            is_verifying: false,
             replicas,
             write_time_max,
             polls: 0,
@@ -110,6 +116,10 @@ impl Logs {
 
     pub(super) const fn is_starting(&self) -> bool {
         self.is_starting
+    }
+
+    pub(super) fn have_all_responded(&self) -> bool {
+        self.members.values().flatten().all(|log| log.has_responded)
     }
 
     pub(super) const fn members_digest(&self) -> u64 {
@@ -188,7 +198,7 @@ impl Logs {
         let logs =
             active.flat_map(|(node, logs)| (0..).zip(logs).map(|(shard, log)| (LogId { node: *node, shard }, log)));
         logs.filter(move |(_, log)| log.poll.is_none() && log.progress.open_bytes() < open_bytes_max)
-            .filter(|(_, log)| !(self.is_starting && log.has_position()))
+            .filter(|(_, log)| !(self.is_starting && log.has_position() || self.is_verifying && log.has_responded))
             .map(|(id, log)| (id, log.poll_at))
     }
 
@@ -214,6 +224,7 @@ impl Logs {
     fn finish_poll(&mut self, poll: PollId) -> Option<&mut Log> {
         let log = self.log_mut(poll.log).filter(|log| log.poll == Some(poll.number))?;
         log.poll = None;
+        log.has_responded = true;
         Some(log)
     }
 

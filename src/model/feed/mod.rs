@@ -223,6 +223,26 @@ impl<S: FeedStore> Watch<S> {
         Ok(Self { store, reader, read_quorum: cluster.read_quorum, sender, responses })
     }
 
+    /// Delays the first checkpoint after a cursor until all logs have replied, or for a second. A cursor that has
+    /// already expired then usually fails before the first event.
+    #[must_use]
+    pub fn verifying_cursor(mut self) -> Self {
+        self.reader.verify_cursor(self.store.instant());
+        self
+    }
+
+    /// Returns the memory of the open entries and the delivered states. It omits the replies that wait for
+    /// [`Watch::next`].
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.reader.memory_bytes()
+    }
+
+    /// Frees the memory of the delivered states. An unchanged item may then be delivered again.
+    pub fn forget_delivered(&mut self) {
+        self.reader.forget_delivered();
+    }
+
     /// Injects a bug, so that a test can show that a checker detects it.
     #[cfg(any(test, feature = "fault-injection"))]
     pub fn inject_bug(&mut self, bug: FeedBug) {

@@ -119,6 +119,20 @@ impl Reader {
         self.logs.bugs = bugs;
     }
 
+    /// Makes a resumed watch poll each log once, without a wait, before it does anything else.
+    pub(super) fn verify_cursor(&mut self, now: Instant) {
+        self.logs.is_verifying = !self.logs.is_starting();
+        self.checkpoint_at = now.after(CHECKPOINT_INTERVAL);
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.items.memory_bytes()
+    }
+
+    pub(super) fn forget_delivered(&mut self) {
+        self.items.forget_delivered();
+    }
+
     /// Adds the members that the store knows.
     pub(super) fn add_members(&mut self, members: &[NodeId]) -> Result<(), FeedError> {
         let members = FeedMembers { active: members.iter().copied().collect(), ..FeedMembers::default() };
@@ -132,6 +146,11 @@ impl Reader {
         if self.logs.is_starting() {
             self.logs.try_start(is_due)?;
             if self.logs.is_starting() {
+                return Ok(None);
+            }
+        } else if self.logs.is_verifying {
+            self.logs.is_verifying = !is_due && !self.logs.have_all_responded();
+            if self.logs.is_verifying {
                 return Ok(None);
             }
         } else if self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_none() && !is_due {
@@ -151,16 +170,20 @@ impl Reader {
     /// Returns a request that is due.
     pub(super) fn poll_request(&mut self, now: Instant) -> Option<Request> {
         if let Some((poll, start)) = self.logs.poll(now) {
+            let wait = if self.logs.is_verifying { Duration::ZERO } else { CHANGES_WAIT_MAX };
             let request = ChangesRequest {
                 table: self.scope.table.clone(),
                 prefix: self.scope.prefix.clone(),
                 node: poll.log.node,
                 shard: poll.log.shard,
                 start,
-                wait_ms: u32::try_from(CHANGES_WAIT_MAX.min(self.scope.write_time_max).as_millis()).ok()?,
+                wait_ms: u32::try_from(wait.min(self.scope.write_time_max).as_millis()).ok()?,
                 members_digest: self.logs.members_digest(),
             };
             return Some(Request::Changes(poll, request));
+        }
+        if self.logs.is_verifying {
+            return None;
         }
         let snapshot = self.snapshot.as_mut().filter(|_| !self.logs.is_starting());
         let scan = snapshot.and_then(|snapshot| snapshot.poll(now, &mut self.items));
@@ -169,6 +192,9 @@ impl Reader {
 
     /// Returns the time at which a checkpoint or a request is due, unless a response arrives first.
     pub(super) fn next_wake(&self, now: Instant) -> Instant {
+        if self.logs.is_verifying {
+            return self.checkpoint_at;
+        }
         let snapshot = self.snapshot.as_ref().filter(|_| !self.logs.is_starting());
         if snapshot.is_some_and(|snapshot| *snapshot.cursor() == SnapshotCursor::Finished) {
             return now;
