@@ -9,6 +9,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_pki::Role;
 
@@ -19,6 +20,7 @@ use crate::listener::activity::ConnectionActivity;
 pub struct HttpPeer {
     pub(crate) identity: ClientIdentity,
     pub(crate) activity: Arc<ConnectionActivity>,
+    pub(crate) draining: Arc<AtomicBool>,
 }
 
 impl HttpPeer {
@@ -33,6 +35,13 @@ impl HttpPeer {
     pub fn set_authenticated(&self, principal: &Role) {
         self.activity.set_authenticated(principal);
     }
+
+    /// Returns whether an endless response has to end, because the node is draining or shutting down, or because the
+    /// client certificate has expired or may no longer be trusted.
+    #[must_use]
+    pub fn is_closing(&self) -> bool {
+        self.draining.load(Ordering::Relaxed) || self.activity.is_shutting_down()
+    }
 }
 
 #[cfg(feature = "test-util")]
@@ -41,7 +50,7 @@ impl HttpPeer {
     #[must_use]
     pub fn from_ip(address: IpAddr) -> Self {
         let activity = Arc::new(ConnectionActivity::new(Arc::default(), Arc::default()));
-        Self { identity: ClientIdentity::from_ip(address), activity }
+        Self { identity: ClientIdentity::from_ip(address), activity, draining: Arc::default() }
     }
 
     /// Returns whether [`Self::set_authenticated`] was called for the current request.

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
@@ -26,6 +27,11 @@ pub trait StoreAccounting: Debug + Send + Sync {
     /// Charges an item that was read to the memory quota of `client`. An error fails the read.
     fn charge_reply(&self, _client: &ClientIdentity, _reply: &GetReply) -> Result<(), Failure> {
         Ok(())
+    }
+
+    /// Charges an item or a page of a feed log to `client` for as long as it exists. An error fails the request.
+    fn charge_until_dropped(&self, _client: &ClientIdentity, _bytes: usize) -> Result<Option<MemoryCharge>, Failure> {
+        Ok(None)
     }
 
     /// Implements [`RegisterStore::try_reserve_write`]. By default, there is no memory for concurrent writes.
@@ -103,6 +109,16 @@ impl NodeItemStore {
     fn charge_reply(&self, reply: &GetReply) -> Result<(), Failure> {
         self.accounting.as_ref().map_or(Ok(()), |accounting| accounting.charge_reply(&self.client, reply))
     }
+
+    /// Makes `part` hold the charge for the reply of `bytes` to which it belongs.
+    fn attach_charge(&self, part: &mut Bytes, bytes: usize) -> Result<(), Failure> {
+        if let Some(accounting) = &self.accounting
+            && let Some(charge) = accounting.charge_until_dropped(&self.client, bytes)?
+        {
+            *part = charge.attach(std::mem::take(part));
+        }
+        Ok(())
+    }
 }
 
 impl ItemStore for NodeItemStore {
@@ -111,9 +127,11 @@ impl ItemStore for NodeItemStore {
     const HAS_NODE_CLOCK: bool = true;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
-        let reply =
+        let mut reply =
             self.shards.get(&self.client, &request, self.next_timeout(request.address.table().as_bytes())).await?;
         self.charge_reply(&reply)?;
+        let bytes = reply.token.len() + reply.versions.iter().map(|version| version.value.len()).sum::<usize>();
+        self.attach_charge(&mut reply.token, bytes)?;
         Ok(reply)
     }
 
@@ -182,7 +200,11 @@ impl FeedStore for NodeItemStore {
     }
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, Failure> {
-        let reply = self.shards.changes(&self.client, &request, self.timeout).await?;
+        let mut reply = self.shards.changes(&self.client, &request, self.timeout).await?;
+        let bytes = reply.entries.iter().map(|entry| size_of_val(entry) + entry.key.len() + entry.sort.len()).sum();
+        if let Some(entry) = reply.entries.last_mut() {
+            self.attach_charge(&mut entry.key, bytes)?;
+        }
         // The grant may have been revoked during the wait.
         if let ClientIdentity::Principal(principal) = &self.client {
             self.shards.backend.authorize(principal, Resource::table(&request.table), AccessLevel::Read)?;

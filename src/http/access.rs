@@ -2,7 +2,8 @@
 //!
 //! The principal of a request is that of its bearer token or, if it has no `Authorization` header, that of the
 //! connection's client certificate. Tokens and grants are looked up for every request, so expiry and revocation apply
-//! to open connections. A client can delay its body, so [`read_body`] repeats the check once the body has arrived.
+//! to open connections. A client can delay its body, so [`read_body`] repeats the check once the body has arrived. A
+//! watch repeats it before each write.
 //!
 //! A denial depends only on the request and the access policy, and therefore reveals nothing about the data.
 
@@ -57,9 +58,14 @@ pub(crate) enum AccessRule {
 impl AccessRule {
     pub(crate) const fn for_route(route: Route) -> Self {
         match route {
-            Route::Items | Route::Range | Route::Keys | Route::Values | Route::Record | Route::Row | Route::Cell => {
-                Self::Table
-            }
+            Route::Items
+            | Route::Range
+            | Route::Keys
+            | Route::Watch
+            | Route::Values
+            | Route::Record
+            | Route::Row
+            | Route::Cell => Self::Table,
             Route::Table => Self::TableAdmin,
             Route::Batch | Route::Tables => Self::EachOperation,
             Route::Status | Route::Metrics => Self::Monitoring,
@@ -163,13 +169,16 @@ pub(crate) async fn read_body(
     body: Body,
     limit: usize,
 ) -> Result<BufferedBody, ApiError> {
-    let Authorization { client, grant } = parts.extensions.get().ok_or_else(missing_identity)?;
-    let buffered = state.read_body(body, limit, client).await?;
-    authenticate(state, parts)?;
-    if let Some((table, level)) = grant {
-        check_table(state, client, table, *level)?;
-    }
+    let buffered = state.read_body(body, limit, client_identity(parts)?).await?;
+    reauthorize(state, parts)?;
     Ok(buffered)
+}
+
+/// Checks that the token and the grant of a request that [`authorize`] has accepted are still valid.
+pub(crate) fn reauthorize(state: &AppState, parts: &Parts) -> Result<(), ApiError> {
+    let Authorization { client, grant } = parts.extensions.get().ok_or_else(missing_identity)?;
+    authenticate(state, parts)?;
+    grant.as_ref().map_or(Ok(()), |(table, level)| check_table(state, client, table, *level))
 }
 
 /// Returns the metrics page. Omits the series of the tables and buckets that the request's principal cannot read.

@@ -23,6 +23,7 @@ use quorate_protocol::types::TableOwner;
 use crate::access::ListenerKind;
 use crate::console::ConsoleState;
 use crate::origin::OriginCheck;
+use crate::routes::watch::{WATCH_BYTES_TOTAL_MAX, WatchLimits};
 use crate::state::{AppState, Monitor};
 
 /// Builds the HTTP API's TLS configuration from a node's credentials. It offers HTTP/1.1 and verifies the client
@@ -51,6 +52,8 @@ pub struct ListenerConfig {
     pub request_timeout: Duration,
     /// The timeouts for slow or idle clients.
     pub timeouts: HttpTimeouts,
+    /// The memory budget of all watches, in bytes.
+    pub watch_bytes_max: usize,
 }
 
 impl ListenerConfig {
@@ -65,6 +68,7 @@ impl ListenerConfig {
             socket: http.data.socket.clone(),
             request_timeout,
             timeouts: HttpTimeouts::default(),
+            watch_bytes_max: WATCH_BYTES_TOTAL_MAX,
         }
     }
 
@@ -76,6 +80,7 @@ impl ListenerConfig {
         let budget = |bytes| HttpMemoryBudget::new(bytes, backend.counters().rejected().clone());
         let body_budget = BodyBudget::new(budget(VALUE_BYTES_TOTAL_MAX), self.timeouts.body);
         let reply_memory = budget(REPLY_BYTES_TOTAL_MAX);
+        let watches = Arc::new(WatchLimits::new(self.watch_bytes_max, backend.counters().rejected().clone()));
         let service = move |socket, scheme, kind| {
             let state = AppState {
                 backend: backend.clone(),
@@ -86,6 +91,7 @@ impl ListenerConfig {
                 request_timeout: self.request_timeout,
                 body_budget: body_budget.clone(),
                 reply_memory: reply_memory.clone(),
+                watches: watches.clone(),
                 console: ConsoleState::default(),
             };
             Service { socket, router: Arc::new(state) }

@@ -39,6 +39,8 @@ pub(crate) enum ErrorCode {
     ConditionFailed,
     /// A first attempt was not executed because of the time in its write ID.
     WriteIdOutOfRange,
+    /// Changes that follow the cursor of a watch may be lost.
+    CursorExpired,
     /// The path or query differs from the one that the client says it has sent.
     TargetRewritten,
     /// No route matches the path.
@@ -59,7 +61,8 @@ pub(crate) enum ErrorCode {
 
 impl ErrorCode {
     /// The error codes that only the HTTP layer produces.
-    const HTTP_ONLY: [Self; 11] = [
+    const HTTP_ONLY: [Self; 12] = [
+        Self::CursorExpired,
         Self::TargetRewritten,
         Self::NotFound,
         Self::ConditionFailed,
@@ -84,6 +87,7 @@ impl ErrorCode {
             Self::NotFound => "not_found",
             Self::ConditionFailed => "condition_failed",
             Self::WriteIdOutOfRange => "write_id_out_of_range",
+            Self::CursorExpired => "cursor_expired",
             Self::TargetRewritten => "target_rewritten",
             Self::NoSuchPath => "no_such_path",
             Self::NoSuchMethod(_) => "no_such_method",
@@ -102,6 +106,7 @@ impl ErrorCode {
             Self::NotFound
             | Self::ConditionFailed
             | Self::WriteIdOutOfRange
+            | Self::CursorExpired
             | Self::TargetRewritten
             | Self::NoSuchPath
             | Self::NoSuchMethod(_)
@@ -131,6 +136,7 @@ impl ErrorCode {
             )
             | Self::NotReady => StatusCode::SERVICE_UNAVAILABLE,
             Self::NotFound | Self::NoSuchPath => StatusCode::NOT_FOUND,
+            Self::CursorExpired => StatusCode::GONE,
             Self::ConditionFailed => StatusCode::PRECONDITION_FAILED,
             Self::NoSuchMethod(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::NotAuthenticated(_) => StatusCode::UNAUTHORIZED,
@@ -319,6 +325,7 @@ impl ApiError {
             | ErrorCode::NotFound
             | ErrorCode::ConditionFailed
             | ErrorCode::WriteIdOutOfRange
+            | ErrorCode::CursorExpired
             | ErrorCode::TargetRewritten
             | ErrorCode::NoSuchPath
             | ErrorCode::NotReady

@@ -6,6 +6,7 @@
 //!   PATCH                /v1/kv/{table}/{key}[/{sort}]             a touch, which changes only the expiry
 //!   GET HEAD DELETE      /v1/range/{table}/{key}                   the items of one key, in sort key order
 //!   GET HEAD             /v1/keys/{table}                          the keys of a table, in hash order
+//!   GET                  /v1/watch/{table}                         the changes of a table, as server-sent events
 //!   GET HEAD PUT PATCH   /v1/record/{table}/{key}[/{sort}]         an item with individually updatable attributes
 //!   GET HEAD DELETE      /v1/row/{table}/{key}[/{family}]          the cells of a key, by family and column
 //!   GET HEAD PUT DELETE  /v1/cell/{table}/{key}/{family}/{column}  one column with its versions

@@ -36,6 +36,7 @@ use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
 use crate::routes::tables::TableProgressJson;
 use crate::routes::touch::TouchResultJson;
+use crate::routes::watch::{ChangeJson, CheckpointJson, EVENT_STREAM};
 
 /// The introduction of the `OpenAPI` document, written for readers who have no other documentation.
 const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an optional sort key. A read returns a \
@@ -236,6 +237,7 @@ impl OperationSpec {
                     data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
+            (Route::Watch, _) => Self::watch(schemas),
             (Route::Values, method) => Self::for_values(method, schemas),
             (Route::Record, "GET" | "HEAD") => Self {
                 summary: "Read the attributes of a record",
@@ -301,6 +303,27 @@ impl OperationSpec {
                 let base = Self::info_operation("Check that the node is ready for requests", text_content());
                 Self { errors: [&base.errors[..], &[ErrorCode::NotReady]].concat(), ..base }
             }
+        }
+    }
+
+    fn watch(schemas: &mut Schemas) -> Self {
+        // Version 3.1 of the specification cannot describe the events of a stream, so an extension refers to them.
+        let events = json!({
+            "change": schemas.response.subschema_for::<ChangeJson<'_>>(),
+            "checkpoint": schemas.response.subschema_for::<CheckpointJson<'_>>(),
+            "error": schema_ref("Error"),
+        });
+        Self {
+            summary: "Stream the changes of a table",
+            query: Some(&parameter_names::WATCH),
+            headers: parameter_names::WATCH_HEADERS,
+            ..Self::json_operation(
+                "An endless stream of server-sent events with JSON data: `change` (WatchChange), `checkpoint` \
+                 (WatchCheckpoint) at the start and every second, and `error` (Error), which ends it. Use a client \
+                 that does not wait for the end of the body.",
+                vec![(EVENT_STREAM, json!({"type": "string", "x-events": events}))],
+                data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::CursorExpired]),
+            )
         }
     }
 

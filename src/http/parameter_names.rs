@@ -284,6 +284,31 @@ pub(crate) const KEYS: QuerySpec = QuerySpec {
     ],
 };
 
+pub(crate) const WATCH: QuerySpec = QuerySpec {
+    request_kind: "a watch",
+    params: &[
+        ParamSpec { name: "prefix", description: "Watches only keys with this prefix.", value_type: ParamType::Bytes },
+        ParamSpec {
+            name: "snapshot",
+            description: "If true, also sends every item that exists. Cannot be combined with `cursor`.",
+            value_type: ParamType::Bool,
+        },
+        ParamSpec {
+            name: "cursor",
+            description: "Resumes from a checkpoint of a watch with the same table and prefix.",
+            value_type: ParamType::Token,
+        },
+        ParamSpec { description: "Time limit for the first checkpoint, in milliseconds.", ..TIMEOUT },
+    ],
+};
+/// The header with which a client of server-sent events resumes.
+pub(crate) const LAST_EVENT_ID: &str = "last-event-id";
+pub(crate) const WATCH_HEADERS: &[ParamSpec] = &[ParamSpec {
+    name: LAST_EVENT_ID,
+    description: "The cursor of a checkpoint. It overrides `snapshot` and `cursor`.",
+    value_type: ParamType::Token,
+}];
+
 const VERSIONS: ParamSpec = ParamSpec {
     name: "versions",
     description: "Maximum number of versions to return per column, newest first. Defaults to 1.",

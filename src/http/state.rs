@@ -20,6 +20,7 @@ use crate::console::ConsoleState;
 use crate::error::{ApiError, ErrorCode};
 use crate::origin::OriginCheck;
 use crate::reply::ReplyCharges;
+use crate::routes::watch::WatchLimits;
 
 /// The status, metrics and member queries of a node, which the monitoring routes and the web console show, and the
 /// changes of table settings.
@@ -94,6 +95,7 @@ pub(crate) struct AppState {
     pub(crate) request_timeout: Duration,
     pub(crate) body_budget: BodyBudget,
     pub(crate) reply_memory: HttpMemoryBudget,
+    pub(crate) watches: Arc<WatchLimits>,
     pub(crate) console: ConsoleState,
 }
 

@@ -55,6 +55,8 @@ pub(crate) struct ConnectionActivity {
     header_bytes: AtomicUsize,
     /// Whether to close the connection after the next response.
     close_after_response: AtomicBool,
+    /// Whether the listener is waiting for the current response in order to close the connection.
+    is_shutting_down: AtomicBool,
     /// Notified when the connection is evicted.
     evicted: Notify,
     /// Notified when the connection becomes idle.
@@ -80,6 +82,7 @@ impl ConnectionActivity {
             principal: AtomicU64::new(0),
             header_bytes: AtomicUsize::new(0),
             close_after_response: AtomicBool::new(false),
+            is_shutting_down: AtomicBool::new(false),
             evicted: Notify::new(),
             changed,
         };
@@ -148,6 +151,14 @@ impl ConnectionActivity {
     /// Returns whether the connection is marked to be closed after a response.
     pub(crate) fn closes_after_response(&self) -> bool {
         self.close_after_response.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn start_shutdown(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down.load(Ordering::Relaxed)
     }
 
     /// Signals the HTTP connection to close, to make room for a new one under the listener's connection limit.

@@ -283,7 +283,8 @@ impl ListenerContext {
         activity: Arc<ConnectionActivity>,
         socket: OwnedSemaphorePermit,
     ) {
-        let peer = |identity| HttpPeer { identity, activity };
+        let draining = self.draining.clone();
+        let peer = |identity| HttpPeer { identity, activity, draining };
         match stream {
             AcceptedStream::Tcp(stream, remote) => {
                 configure_socket(&stream);
@@ -418,6 +419,7 @@ impl ListenerContext {
         let result = if let Some(result) = result {
             result
         } else {
+            activity.start_shutdown();
             Pin::new(&mut connection).graceful_shutdown();
             poll_fn(|cx| connection.poll_without_shutdown(cx)).await
         };

@@ -12,6 +12,7 @@ pub(crate) mod set;
 pub(crate) mod status;
 pub(crate) mod tables;
 pub(crate) mod touch;
+pub(crate) mod watch;
 
 /// An endpoint of the HTTP API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +20,7 @@ pub(crate) enum Route {
     Items,
     Range,
     Keys,
+    Watch,
     Values,
     Record,
     Row,
@@ -34,10 +36,11 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    pub(crate) const ALL: [Self; 15] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::Items,
         Self::Range,
         Self::Keys,
+        Self::Watch,
         Self::Values,
         Self::Record,
         Self::Row,
@@ -58,6 +61,7 @@ impl Route {
             Self::Items => &["/v1/kv/{table}/{key}", "/v1/kv/{table}/{key}/{sort}"],
             Self::Range => &["/v1/range/{table}/{key}"],
             Self::Keys => &["/v1/keys/{table}"],
+            Self::Watch => &["/v1/watch/{table}"],
             Self::Values => &["/v1/values/{table}/{key}"],
             Self::Record => &["/v1/record/{table}/{key}", "/v1/record/{table}/{key}/{sort}"],
             Self::Row => &["/v1/row/{table}/{key}", "/v1/row/{table}/{key}/{family}"],
@@ -83,6 +87,7 @@ impl Route {
             Self::Row | Self::Range => "GET, HEAD, DELETE",
             Self::Values => "GET, HEAD, POST",
             Self::Batch => "POST",
+            Self::Watch => "GET",
             Self::Tables
             | Self::Keys
             | Self::Status

@@ -17,9 +17,11 @@ mod records;
 mod registers;
 mod targets;
 mod tls;
+mod watch;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
@@ -29,12 +31,13 @@ use quorate_frontend::{
 };
 use quorate_pki::Role;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use tokio::sync::watch::Sender;
 use tokio::task::JoinHandle;
 
 use self::client::{DEADLINE, TestRequest, TestResponse};
 use self::fake_monitor::FakeMonitor;
 use crate::ListenerConfig;
+use crate::routes::watch::WATCH_BYTES_TOTAL_MAX;
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const WORKERS: usize = 2;
@@ -48,7 +51,8 @@ struct TestServer {
     monitor: Arc<FakeMonitor>,
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
-    stop: watch::Sender<bool>,
+    draining: Arc<AtomicBool>,
+    stop: Sender<bool>,
     tasks: Vec<JoinHandle<usize>>,
 }
 
@@ -68,7 +72,7 @@ impl TestServer {
         let services = config.bind(Arc::new(backend.clone()), monitor.clone()).unwrap();
         let address = services[0].socket.address().unwrap();
         let tls_address = services.get(1).and_then(|service| service.socket.address());
-        let stop = watch::Sender::new(false);
+        let stop = Sender::new(false);
         let threads = WorkerThreads::start(WORKERS.try_into().unwrap()).unwrap();
         let options = ListenerOptions {
             connections_max: CONNECTIONS_MAX,
@@ -81,7 +85,7 @@ impl TestServer {
         };
         let listeners = Listener::for_services(services, &options).into_iter();
         let tasks = runtime.block_on(async { listeners.map(|listener| listener.spawn().unwrap()).collect() });
-        Self { runtime, threads, backend, monitor, address, tls_address, stop, tasks }
+        Self { runtime, threads, backend, monitor, address, tls_address, draining: options.draining, stop, tasks }
     }
 
     fn send(&self, call: &TestRequest) -> TestResponse {
@@ -112,6 +116,7 @@ fn open_config() -> ListenerConfig {
         socket: None,
         request_timeout: REQUEST_TIMEOUT,
         timeouts: HttpTimeouts::default(),
+        watch_bytes_max: WATCH_BYTES_TOTAL_MAX,
     }
 }
 

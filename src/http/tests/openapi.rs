@@ -76,6 +76,7 @@ pub(super) fn assert_documented(call: &TestRequest, reply: &TestResponse) {
 
 #[test]
 fn every_documented_query_parameter_is_accepted() {
+    // At the first format level, a valid watch is refused instead of answered without end.
     let server = TestServer::open();
     let mut checked = 0;
     for (path, methods) in DOCUMENT["paths"].as_object().unwrap() {

@@ -14,6 +14,7 @@ use rustls_pki_types::ServerName;
 use tokio::sync::watch;
 
 use super::client::{TestRequest, TestResponse, connect, exchange, get, put};
+use super::watch::Events;
 use super::{ANY_PORT, TestServer, bind, open_config};
 use crate::{ListenerConfig, tls_config};
 
@@ -40,7 +41,7 @@ fn client(credentials: &Credentials) -> ClientConfig {
 fn tls_server(ca: &Authority) -> (TestServer, watch::Sender<Arc<rustls::ServerConfig>>) {
     let config = tls_config(&credentials(ca, Role::Node(NODE))).unwrap();
     let (reload, tls) = watch::channel(config);
-    (TestServer::with(&ListenerConfig { tls: Some((ANY_PORT, tls)), ..open_config() }), reload)
+    (TestServer::with_feed(&ListenerConfig { tls: Some((ANY_PORT, tls)), ..open_config() }), reload)
 }
 
 fn send(server: &TestServer, client: ClientConfig, call: &TestRequest) -> TestResponse {
@@ -90,6 +91,16 @@ fn token_overrides_any_certificate_and_node_certificates_grant_nothing() {
         send(&server, client, &with_token(TOKEN)).assert_status(200);
         assert_eq!(server.backend.last_client(), ClientIdentity::Principal(Role::client("shop").unwrap()));
     }
+}
+
+#[test]
+fn reload_of_the_trusted_certificates_ends_a_watch() {
+    let ca = ca();
+    let (server, reload) = tls_server(&ca);
+    let client = client(&credentials(&ca, Role::client("app").unwrap()));
+    let mut events = Events::open(stream(&server, client), &get("/v1/watch/t"));
+    reload.send(server_tls()).unwrap();
+    events.assert_ends_with("stopping");
 }
 
 #[test]
