@@ -69,6 +69,8 @@ pub struct LocalClusterOptions {
     pub s3: bool,
     /// Whether each node serves the DynamoDB API, on the TCP port after that one.
     pub dynamodb: bool,
+    /// Whether the nodes keep feed logs.
+    pub feed_logs: bool,
     /// Additional settings for the `[storage]` section of each node's configuration, as names and string values.
     pub storage: Vec<(&'static str, &'static str)>,
     /// The offset from a node's real ports to its advertised ports, on which the caller runs a proxy. Zero without one.
@@ -97,6 +99,7 @@ impl Default for LocalClusterOptions {
             write_quorum: 2,
             s3: false,
             dynamodb: false,
+            feed_logs: true,
             storage: Vec::new(),
             proxy_port_offset: 0,
         }
@@ -374,6 +377,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
         true => format!("[dynamodb]\nlisten = \"{}\"\ntls = \"off\"\n", dynamodb_address(control)),
         false => String::new(),
     };
+    let feed = if options.feed_logs { "" } else { "[feed]\nbytes_max = \"0 B\"\n" };
     // The cache sizes are fixed, so that results do not depend on the memory of the machine.
     let caches = [("block_cache", "256 MiB"), ("item_cache", "64 MiB"), ("write_buffers", "256 MiB")];
     let storage: BTreeMap<_, _> = caches.iter().chain(&options.storage).copied().collect();
@@ -385,7 +389,7 @@ fn render_config(options: &LocalClusterOptions, name: &str, control: SocketAddr,
          durability = \"{durability}\"\nread_quorum = {read_quorum}\nwrite_quorum = {write_quorum}\n\
          [tls]\ncertificate = \"{name}.crt\"\nkey = \"{name}.key\"\nca = \"{CERTIFICATE_FILE}\"\n\
          [http]\nlisten = \"{http}\"\n[storage]\ndisk_reserve = \"64 MiB\"\n{storage}\
-         [log]\nlevel = \"error\"\n{s3}{dynamodb}"
+         [log]\nlevel = \"error\"\n{s3}{dynamodb}{feed}"
     )
 }
 

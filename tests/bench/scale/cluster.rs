@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use procfs::process::Process;
 use quorate_bench::cluster::{LocalCluster, LocalClusterOptions};
 use quorate_client::Client;
@@ -15,6 +16,8 @@ use crate::{KIB, Options};
 
 /// The longest wait for any condition.
 const WAIT_MAX: Duration = Duration::from_secs(300);
+/// The time after which the metrics of a node show an event, with a margin.
+const METRICS_AGE_MAX: Duration = Duration::from_millis(700);
 /// Servers count as idle if they read and write fewer than `IDLE_BYTES` during this period.
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 const IDLE_BYTES: usize = 1024 * KIB;
@@ -107,12 +110,19 @@ impl Cluster {
         HttpConnection::open(self.nodes.http_addresses()[node], Some(self.nodes.http_token())).await
     }
 
-    /// Returns the sum of a metric over its labels on the node with this index.
+    /// Returns the sum of a metric over its labels on the node with this index, or one series if `name` has labels.
     pub(crate) async fn metric(&self, node: usize, name: &str) -> Result<f64> {
         let page = self.http(node).await?.request("GET", "/metrics", &[]).await?;
-        let samples = str::from_utf8(&page)?.lines().filter(|line| line.split(['{', ' ']).next() == Some(name));
+        let samples = str::from_utf8(&page)?.lines().filter_map(|line| line.strip_prefix(name));
+        let samples = samples.filter(|rest| rest.starts_with(['{', ' ']));
         let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         values.reduce(|sum, value| sum + value).with_context(|| format!("the node has no metric {name}"))
+    }
+
+    /// Returns the sum of a metric over all nodes, once their caches of it have been refreshed.
+    pub(crate) async fn settled_total(&self, name: &str) -> Result<f64> {
+        tokio::time::sleep(METRICS_AGE_MAX).await;
+        Ok(try_join_all((0..self.nodes.names().len()).map(|node| self.metric(node, name))).await?.iter().sum())
     }
 
     /// Returns the total size of a node's table files and blob files.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use quorate_protocol::types::Address;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -29,6 +29,30 @@ impl HttpConnection {
 
     /// Like [`Self::request`], with further header lines, and returns the whole response.
     pub(crate) async fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<HttpResponse> {
+        let head = self.start_request(method, path, headers, body).await?;
+        let length = header(&head, "content-length")?;
+        let mut body = vec![0; length.parse()?];
+        self.stream.read_exact(&mut body).await?;
+        let is_success = matches!(head.split(' ').nth(1), Some("200" | "300"));
+        ensure!(is_success, "{method} {path}: {head}{}", String::from_utf8_lossy(&body));
+        Ok(HttpResponse { head, body })
+    }
+
+    /// Sends a `GET` whose response never ends, and waits for its head.
+    pub(crate) async fn open_stream(mut self, path: &str) -> Result<Self> {
+        let head = self.start_request("GET", path, "", &[]).await?;
+        ensure!(head.split(' ').nth(1) == Some("200"), "GET {path}: {head}");
+        Ok(self)
+    }
+
+    /// Discards the body of the response to [`Self::open_stream`]. Fails if the connection is closed.
+    pub(crate) async fn drain(mut self) -> Result<()> {
+        tokio::io::copy_buf(&mut self.stream, &mut tokio::io::sink()).await?;
+        bail!("the connection of a stream was closed")
+    }
+
+    /// Sends a request, and returns the head of its response.
+    async fn start_request(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<String> {
         let head =
             format!("{method} {path} HTTP/1.1\r\n{}{headers}content-length: {}\r\n\r\n", self.headers, body.len());
         self.stream.write_all(&[head.as_bytes(), body].concat()).await?;
@@ -36,12 +60,7 @@ impl HttpConnection {
         while !head.ends_with("\r\n\r\n") {
             ensure!(self.stream.read_line(&mut head).await? > 0, "{method} {path}: the connection was closed");
         }
-        let length = header(&head, "content-length")?;
-        let mut body = vec![0; length.parse()?];
-        self.stream.read_exact(&mut body).await?;
-        let is_success = matches!(head.split(' ').nth(1), Some("200" | "300"));
-        ensure!(is_success, "{method} {path}: {head}{}", String::from_utf8_lossy(&body));
-        Ok(HttpResponse { head, body })
+        Ok(head)
     }
 }
 

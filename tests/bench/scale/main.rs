@@ -24,6 +24,7 @@ mod failover;
 #[path = "../../it/support/fault_proxy.rs"]
 #[expect(dead_code, reason = "only the process tests drop packets")]
 mod fault_proxy;
+mod feed;
 mod grpc;
 mod http;
 mod load;
@@ -95,6 +96,8 @@ enum Scenario {
     CasFailover,
     /// CPU time of DynamoDB requests, relative to HTTP requests to a .cas table, and writers of one counter.
     Dynamodb,
+    /// CPU time of the feed logs and of idle watches, and the reads and the delay of a busy watch.
+    Feed,
     /// Request rates of a .cas table, relative to etcd. Needs `etcd` in the PATH.
     Etcd,
     /// Disk space after everything was deleted. The nodes idle while later scenarios run.
@@ -153,6 +156,7 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::CasCost => cas::cpu_cost(options).await,
             Scenario::CasFailover => failover::recovery_time(options).await,
             Scenario::Dynamodb => dynamodb::figures(options).await,
+            Scenario::Feed => feed::figures(options).await,
             Scenario::Etcd => cas::versus_etcd(options).await,
             Scenario::Space => storage::delete_everything(options).await.map(|tasks| idle_nodes.extend(tasks)),
             Scenario::Repair => repair::missed_writes(options, Keys::Distinct("repair"), Hints::Enabled).await,
