@@ -58,6 +58,7 @@
 //! | `layout_errors` | Cluster changes that fail or are rejected |
 //! | `overload` | More requests and unread responses than a node can hold |
 //! | `quotas` | Storage quotas and rate quotas on every protocol |
+//! | `feed_limits` | Revoked grants, many watches, and the size of the feed logs |
 //! | `quic_fairness` | Isolation from a greedy client or unauthenticated peers over QUIC |
 //! | `http_fairness` | Isolation from idle connections and stalled uploads over HTTP |
 //! | `startup_errors`, `bad_peers`, `bad_requests` | Invalid files, misbehaving peers and invalid HTTP requests |
@@ -115,6 +116,7 @@ mod deletes;
 mod dev_command;
 mod disk_restore;
 mod dynamodb;
+mod feed_limits;
 mod file_permissions;
 mod findings;
 mod formats;

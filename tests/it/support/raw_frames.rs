@@ -146,8 +146,19 @@ impl RawConnection {
         Self::dial(credentials, address).await?.handshake(hello).await
     }
 
-    async fn handshake(mut self, hello: &Hello) -> Result<Self, String> {
-        self.send(&frame(Kind::Hello, 0, encode_control(hello))).await;
+    /// Connects for requests to shards, which the control port then accepts too.
+    pub(crate) async fn connect_for_data(credentials: &Credentials, address: SocketAddr) -> Result<Self, String> {
+        let mut hello = frame(Kind::Hello, 0, encode_control(&hello_for(credentials)));
+        hello.header = hello.header.as_data_session();
+        Self::dial(credentials, address).await?.exchange_hellos(&hello).await
+    }
+
+    async fn handshake(self, hello: &Hello) -> Result<Self, String> {
+        self.exchange_hellos(&frame(Kind::Hello, 0, encode_control(hello))).await
+    }
+
+    async fn exchange_hellos(mut self, hello: &Frame) -> Result<Self, String> {
+        self.send(hello).await;
         let response = self.next().await?;
         assert_eq!(response.kind(), Some(Kind::Hello), "the first frame is a hello");
         Ok(self)
