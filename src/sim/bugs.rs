@@ -8,6 +8,7 @@
 use core::fmt;
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
+use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
@@ -23,6 +24,8 @@ pub enum SimBug {
     Duplicate(DuplicateBug),
     /// A bug in the DynamoDB API.
     DynamoDb(DynamoDbBug),
+    /// A bug in the reader of the change feed.
+    Feed(FeedBug),
     /// A node counts toward R although recovery dropped fsynced batches of a corrupt log. Violates I4 (unknown is not
     /// absent).
     IgnoreWalCorruption,
@@ -183,7 +186,14 @@ impl SimBug {
         let duplicate_bugs = [DuplicateBug::MatchReceiptByBytes, DuplicateBug::KeepNewerDuplicates];
         let in_protocol = purge_bugs.map(Self::Purge).into_iter().chain(duplicate_bugs.map(Self::Duplicate));
         let in_dynamodb = DynamoDbBug::ALL.iter().copied().map(Self::DynamoDb);
-        Self::HARNESS_BUGS.into_iter().chain(InjectedBug::ALL.map(Self::Shard)).chain(in_protocol).chain(in_dynamodb)
+        let in_feed =
+            [FeedBug::OneReadPerEntry, FeedBug::NoExpiry, FeedBug::LossForgottenEarly, FeedBug::UnseenNodesNotCounted];
+        Self::HARNESS_BUGS
+            .into_iter()
+            .chain(InjectedBug::ALL.map(Self::Shard))
+            .chain(in_protocol)
+            .chain(in_dynamodb)
+            .chain(in_feed.map(Self::Feed))
     }
 
     /// Returns the bug to inject into the shards, if this is a shard bug.
@@ -204,6 +214,7 @@ impl fmt::Display for SimBug {
             Self::Purge(bug) => write!(f, "{bug:?}"),
             Self::Duplicate(bug) => write!(f, "{bug:?}"),
             Self::DynamoDb(bug) => write!(f, "{bug:?}"),
+            Self::Feed(bug) => write!(f, "{bug:?}"),
             other => write!(f, "{other:?}"),
         }
     }

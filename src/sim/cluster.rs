@@ -20,6 +20,7 @@ use quorate_protocol::wire::{ClusterSpec, Frame, Header, Kind, PutRequest, Table
 use crate::addresses::{NodeAddress, nth_address};
 use crate::bugs::SimBug;
 use crate::checkers::black_box::ClientHistory;
+use crate::checkers::feed::FeedHistory;
 use crate::checkers::history::{ClockRange, ItemHistory};
 use crate::checkers::oracle::Oracle;
 use crate::checkers::registers::ProposalOracle;
@@ -33,6 +34,7 @@ use crate::options::{Fault, SimOptions};
 use crate::report::SimStats;
 use crate::rng::SimRng;
 use crate::upgrades::Upgrade;
+use crate::workload::feed::requests::FeedRequests;
 use crate::workload::registers::attempts::RegisterRequests;
 use crate::workload::sessions::{TABLES, Workload};
 
@@ -73,6 +75,8 @@ pub(crate) struct SimCluster {
     pub(crate) network: SimNetwork,
     pub(crate) workload: Workload,
     pub(crate) register_requests: RegisterRequests,
+    pub(crate) feed_requests: FeedRequests,
+    pub(crate) feed_history: FeedHistory,
     pub(crate) oracle: Oracle,
     pub(crate) proposals: ProposalOracle,
     pub(crate) violation: Option<Violation>,
@@ -148,6 +152,8 @@ impl SimCluster {
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),
             register_requests: RegisterRequests::default(),
+            feed_requests: FeedRequests::default(),
+            feed_history: FeedHistory::new(&options),
             proposals: ProposalOracle::default(),
             violation: None,
             client_history: ClientHistory::default(),

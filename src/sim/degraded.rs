@@ -67,7 +67,11 @@ pub(crate) fn lose_record(sim: &mut SimCluster, node_idx: u16) {
 /// Marks the nodes whose data loss has been repaired as intact again, so that the simulator can destroy data on others.
 pub(crate) fn clear_repaired(sim: &mut SimCluster) {
     let starts = sim.workload.operations.values().map(|it| it.started_at);
-    let oldest_request = starts.chain(sim.register_requests.oldest_start()).min().unwrap_or(sim.now);
+    let oldest_request = starts
+        .chain(sim.register_requests.oldest_start())
+        .chain(sim.feed_requests.oldest_read_start())
+        .min()
+        .unwrap_or(sim.now);
     for at in 0..sim.nodes.len() {
         let node = &sim.nodes[at];
         // A request from before the loss may still count the lost copy.

@@ -48,6 +48,10 @@ pub(crate) enum SimEvent {
     RegisterStep { client: usize },
     /// The clients and the front ends of the DynamoDB API continue.
     DynamoDbStep,
+    /// A watcher of the change feed continues.
+    WatcherStep { watcher: usize },
+    /// The next step of a `FeedScript` is due.
+    FeedScriptStep,
     /// A client's request arrives.
     Request { node: u16, operation: u64, attempt: u32, bytes: Bytes },
     /// A response arrives at a client.
@@ -78,6 +82,7 @@ pub(crate) enum FaultRevert {
     ReadErrors(u16),
     DiskFull(u16),
     SlowDisk(u16),
+    FeedLogOff(u16),
     /// Destroys data on these nodes, after they have voted without the others.
     LoseMajority(Vec<u16>),
     /// Rolls back the disk of this node, after it has voted in a bare majority.
@@ -112,6 +117,8 @@ impl SimEvent {
             Self::Timeout { operation, attempt } => (12, *operation, u64::from(*attempt), &[]),
             Self::RegisterStep { client } => (22, *client as u64, 0, &[]),
             Self::DynamoDbStep => (26, 0, 0, &[]),
+            Self::WatcherStep { watcher } => (27, *watcher as u64, 0, &[]),
+            Self::FeedScriptStep => (28, 0, 0, &[]),
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),

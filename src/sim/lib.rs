@@ -89,9 +89,10 @@ pub use checkers::violation::{Checker, Violation};
 pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
-pub use report::{DynamoDbStats, RunReport, SimStats};
+pub use report::{DynamoDbStats, FeedStats, RunReport, SimStats};
 pub use workload::dynamodb::changes::options::{ChangeOptions, Lifetime};
 pub use workload::dynamodb::options::{DynamoDbOptions, DynamoDbScenario};
+pub use workload::feed::options::{FeedOptions, FeedScript};
 pub use workload::http::{HttpOptions, IdStyle};
 pub use workload::models::options::{Model, ModelOptions};
 pub use workload::registers::options::RegisterOptions;

@@ -15,8 +15,8 @@ use crate::input::SimShardId;
 use crate::network::LinkId;
 use crate::options::Fault;
 use crate::rng::SimRng;
-use crate::workload::layout_changes;
 use crate::workload::layout_changes::AdminWorkload;
+use crate::workload::{feed, layout_changes};
 use crate::{addresses, cloned_node, degraded, links, lost_votes, process, purge, recheck_script, upgrades};
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
@@ -33,7 +33,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     }
     let options = &sim.options.nemesis;
     let (interval_ms, duration) = (options.interval_ms, options.duration_ms_max);
-    if options.kinds.is_empty() {
+    if options.kinds.is_empty() || sim.options.feed.script.is_some() {
         return;
     }
     disk_state::check_hint_usage(sim);
@@ -47,7 +47,13 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     if !(near_epoch_limit
         && matches!(
             kind,
-            Fault::Crash | Fault::ChangeAddress | Fault::RollBack | Fault::PowerLoss | Fault::ClusterPowerLoss
+            Fault::Crash
+                | Fault::ChangeAddress
+                | Fault::RollBack
+                | Fault::PowerLoss
+                | Fault::ClusterPowerLoss
+                | Fault::DisableFeedLog
+                | Fault::ChangeShards
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -140,6 +146,8 @@ pub(crate) fn inject_fault(
         Fault::RollBack => upgrades::roll_back(sim, node_idx, duration_ns),
         Fault::LoseMajority => lost_votes::start_majority_loss(sim, duration_ns),
         Fault::ShortRollback => lost_votes::start_short_rollback(sim, duration_ns),
+        Fault::DisableFeedLog => feed::faults::disable_log(sim, node_idx, duration_ns),
+        Fault::ChangeShards => feed::faults::change_shards(sim, node_idx),
         Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
         Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
@@ -154,7 +162,10 @@ pub(crate) fn inject_fault(
         // writes.
         Fault::DiskFull => {
             match duration_ns / MS % 2 {
-                0 => set_disk_level(sim, node_idx, DiskLevel::Emergency),
+                0 => {
+                    set_disk_level(sim, node_idx, DiskLevel::Emergency);
+                    sim.feed_history.record_loss(node_idx, sim.now + duration_ns);
+                }
                 _ => sim.nodes[at].disk.full = true,
             }
             schedule_revert(sim, duration_ns, FaultRevert::DiskFull(node_idx));
@@ -244,6 +255,7 @@ pub(crate) fn revert_fault(sim: &mut SimCluster, revert: FaultRevert) {
             sim.nodes[usize::from(node_idx)].disk.full = false;
             set_disk_level(sim, node_idx, DiskLevel::Normal);
         }
+        FaultRevert::FeedLogOff(node_idx) => feed::faults::enable_log(sim, node_idx),
         FaultRevert::LoseMajority(victims) => lost_votes::lose_majority(sim, &victims),
         FaultRevert::ShortRollback(victim) => lost_votes::roll_back(sim, victim),
         FaultRevert::ClonedNode { keep_clone } => cloned_node::stop(sim, keep_clone),

@@ -21,7 +21,7 @@ use crate::purge::RestoreLoop;
 use crate::rng::SimRng;
 
 /// A shard of a simulated node, with its inbox and the requests that await its reply.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SimShard {
     pub(crate) shard: Option<Shard>,
     pub(crate) inbox: VecDeque<ShardInput>,
@@ -94,6 +94,8 @@ pub(crate) struct SimNode {
     pub(crate) cloned: bool,
     /// Whether the node has left the cluster or was declared dead. A removed node never starts again.
     pub(crate) removed: bool,
+    /// Whether the node's processes start without a feed log.
+    pub(crate) is_feed_log_off: bool,
     pub(crate) view: Arc<View>,
     /// The newest cluster metadata that the node has received.
     pub(crate) metadata: ClusterMetadata,
@@ -111,21 +113,13 @@ impl SimNode {
         rng: &mut SimRng,
         wall_ms_max: u64,
     ) -> Self {
-        let new_shard = |_| SimShard {
-            shard: None,
-            inbox: VecDeque::new(),
-            timer: TurnTimer::default(),
-            waiting: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            last_source_id: 0,
-        };
         let half = i64::try_from(wall_ms_max / 2).unwrap_or_default();
         let offset = i64::try_from(rng.between(0, wall_ms_max)).unwrap_or_default() - half;
         let drift_ppm = i64::try_from(rng.between(0, 400)).unwrap_or_default() - 200;
         Self {
             incarnation: 0,
             running: false,
-            shards: (0..shards).map(new_shard).collect(),
+            shards: (0..shards).map(|_| SimShard::default()).collect(),
             gossip: None,
             disk: SimDisk::new(),
             stopped_at: 0,
@@ -145,6 +139,7 @@ impl SimNode {
             corrupt: false,
             cloned: false,
             removed: false,
+            is_feed_log_off: false,
             view,
             metadata,
             supported_level: FormatLevel::LATEST,

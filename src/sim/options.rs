@@ -16,6 +16,7 @@ use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
 use crate::workload::dynamodb::{self, options::DynamoDbOptions, options::DynamoDbScenario};
+use crate::workload::feed::{self, options::FeedOptions};
 use crate::workload::http::HttpOptions;
 use crate::workload::models::{self, options::ModelOptions};
 use crate::workload::registers::{self, options::RegisterOptions};
@@ -42,6 +43,8 @@ pub struct Overrides {
     pub dynamodb_scenario: Option<DynamoDbScenario>,
     /// Whether the run has HTTP clients, and faults that delay or strand their attempts.
     pub retries: bool,
+    /// The number of clients that watch a table.
+    pub watchers: Option<u16>,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -86,6 +89,8 @@ pub struct SimOptions {
     pub absent_ms: u64,
     /// The client workload.
     pub load: LoadOptions,
+    /// The feed logs and their watchers.
+    pub feed: FeedOptions,
     /// The network's latency and fault rates.
     pub network: NetworkOptions,
     /// The speed of the failure detectors and the fault rates of their datagrams.
@@ -357,11 +362,15 @@ pub enum Fault {
     Isolate,
     /// A node is cut off from its peers and from clients, whose requests TCP delivers after the cut has ended.
     Disconnect,
+    /// A node restarts without a feed log, and later with one.
+    DisableFeedLog,
+    /// A node restarts with a random number of shards.
+    ChangeShards,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 39] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -399,6 +408,8 @@ impl Fault {
         Self::Freeze,
         Self::Isolate,
         Self::Disconnect,
+        Self::DisableFeedLog,
+        Self::ChangeShards,
     ];
 }
 
@@ -492,6 +503,7 @@ impl SimOptions {
             purge_tick_ms: SimRng::new(seed, "purge epochs").pick(&[200, 1_000, 5_000]),
             absent_ms: SimRng::new(seed, "absence").pick(&[0, 500, 60_000]),
             load: random_load(&mut rng, seed),
+            feed: FeedOptions::default(),
             network: random_network(&mut rng, seed),
             gossip: GossipOptions { speed: 1, loss: 0, late: 0, duplicate: 0 },
             disk: DiskOptions {
@@ -539,6 +551,7 @@ impl SimOptions {
         models::options::adjust_options(&mut options, overrides);
         dynamodb::options::adjust_options(&mut options, overrides);
         crate::lost_votes::adjust_options(&mut options, overrides);
+        feed::options::adjust_options(&mut options, overrides);
         if overrides.no_faults {
             options.disable_faults();
         }
@@ -654,6 +667,7 @@ impl SimOptions {
     pub(crate) fn disable_faults(&mut self) {
         self.nemesis.kinds.clear();
         self.nemesis.power_loss_at_end = false;
+        self.feed.script = None;
         self.load.response_loss = 0;
         self.load.dynamodb.disable_faults();
         let network = &mut self.network;
@@ -789,7 +803,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         // These residues include no older regression seed, so those runs are unchanged.
         Fault::ChangeAddress => seed % 11 == 2,
         Fault::RollBack => seed % 14 == 8,
-        Fault::LoseMajority | Fault::ShortRollback => false,
+        Fault::LoseMajority | Fault::ShortRollback | Fault::DisableFeedLog | Fault::ChangeShards => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

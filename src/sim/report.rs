@@ -59,6 +59,8 @@ pub struct SimStats {
     pub model_histories_cut_short: u64,
     /// The requests to the DynamoDB API that were checked.
     pub dynamodb: DynamoDbStats,
+    /// The events of the watchers, and the audits of their mirrors.
+    pub feed: FeedStats,
     /// The number of results that a checker accepted only because of a documented limit, for each of [`Excuse::ALL`].
     pub excuses: [u64; Excuse::ALL.len()],
     /// The number of writes of items by HTTP clients that were acknowledged on a retry.
@@ -192,6 +194,34 @@ impl DynamoDbStats {
     }
 }
 
+/// The counters of the watchers of the change feed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FeedStats {
+    /// The number of changes that were delivered.
+    pub changes: u64,
+    /// The number of times that a watch was resumed from a cursor.
+    pub resumptions: u64,
+    /// The number of cursors that expired.
+    pub expiries: u64,
+    /// The number of items that audits compared with mirrors.
+    pub audited_items: u64,
+    /// The number of audited watches that had continued although a log may have been lost.
+    pub survived_losses: u64,
+    /// The number of audits during which a node was down.
+    pub outages: u64,
+}
+
+impl FeedStats {
+    const fn add(&mut self, run: &Self) {
+        self.changes += run.changes;
+        self.resumptions += run.resumptions;
+        self.expiries += run.expiries;
+        self.audited_items += run.audited_items;
+        self.survived_losses += run.survived_losses;
+        self.outages += run.outages;
+    }
+}
+
 impl SimStats {
     pub(crate) fn record_maximums(&mut self, counters: &quorate_shard::Counters) {
         self.concurrent_overwrites_max = self.concurrent_overwrites_max.max(counters.concurrent_overwrites);
@@ -227,6 +257,7 @@ impl SimStats {
         self.model_histories_cut_short += run.model_histories_cut_short;
         self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
         self.dynamodb.add(&run.dynamodb);
+        self.feed.add(&run.feed);
         self.http_retries += run.http_retries;
         self.model_client_crashes += run.model_client_crashes;
         self.patches += run.patches;
@@ -298,6 +329,7 @@ impl RunReport {
             dynamodb,
             dynamodb_scenario,
             retries,
+            watchers,
             no_excuses,
             bug,
             control,
@@ -306,6 +338,7 @@ impl RunReport {
         let mut command = format!("cargo run --profile sim -p quorate-sim -- --seed {}", self.options.seed);
         command.push_str(&nodes.map(|count| format!(" --nodes {count}")).unwrap_or_default());
         command.push_str(&operations.map(|count| format!(" --operations {count}")).unwrap_or_default());
+        command.push_str(&watchers.map(|count| format!(" --watchers {count}")).unwrap_or_default());
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
         command.push_str(&dynamodb_scenario.map(|it| format!(" --scenario {}", it.name())).unwrap_or_default());
@@ -341,6 +374,7 @@ impl RunReport {
             purge_tick_ms,
             absent_ms,
             load,
+            feed,
             network,
             gossip,
             disk,
@@ -356,6 +390,7 @@ impl RunReport {
         );
         append_wrapped(&mut text, "cluster", &cluster);
         append_wrapped(&mut text, "load", &debug_fields(&format!("{load:?}")));
+        append_wrapped(&mut text, "feed", &debug_fields(&format!("{feed:?}")));
         append_wrapped(&mut text, "network", &debug_fields(&format!("{network:?}")));
         append_wrapped(&mut text, "gossip", &debug_fields(&format!("{gossip:?}")));
         append_wrapped(&mut text, "disks", &debug_fields(&format!("{disk:?}")));

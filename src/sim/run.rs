@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Load       client sessions send requests while the nemesis injects faults
-//!   Heal       all faults end, in-flight requests finish and the replicas converge
+//!   Heal       all faults end, in-flight requests finish and the replicas converge; watchers then catch up
 //!   Cooldown   exchanges and handoffs that are still in progress finish
 //!   Quiet      the cluster must stay idle
 //!   PowerLoss  all nodes lose power and restart (only some seeds, with `sync` durability)
@@ -14,12 +14,14 @@ use quorate_protocol::version::DuplicateBug;
 
 use crate::bugs::SimBug;
 use crate::checkers::convergence::CONVERGENCE_NS_MAX;
-use crate::checkers::{black_box, convergence, disk_state};
+use crate::checkers::{black_box, convergence, disk_state, feed};
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::options::SimOptions;
 use crate::report::SimStats;
 use crate::workload::dynamodb::DynamoDbWorkload;
+use crate::workload::feed::requests::FIRST_ID as FIRST_FEED_ID;
+use crate::workload::feed::{AUDIT_INTERVAL_NS, FeedWorkload};
 use crate::workload::item_store::ItemResponse;
 use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
 use crate::workload::liveness::{self, LivenessProbes};
@@ -52,6 +54,7 @@ pub(crate) struct Simulation {
     register_workload: RegisterWorkload,
     model_workload: ModelWorkload,
     dynamodb_workload: DynamoDbWorkload,
+    feed_workload: FeedWorkload,
     probes: LivenessProbes,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
@@ -69,6 +72,7 @@ impl Simulation {
             register_workload: RegisterWorkload::new(&options),
             model_workload: ModelWorkload::new(options.seed),
             dynamodb_workload: DynamoDbWorkload::new(options.seed, &options.load.dynamodb),
+            feed_workload: FeedWorkload::default(),
             probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
@@ -90,6 +94,7 @@ impl Simulation {
         self.register_workload.start(&mut self.sim);
         self.model_workload.start(&mut self.sim);
         self.dynamodb_workload.start(&mut self.sim);
+        self.feed_workload.start(&mut self.sim);
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
@@ -116,6 +121,9 @@ impl Simulation {
         self.sim.stats.events += 1;
         self.hash = event.mix_into_hash(at, self.hash);
         self.handle_event(event);
+        if self.feed_workload.has_watchers() {
+            feed::observe_nodes(&mut self.sim);
+        }
         true
     }
 
@@ -168,12 +176,20 @@ impl Simulation {
                 requests::deliver_request(sim, node, operation, attempt, &bytes);
             }
             SimEvent::DynamoDbStep => self.dynamodb_workload.step(sim),
+            SimEvent::WatcherStep { watcher } => self.feed_workload.step_watcher(sim, watcher),
+            SimEvent::FeedScriptStep => self.feed_workload.step_script(sim, &mut self.admins),
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
             SimEvent::Response { operation: id @ liveness::FIRST_ID.., attempt, bytes } => {
                 self.probes.handle_response(sim, id, attempt, &bytes);
             }
             SimEvent::Timeout { operation: id @ liveness::FIRST_ID.., attempt } => {
                 self.probes.handle_timeout(sim, id, attempt);
+            }
+            SimEvent::Response { operation: id @ FIRST_FEED_ID.., bytes, .. } => {
+                self.feed_workload.handle_response(sim, id, Some(&bytes));
+            }
+            SimEvent::Timeout { operation: id @ FIRST_FEED_ID.., .. } => {
+                self.feed_workload.handle_response(sim, id, None)
             }
             SimEvent::Response { operation: id @ attempts::FIRST_ID.., attempt, bytes } => {
                 let result = attempts::handle_response(sim, id, attempt, &bytes);
@@ -240,6 +256,7 @@ impl Simulation {
             RunPhase::Load => {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
                 let done = done && !objects::is_object_load_active(sim) && !is_busy;
+                let done = done && self.feed_workload.finish_load(sim);
                 if !done && sim.now < LOAD_NS_MAX {
                     50 * MS
                 } else {
@@ -255,6 +272,11 @@ impl Simulation {
                 gossip::check_detectors(sim, waited);
                 // Back off, because the convergence check costs more than simulating the events in between.
                 (waited / 16).max(100 * MS)
+            }
+            RunPhase::Heal if self.heal_deadline > sim.now && self.feed_workload.is_running(sim) => {
+                self.feed_workload.finish(sim);
+                self.heal_deadline += AUDIT_INTERVAL_NS;
+                AUDIT_INTERVAL_NS
             }
             RunPhase::Heal => {
                 // Check the detectors first, because a member that is considered unreachable gets neither exchanges nor

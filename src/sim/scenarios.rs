@@ -4,6 +4,7 @@
 //! thousand seeds. It makes violations more frequent and does not make the checkers stricter.
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
+use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::replica::LOG_BYTES_MAX;
 use quorate_protocol::types::Durability;
@@ -14,6 +15,7 @@ use crate::bugs::SimBug;
 use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
 use crate::workload::dynamodb::options::DynamoDbScenario;
+use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
 use crate::workload::models::options::{Model, add_clients};
 use crate::workload::{dynamodb, registers};
@@ -105,6 +107,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             | DynamoDbBug::RepeatAnswersAtOnce),
         ) => transaction_scenario(options, bug),
         SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
+        SimBug::Feed(bug) => feed_scenario(options, bug),
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }
@@ -113,6 +116,45 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         options.remove_ordinary_clients();
         options.load.registers.duration_ms_max = 60_000;
     }
+}
+
+/// Adjusts the simulation options so that a bug injected into the reader of the change feed is likely to be detected.
+fn feed_scenario(options: &mut SimOptions, bug: FeedBug) {
+    match bug {
+        FeedBug::OneReadPerEntry => {
+            with_watchers(options, 3, 3);
+            use_script(options, FeedScript::LateQuorum);
+        }
+        // With N = 2, no third owner logs the writes that two lost logs hide.
+        FeedBug::NoExpiry | FeedBug::LossForgottenEarly => {
+            with_watchers(options, 3, 2);
+            options.nemesis.kinds = vec![Fault::DisableFeedLog];
+            options.nemesis.interval_ms = 1_500;
+            options.nemesis.duration_ms_max = 6_000;
+        }
+        FeedBug::UnseenNodesNotCounted => {
+            with_watchers(options, 4, 2);
+            use_script(options, FeedScript::UnseenMember);
+            // The checkers allow for moves if this fault is enabled. It is never injected during a script.
+            options.nemesis.kinds = vec![Fault::ChangeLayout];
+            options.load.think_us_max = 600_000;
+        }
+    }
+}
+
+/// Configures `nodes` nodes without faults, of which three start with partitions. Watchers run from the beginning, and
+/// each item is written once.
+fn with_watchers(options: &mut SimOptions, nodes: u16, replicas: u8) {
+    options.disable_faults();
+    (options.nodes, options.initial_nodes, options.shards) = (nodes, 3, vec![1; nodes.into()]);
+    (options.n, options.r, options.w, options.partitions) = (replicas, 2, 2, 8);
+    (options.network.latency_us_min, options.network.latency_us_max) = (100, 1_000);
+    options.feed = FeedOptions { watchers: 3, start_ms_max: 200, last_writes: 1_000_000, ..FeedOptions::default() };
+    let load = &mut options.load;
+    (load.readers, load.chain_writers, load.rmw_writers, load.scanners, load.range_readers) = (0, 0, 0, 0, 0);
+    (load.blind_writers, load.deleters, load.batch_max, load.operations) = (6, 0, 1, 200);
+    (load.budget_ms_min, load.budget_ms_max, load.think_us_max) = (1_000, 1_000, 300_000);
+    (load.overwrite, load.sloppy, load.expiring, load.late_retries, load.http) = (0, 0, 0, 0, None);
 }
 
 /// Adjusts the simulation options so that a bug injected into the DynamoDB API is likely to be detected.

@@ -14,6 +14,7 @@
 //! | `dynamodb_streams` | Checks of the records of DynamoDB streams |
 //! | `dynamodb_transactions` | The check that DynamoDB transactions are strictly serializable |
 //! | `dynamodb_writes` | Checks of DynamoDB indexes and TTL against the writes of the table |
+//! | `feed` | Checks of the changes that a watch delivers, and of the mirror that they build |
 //! | `models` | Checks of the calls on records, sets, rows, updates and locks |
 //! | `registers` | Checks of the proposals and votes for linearizable items |
 //! | `violation` | The description of a failed check |
@@ -28,6 +29,7 @@ pub(crate) mod dynamodb_streams;
 pub(crate) mod dynamodb_transactions;
 pub(crate) mod dynamodb_writes;
 pub(crate) mod excuses;
+pub(crate) mod feed;
 pub(crate) mod history;
 pub(crate) mod models;
 pub(crate) mod oracle;

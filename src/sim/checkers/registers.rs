@@ -54,6 +54,12 @@ impl ProposalOracle {
         self.proposed_at.get(&write_id).copied().unwrap_or_default()
     }
 
+    /// Returns whether a node has committed a proposal of an item with this revision and value.
+    pub(crate) fn has_value(&self, item: usize, revision: Option<Revision>, value: &Bytes) -> bool {
+        let mut records = self.items.get(&item).into_iter().flat_map(|item| item.records.values());
+        records.any(|it| Some(Revision::new(it.hlc().to_bits())) == revision && it.versions()[0].value == *value)
+    }
+
     /// Records the attempts in a committed record, unless it is a copy of an earlier proposal.
     fn record_attempts(&mut self, now: u64, node_idx: u16, at: usize, record: &Siblings) {
         if self.items.get(&at).is_some_and(|item| item.records.contains_key(&record.proposal_id())) {

@@ -94,6 +94,8 @@ pub enum Checker {
     DynamoDbStreams,
     /// Checker 29: the TTL of a DynamoDB table deletes all items that have expired, and no others.
     DynamoDbTtl,
+    /// Checker 30: a watch delivers every promised write or fails, and one node neither delays nor ends it.
+    Feed,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -151,6 +153,7 @@ impl Checker {
             Self::DynamoDbIndexes => "a DynamoDB index shows no stale item, and misses none whose key is stable",
             Self::DynamoDbStreams => "a DynamoDB stream has each change once and in order when its write is answered",
             Self::DynamoDbTtl => "the TTL of a DynamoDB table deletes all items that have expired, and no others",
+            Self::Feed => "a watch delivers every promised write or fails, and one node neither delays nor ends it",
         }
     }
 }

@@ -88,6 +88,10 @@ struct SimArgs {
     /// Make the clients use HTTP and retry whole calls, and add faults that delay attempts [default: in some seeds].
     #[arg(long, conflicts_with_all = ["detector", "registers"])]
     retries: bool,
+    /// Number of clients that watch a table through the change feed [default: up to 4 in some seeds].
+    #[arg(long, value_name = "N", conflicts_with_all = ["detector", "dynamodb"])]
+    #[arg(value_parser = clap::value_parser!(u16).range(..=64))]
+    watchers: Option<u16>,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -132,6 +136,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         dynamodb,
         dynamodb_scenario,
         retries,
+        watchers,
         no_excuses,
         bug,
         control,
@@ -148,6 +153,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         dynamodb,
         dynamodb_scenario,
         retries,
+        watchers,
         no_excuses,
         bug,
         control,

@@ -125,6 +125,7 @@ impl fmt::Display for SwarmSummary {
             stats.model_histories, stats.model_histories_cut_short
         )?;
         writeln!(f, "DynamoDB checkers: {:?}", stats.dynamodb)?;
+        writeln!(f, "change feed checker: {:?}", stats.feed)?;
         let excuses = Excuse::ALL.map(|excuse| format!("{excuse:?} {}", stats.excuses[excuse as usize])).join(", ");
         writeln!(f, "retries over HTTP: {}; excused results: {excuses}", stats.http_retries)?;
         for seed in self.failed.iter().take(FAILED_SEEDS_SHOWN_MAX) {

@@ -17,6 +17,7 @@ use std::time::Instant;
 use std::{fs, thread};
 
 use quorate_dynamodb::InjectedBug as DynamoDbBug;
+use quorate_model::feed::FeedBug;
 use quorate_protocol::purge::PurgeBug;
 use quorate_protocol::version::DuplicateBug;
 use quorate_shard::InjectedBug;
@@ -99,7 +100,7 @@ const MORE_FIXED_SEEDS: std::ops::Range<u64> = 200..400;
 /// The number of fresh seeds per test run. A bug that affects one seed in 2,000 survives five runs on average.
 const FRESH_SEED_COUNT: u64 = 400;
 /// The hash of the `Debug` output of the first 200 seeds' options. It must be the same on every machine.
-const OPTIONS_HASH: u64 = 0xd196_04d6_74d8_fc2c;
+const OPTIONS_HASH: u64 = 0x01c3_1ac8_51bf_d5fe;
 /// Seeds that are run twice.
 const DETERMINISM_SEEDS: std::ops::Range<u64> = 1_000..1_020;
 
@@ -331,6 +332,7 @@ fn first_100_seeds_cover_each_feature() {
     reached("register clients", count(&|report| report.stats.register_replies > 50));
     reached("clients of the data models", count(&|report| report.stats.model_histories > 0));
     reached("clients of the DynamoDB API", count(&|report| report.options.load.dynamodb.clients > 0));
+    reached("watchers", count(&|report| report.stats.feed.changes > 10));
     reached("liveness probes", count(&|report| report.stats.liveness_probes > 20));
     reached("retries over HTTP", count(&|report| report.stats.http_retries > 5));
     reached("scans", count(&|report| report.stats.scans > 5));
@@ -476,6 +478,22 @@ fn i25_i26_dynamodb_api_keeps_its_guarantees_under_faults() {
     let stats = assert_dynamodb_passes(DynamoDbScenario::Items, 15);
     assert!(stats.writes > 1_000 && stats.refused_writes > 100 && stats.unknown_writes > 20, "{stats:?}");
     assert!(stats.listings > 100 && stats.table_changes > 20 && stats.purged_items > 0, "{stats:?}");
+}
+
+#[test]
+fn i33_watchers_skip_nothing_under_faults() {
+    let overrides = Overrides { watchers: Some(3), nodes: Some(5), ..Overrides::default() };
+    let mut stats = SimStats::default();
+    for report in parallel_map(&(0..40).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        if report.options.seed == 0 {
+            assert_eq!(run(0, &overrides).hash, report.hash, "the run is not deterministic");
+        }
+        stats.add(&report.stats);
+    }
+    let stats = stats.feed;
+    assert!(stats.changes > 2_000 && stats.audited_items > 500 && stats.resumptions > 30, "{stats:?}");
+    assert!(stats.expiries > 5 && stats.survived_losses > 5 && stats.outages > 0, "{stats:?}");
 }
 
 #[test]
@@ -639,6 +657,11 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),
     (SimBug::Shard(InjectedBug::ExpiryNeedsFirstOwner), &[Checker::Liveness], 7, 60),
+    // The change feed.
+    (SimBug::Feed(FeedBug::OneReadPerEntry), &[Checker::Feed], 1, 60),
+    (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),
+    (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 0, 100),
+    (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
     // The data models.
     (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),

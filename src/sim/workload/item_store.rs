@@ -12,6 +12,7 @@ use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::records::RecordError;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
@@ -21,8 +22,8 @@ use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
 use quorate_protocol::version::ConflictPolicy;
 use quorate_protocol::wire::{
-    CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply,
-    ScanRequest, UpdateReply, UpdateRequest,
+    ChangesReply, ChangesRequest, CursorError, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
 };
 
 use super::objects::ObjectFindings;
@@ -66,6 +67,7 @@ impossible_errors!(CellError, CursorError, ExpiryError);
 /// A request from a task to the simulated cluster.
 #[derive(Debug)]
 pub(super) enum ItemRequest {
+    Changes(ChangesRequest),
     Get(GetRequest),
     Put(PutRequest, Attempt),
     Range(RangeRequest),
@@ -81,6 +83,7 @@ impl ItemRequest {
             Self::Range(range) => RegisterRequest::Range(range),
             Self::Scan(scan) => RegisterRequest::Scan(scan),
             Self::Update(update, attempt) => RegisterRequest::Update(update, attempt),
+            Self::Changes(_) => unreachable!("only watchers poll feed logs"),
             Self::Put(put, _) => unreachable!("a linearizable item is written with updates: {put:?}"),
         }
     }
@@ -110,6 +113,7 @@ impl Wake for WakeFlag {
 /// The simulated cluster's response to a request from a task or a register client.
 #[derive(Debug)]
 pub(crate) enum ItemResponse {
+    Changes(ChangesReply),
     Get(GetReply),
     Put(PutReply),
     Range(RangeReply),
@@ -148,6 +152,10 @@ pub(super) struct StoreState {
     replicas: u8,
     /// The order of listings, if the store's tasks list tables.
     pub(super) scan_order: Option<ScanOrder>,
+    /// The properties of the cluster, if the store's tasks watch tables.
+    pub(super) feed_cluster: Option<FeedCluster>,
+    /// The result of [`FeedStore::write_time_max`].
+    pub(super) write_time_max: Duration,
     /// The background tasks that have not been polled yet.
     pub(super) spawned: Vec<BoxFuture<'static, ()>>,
     /// The write ID that the application supplied, and may therefore have sent before.
@@ -187,6 +195,8 @@ impl SimItemStore {
             rng: SimRng::new(seed, "names"),
             replicas,
             scan_order: None,
+            feed_cluster: None,
+            write_time_max: Duration::ZERO,
             spawned: Vec::new(),
             supplied_id: None,
             call_epoch: None,
@@ -229,7 +239,7 @@ impl SimItemStore {
             ItemRequest::Get(get) => (get.consistency.strictness, Attempt::First),
             ItemRequest::Put(put, attempt) => (put.consistency.strictness, *attempt),
             ItemRequest::Range(range) => (range.consistency.strictness, Attempt::First),
-            ItemRequest::Scan(_) => (Strictness::Strict, Attempt::First),
+            ItemRequest::Scan(_) | ItemRequest::Changes(_) => (Strictness::Strict, Attempt::First),
             ItemRequest::Update(_, attempt) => (Strictness::Strict, *attempt),
         };
         let call_epoch = self.state().call_epoch;
@@ -237,7 +247,9 @@ impl SimItemStore {
             Some(StoreRequest { store: self.clone(), id, strictness, attempt, call_epoch });
         let mut send = |request| attempts::send_for_session(sim, session_idx, request);
         let op_kind = match request {
-            ItemRequest::Update(..) | ItemRequest::Scan(_) => return send(request.into_linearizable()),
+            ItemRequest::Update(..) | ItemRequest::Scan(_) | ItemRequest::Changes(_) => {
+                return send(request.into_linearizable());
+            }
             ItemRequest::Get(get) if get.address.table().is_linearizable() => {
                 return send(RegisterRequest::Get(get.address));
             }
@@ -378,6 +390,23 @@ impl ScanStore for SimItemStore {
             ItemResponse::Scan(page) => Ok(page),
             other => Err(other.into_error()),
         }
+    }
+}
+
+impl FeedStore for SimItemStore {
+    fn feed_cluster(&self) -> Result<FeedCluster, RequestFailed> {
+        self.state().feed_cluster.clone().ok_or(RequestFailed(FailureCode::Uninitialized))
+    }
+
+    async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, RequestFailed> {
+        match self.request(ItemRequest::Changes(request)).await {
+            ItemResponse::Changes(reply) => Ok(reply),
+            other => Err(other.into_error()),
+        }
+    }
+
+    fn write_time_max(&self) -> Duration {
+        self.state().write_time_max
     }
 }
 

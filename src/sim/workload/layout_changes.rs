@@ -173,6 +173,17 @@ impl AdminWorkload {
         self.commit_layout(sim, owners[0], &metadata, MemberRegistry::default(), nodes);
     }
 
+    /// Destroys a node that owns no partitions, and submits its removal at `submitter`.
+    pub(crate) fn remove_dead(&mut self, sim: &mut SimCluster, node_idx: u16, submitter: u16) {
+        remove_node(sim, node_idx, "destroyed");
+        self.removed.insert(node_idx);
+        let removal = Removal { accept_loss: false, ..accepted_removal() };
+        let removal = MemberRegistry::default().with_removal(node_id(node_idx), removal);
+        let metadata = &sim.nodes[usize::from(submitter)].metadata;
+        let metadata = metadata.next(removal, metadata.layout().clone()).expect("the layout contains only members");
+        self.broadcast_metadata(sim, submitter, &Arc::new(metadata));
+    }
+
     /// Destroys up to N nodes simultaneously, and removes them as an administrator would with `--dead --accept-loss`.
     ///
     /// Earlier writes may be lost. The cluster must still converge and preserve causality. It must not resurrect an

@@ -12,10 +12,12 @@
 //! | `models` | Clients of records, sets, rows, updates and locks |
 //! | `objects` | Object operations and garbage collection, using the production code |
 //! | `dynamodb` | Clients of the DynamoDB API, and the production code that serves them |
+//! | `feed` | Watchers of the change feed, and faults of the feed logs |
 //! | `liveness` | Probes of a healthy majority next to an impaired minority |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
 pub(crate) mod dynamodb;
+pub(crate) mod feed;
 pub(crate) mod http;
 pub(crate) mod item_store;
 pub(crate) mod layout_changes;

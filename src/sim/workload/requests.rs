@@ -328,6 +328,7 @@ pub(crate) fn start_operation(sim: &mut SimCluster, session_idx: usize, op_kind:
         strictness,
         required,
         started_at: sim.now,
+        sent_at: sim.now,
         first_attempt,
         is_resent,
         clock_range: sim.clock_range(),
@@ -343,6 +344,7 @@ pub(crate) fn send_attempt(sim: &mut SimCluster, id: u64, node: u16) {
     let Some(operation) = sim.workload.operations.get_mut(&id) else { return };
     operation.attempt += 1;
     operation.node = node;
+    operation.sent_at = sim.now;
     let (attempt, budget, mut strictness) = (operation.attempt, operation.budget_ms, operation.strictness);
     if sim.options.bug == Some(SimBug::CountHintsAsOwners) {
         strictness = Strictness::Sloppy;

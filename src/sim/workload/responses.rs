@@ -13,6 +13,7 @@ use super::item_store::{ItemResponse, RequestFailed};
 use super::sessions::{Operation, OperationKind, SessionKind};
 use super::{range, requests};
 use crate::checkers::black_box;
+use crate::checkers::feed::WrittenState;
 use crate::checkers::history::ClockRange;
 use crate::checkers::violation::{Checker, Violation};
 use crate::cloned_node;
@@ -127,6 +128,10 @@ fn handle_put_reply(sim: &mut SimCluster, id: u64, reply: PutReply) {
         sim.oracle.items[item].required.add(reply.dot, Hlc::ZERO);
     }
     sim.oracle.items[item].acked.add(reply.dot, Hlc::ZERO);
+    sim.feed_history.record_write(item, operation.sent_at, WrittenState::Dot(reply.dot), &reply.stored);
+    if sim.workload.rng.chance(sim.options.feed.last_writes) {
+        sim.workload.retired_items.insert(item);
+    }
     sim.stats.puts += 1;
     sim.workload.sessions[operation.session].tokens.insert(item, reply.token.clone());
     sim.workload.deliver_response(operation.session, ItemResponse::Put(reply));

@@ -150,6 +150,8 @@ pub(crate) struct Operation {
     pub(crate) required: VersionVector,
     /// The time of the first attempt.
     pub(crate) started_at: u64,
+    /// The time of the latest attempt.
+    pub(crate) sent_at: u64,
     /// The kind of the first attempt, which is a repeat if the caller may have sent the write ID before.
     pub(crate) first_attempt: Attempt,
     /// Whether the caller sends the write again after it has completed or been abandoned.
@@ -171,6 +173,7 @@ pub(crate) struct Workload {
     /// The remaining reads of the final audit, as `(item, node, failed attempts)`.
     pub(crate) audits: VecDeque<(usize, u16, u32)>,
     /// The items that clients leave alone after their follow-ups, so that no write hides the effect of a late attempt.
+    /// Runs with watchers also retire items after other writes.
     pub(crate) retired_items: BTreeSet<usize>,
     /// The number of bursts of overwrites that HTTP clients may still start.
     pub(crate) bursts_left: u32,

@@ -11,6 +11,7 @@ use quorate_protocol::wire::{
     ScanRequest, UpdateReply, UpdateRequest, decode_control,
 };
 
+use crate::checkers::feed::WrittenState;
 use crate::checkers::registers::{check_decision, check_not_applied};
 use crate::checkers::violation::Checker;
 use crate::cluster::{RunPhase, SimCluster};
@@ -155,16 +156,28 @@ pub(crate) fn handle_response(
         sim.events.push(sim.now + pause, SimEvent::Timeout { operation: id, attempt });
         return None;
     }
-    let PendingRequest { sender, request, .. } = sim.register_requests.pending.remove(&id)?;
+    let PendingRequest { sender, request, started_at, .. } = sim.register_requests.pending.remove(&id)?;
     let response = match &request {
         RegisterRequest::Get(_) => GetReply::decode(frame.body).map(ItemResponse::Get),
         RegisterRequest::Range(_) => RangeReply::decode(frame.body).map(ItemResponse::Range),
         RegisterRequest::Scan(_) => ScanReply::decode(frame.body).map(ItemResponse::Scan),
-        RegisterRequest::Update(update, _) => UpdateReply::decode_for(update, frame.body).map(|reply| {
+        RegisterRequest::Update(update, first) => UpdateReply::decode_for(update, frame.body).map(|reply| {
             let item = sim.oracle.register_index(&update.address, &sim.nodes[0].view.layout);
             match &reply {
                 UpdateReply::Decided(decision) => check_decision(sim, item, decision),
                 UpdateReply::Renumber(_) => check_not_applied(sim, item, update.write_id),
+            }
+            if let UpdateReply::Decided(decision) = &reply
+                && decision.outcome.is_applied()
+            {
+                // The receipt of an earlier request may be as old as the run.
+                let sent_at = if decision.replayed && *first == Attempt::Repeat { 0 } else { started_at };
+                sim.feed_history.record_write(
+                    item,
+                    sent_at,
+                    WrittenState::Revision(decision.revision),
+                    &decision.stored(),
+                );
             }
             ItemResponse::Update(Ok(reply))
         }),

@@ -29,7 +29,7 @@ use crate::node::{WALL_START_MS, owners_of};
 use crate::options::SimOptions;
 use crate::rng::SimRng;
 
-const TABLE: &str = "registers.cas";
+pub(super) const TABLE: &str = "registers.cas";
 /// The number of items that are idle at any time.
 const IDLE_ITEMS: u64 = 3;
 /// The interval at which one item becomes idle and another active.

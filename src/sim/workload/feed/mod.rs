@@ -1,0 +1,186 @@
+//! The watchers of the change feed, which run next to the other clients, and the audits of their mirrors.
+//!
+//! A watcher starts at a random time, pauses, crashes and resumes from the text of its last checkpoint. After an
+//! expired cursor, it starts over with a snapshot. An audit reads the watched tables until every mirror equals its
+//! table, and fails at a deadline. Each run has one after the cluster has converged. Some have another one before that,
+//! while a node is down.
+
+pub(crate) mod faults;
+pub(crate) mod options;
+pub(crate) mod requests;
+mod watcher;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_protocol::types::Consistency;
+use quorate_protocol::wire::{GetReply, GetRequest};
+
+use self::requests::Sender;
+use self::watcher::{Watcher, feed_cluster, has_feed_formats};
+use super::item_store::{ItemRequest, ItemResponse};
+use super::layout_changes::AdminWorkload;
+use super::registers;
+use super::sessions::TABLES;
+use crate::checkers::feed::is_within_tolerance;
+use crate::checkers::violation::Checker;
+use crate::cluster::SimCluster;
+use crate::event::{MS, SimEvent};
+
+/// The time in which watchers must catch up while a node is down. It allows for noticing that the node has stopped, and
+/// for one request that times out there.
+const OUTAGE_AUDIT_NS: u64 = 8_000 * MS;
+/// The time in which watchers must catch up in a healthy cluster. It allows for a snapshot on the slowest network.
+const FINAL_AUDIT_NS: u64 = 60_000 * MS;
+/// The interval at which an audit compares the mirrors.
+pub(crate) const AUDIT_INTERVAL_NS: u64 = 250 * MS;
+
+/// A comparison of the mirrors with their tables.
+#[derive(Debug)]
+struct Audit {
+    deadline: u64,
+    /// The last result for each item, or `None` while a read is in flight.
+    items: BTreeMap<usize, Option<GetReply>>,
+}
+
+/// The simulated users of the change feed.
+#[derive(Debug, Default)]
+pub(crate) struct FeedWorkload {
+    watchers: Vec<Watcher>,
+    audit: Option<Audit>,
+    /// The next step of the script, while it has one.
+    script_step: Option<u32>,
+    is_script_finished: bool,
+}
+
+impl FeedWorkload {
+    pub(crate) fn start(&mut self, sim: &mut SimCluster) {
+        let mut tables = Vec::new();
+        if sim.options.load.operations > 0 {
+            tables.extend(TABLES);
+        }
+        if sim.options.load.registers.clients > 0 {
+            tables.extend([registers::TABLE; 2]);
+        }
+        let count = if tables.is_empty() { 0 } else { sim.options.feed.watchers.into() };
+        self.watchers = (0..count).map(|index| Watcher::start(sim, index, &tables)).collect();
+        if sim.options.feed.script.is_some() {
+            self.script_step = Some(0);
+            sim.events.push(0, SimEvent::FeedScriptStep);
+        }
+    }
+
+    pub(crate) const fn has_watchers(&self) -> bool {
+        !self.watchers.is_empty()
+    }
+
+    pub(crate) fn step_watcher(&mut self, sim: &mut SimCluster, index: usize) {
+        if let Some(watcher) = self.watchers.get_mut(index)
+            && watcher.timer.fire(sim.now)
+        {
+            watcher.step(sim);
+        }
+    }
+
+    pub(crate) fn step_script(&mut self, sim: &mut SimCluster, admins: &mut AdminWorkload) {
+        let Some((script, step)) = sim.options.feed.script.zip(self.script_step.take()) else { return };
+        if let Some(after) = faults::step(sim, admins, script, step) {
+            self.script_step = Some(step + 1);
+            sim.events.push(sim.now + after, SimEvent::FeedScriptStep);
+        }
+    }
+
+    /// Handles the response to a request, or its timeout.
+    pub(crate) fn handle_response(&mut self, sim: &mut SimCluster, id: u64, bytes: Option<&Bytes>) {
+        let Some((request, response)) = requests::finish(sim, id, bytes) else { return };
+        match (request.sender, &mut self.audit) {
+            (Sender::Watcher { index, run, id }, _) => {
+                if let Some(watcher) = self.watchers.get_mut(index) {
+                    watcher.handle_response(sim, run, id, &request, response);
+                }
+            }
+            (Sender::Audit(item), Some(audit)) => match response {
+                ItemResponse::Get(reply) => drop(audit.items.insert(item, Some(reply))),
+                _ => drop(audit.items.remove(&item)),
+            },
+            (Sender::Audit(_), None) => {}
+        }
+    }
+
+    /// Continues after the last write of the load. Returns whether the faults may be healed.
+    pub(crate) fn finish_load(&mut self, sim: &mut SimCluster) -> bool {
+        let Some(script) = sim.options.feed.script else { return true };
+        if self.script_step.is_some() {
+            return false;
+        }
+        if !std::mem::replace(&mut self.is_script_finished, true) && faults::finish(sim, script) {
+            sim.stats.feed.outages += 1;
+            self.start_audit(sim, OUTAGE_AUDIT_NS);
+        }
+        self.poll_audit(sim)
+    }
+
+    /// Returns whether the final audit is still to come, or a node may still hold a poll.
+    pub(crate) fn is_running(&self, sim: &SimCluster) -> bool {
+        self.has_watchers() || !sim.feed_requests.is_empty()
+    }
+
+    /// Continues the final audit, and stops the watchers after it.
+    pub(crate) fn finish(&mut self, sim: &mut SimCluster) {
+        if self.audit.is_none() && self.has_watchers() && has_feed_formats(sim) {
+            self.start_audit(sim, FINAL_AUDIT_NS);
+        }
+        if self.poll_audit(sim) {
+            self.watchers.clear();
+        }
+    }
+
+    fn start_audit(&mut self, sim: &mut SimCluster, duration: u64) {
+        self.audit = Some(Audit { deadline: sim.now + duration, items: BTreeMap::new() });
+        self.watchers.iter_mut().for_each(|watcher| watcher.start_audit(sim));
+    }
+
+    /// Compares the mirrors, and reads the items that differ again. Returns whether the audit has ended.
+    fn poll_audit(&mut self, sim: &mut SimCluster) -> bool {
+        let Some(audit) = &mut self.audit else { return true };
+        let unfinished = self.watchers.iter().find(|watcher| !watcher.has_all_items());
+        let mut problem = unfinished.map(|watcher| format!("{watcher:?} has not started or finished its snapshot"));
+        let mut differing = None;
+        let mut compared = 0;
+        for item in (0..sim.oracle.items.len()).filter(|_| unfinished.is_none()) {
+            let address = sim.oracle.items[item].address.clone();
+            let mut watchers = self.watchers.iter().filter(|watcher| watcher.covers(&address)).peekable();
+            if watchers.peek().is_none() || !is_within_tolerance(sim) {
+                continue;
+            }
+            compared += 1;
+            match audit.items.get(&item) {
+                Some(Some(current)) => match watchers.try_for_each(|watcher| watcher.compare(sim, item, current)) {
+                    Ok(()) => continue,
+                    Err(difference) => differing = Some(difference),
+                },
+                Some(None) => {
+                    problem = Some(format!("{address:?} cannot be read"));
+                    continue;
+                }
+                None => problem = Some(format!("{address:?} cannot be read")),
+            }
+            audit.items.insert(item, None);
+            let running: Vec<u16> = (0..sim.options.nodes).filter(|at| sim.nodes[usize::from(*at)].running).collect();
+            let node = sim.workload.rng.pick(&running);
+            let consistency = Consistency::strict(feed_cluster(sim, node).read_quorum);
+            requests::send(sim, Sender::Audit(item), ItemRequest::Get(GetRequest { address, consistency }), node);
+        }
+        match differing.or(problem) {
+            Some(problem) if sim.now >= audit.deadline => sim.report_violation(Checker::Feed, problem),
+            Some(_) => return false,
+            None => {
+                sim.stats.feed.audited_items += compared;
+                let survivors = self.watchers.iter().filter(|watcher| watcher.has_survived_loss(sim)).count();
+                sim.stats.feed.survived_losses += survivors as u64;
+            }
+        }
+        self.audit = None;
+        true
+    }
+}

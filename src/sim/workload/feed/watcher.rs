@@ -1,0 +1,314 @@
+//! A user of the change feed, who runs the production [`Watch`] and keeps a [`Mirror`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::task::{Context, Waker};
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use quorate_model::feed::{FeedCluster, FeedError, Watch, WatchCursor, WatchError, WatchEvent, WatchStart};
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
+use quorate_protocol::types::{Address, ClusterId, Instant, TableName, WallTime};
+use quorate_protocol::wire::{GetReply, LogStatus};
+
+use super::faults;
+use super::options::{FeedScript, write_time_max};
+use super::requests::{self, PendingRequest, Sender};
+use crate::bugs::SimBug;
+use crate::checkers::feed::Mirror;
+use crate::checkers::violation::Checker;
+use crate::cluster::{RunPhase, SimCluster};
+use crate::event::{MS, SimEvent};
+use crate::event_queue::TurnTimer;
+use crate::node::node_id;
+use crate::rng::SimRng;
+use crate::workload::item_store::{ItemRequest, ItemResponse, RequestFailed, SimItemStore, item_index};
+use crate::workload::registers::attempts::random_member;
+
+/// The longest time for which a watcher pauses or stays down. It outlasts moves, purges and short retentions.
+const ABSENCE_MS_MAX: u64 = 10_000;
+
+/// A process that runs a watch.
+struct WatchRun {
+    watch: Watch<SimItemStore>,
+    store: SimItemStore,
+    tasks: Vec<BoxFuture<'static, ()>>,
+    /// The node that receives its reads.
+    node: u16,
+    /// Whether that node also forwards its polls. Otherwise they go to the node that has the log.
+    forwards_polls: bool,
+    /// The shards of each node that have not replied yet.
+    missing_shards: BTreeMap<u16, BTreeSet<u16>>,
+    /// Whether the last checkpoint was past the snapshot, or `None` before the first one.
+    has_all_items: Option<bool>,
+}
+
+/// A simulated user of a watch.
+pub(super) struct Watcher {
+    index: usize,
+    rng: SimRng,
+    table: TableName,
+    prefix: Bytes,
+    starts_with_snapshot: bool,
+    /// The mirror and the text of its last saved checkpoint, once the watch has one.
+    mirror: Mirror,
+    cursor: Option<String>,
+    run: Option<WatchRun>,
+    runs: u64,
+    /// The time before which the watcher does nothing.
+    resume_at: u64,
+    /// The time of its next pause or crash.
+    fault_at: u64,
+    is_audited: bool,
+    pub(super) timer: TurnTimer,
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "watcher {} of {:?} with prefix {:?}", self.index, self.table, self.prefix)
+    }
+}
+
+impl Watcher {
+    /// Creates a watcher of one of `tables`, and schedules its start.
+    pub(super) fn start(sim: &mut SimCluster, index: usize, tables: &[&'static str]) -> Self {
+        let mut rng = SimRng::new(sim.options.seed, &format!("watcher {index}"));
+        let mut watcher = Self {
+            index,
+            table: TableName::new(rng.pick(tables).into()).expect("the table name is valid"),
+            prefix: rng.pick(&["", "", "", "key-", "key-1"]).into(),
+            starts_with_snapshot: rng.chance(sim.options.feed.snapshots),
+            mirror: Mirror::new(0, false),
+            cursor: None,
+            run: None,
+            runs: 0,
+            resume_at: rng.between(0, sim.options.feed.start_ms_max * MS),
+            fault_at: 0,
+            is_audited: false,
+            timer: TurnTimer::default(),
+            rng,
+        };
+        watcher.plan_fault(sim);
+        watcher.schedule(sim, watcher.resume_at);
+        watcher
+    }
+
+    /// Returns whether the watch covers an item.
+    pub(super) fn covers(&self, address: &Address) -> bool {
+        *address.table() == self.table && address.key().starts_with(&self.prefix)
+    }
+
+    /// Ends the watcher's faults.
+    pub(super) fn start_audit(&mut self, sim: &mut SimCluster) {
+        self.is_audited = true;
+        self.resume_at = sim.now;
+        self.schedule(sim, sim.now);
+    }
+
+    /// Compares the mirror with the current state of an item.
+    pub(super) fn compare(&self, sim: &SimCluster, item: usize, current: &GetReply) -> Result<(), String> {
+        let result = self.mirror.compare(sim, item, current, sim.phase != RunPhase::Load);
+        result.map_err(|problem| format!("{self:?} {problem}"))
+    }
+
+    /// Returns whether the watch is running and has no unfinished snapshot.
+    pub(super) fn has_all_items(&self) -> bool {
+        self.run.as_ref().is_some_and(|run| run.has_all_items == Some(true))
+    }
+
+    /// Returns whether the watch has continued although a log may have been lost.
+    pub(super) fn has_survived_loss(&self, sim: &SimCluster) -> bool {
+        !sim.options.feed.is_trimmed() && self.mirror.possible_losses(sim) > 0
+    }
+
+    fn schedule(&mut self, sim: &mut SimCluster, at: u64) {
+        if self.timer.arm(at) {
+            sim.events.push(at, SimEvent::WatcherStep { watcher: self.index });
+        }
+    }
+
+    fn plan_fault(&mut self, sim: &SimCluster) {
+        let interval = sim.options.feed.fault_interval_ms_max;
+        self.fault_at = interval.map_or(u64::MAX, |limit| self.resume_at + self.rng.between(1, limit * MS));
+    }
+
+    /// Passes on the response to a request of the given run, unless that has ended.
+    pub(super) fn handle_response(
+        &mut self,
+        sim: &mut SimCluster,
+        run_number: u64,
+        id: u64,
+        request: &PendingRequest,
+        response: ItemResponse,
+    ) {
+        let Some(run) = self.run.as_mut().filter(|_| run_number == self.runs) else { return };
+        match (&response, request.log) {
+            (ItemResponse::Changes(reply), Some((node, shard))) if reply.status != LogStatus::Off => {
+                run.missing_shards.entry(node).or_insert_with(|| (0..reply.shards).collect()).remove(&shard);
+            }
+            // A client tries another node after a failed read, or when its connection breaks.
+            (ItemResponse::Failed(_), log) if request.node == run.node => {
+                if log.is_none() || !sim.nodes[usize::from(run.node)].running {
+                    run.node = random_member(sim);
+                }
+            }
+            _ => {}
+        }
+        run.store.complete(id, response);
+        self.step(sim);
+    }
+
+    /// Runs the watch until it waits for a response or a timer.
+    pub(super) fn step(&mut self, sim: &mut SimCluster) {
+        if !self.is_audited && sim.options.feed.script.is_some_and(|it| faults::suspends_watchers(it, sim.now)) {
+            self.run = None;
+            return;
+        }
+        if !self.is_audited && sim.phase == RunPhase::Load && sim.now >= self.fault_at {
+            self.pause_or_crash(sim);
+        }
+        if sim.now < self.resume_at {
+            return self.schedule(sim, self.resume_at);
+        }
+        let mut run = self.run.take().unwrap_or_else(|| self.new_run(sim));
+        run.store.set_time(Instant::from_nanos(sim.now), WallTime::default());
+        // A node that was removed and keeps running has no current metadata.
+        if sim.declared_dead == Some(run.node) {
+            run.node = random_member(sim);
+        }
+        run.store.state().feed_cluster = Some(feed_cluster(sim, run.node));
+        let mut context = Context::from_waker(Waker::noop());
+        loop {
+            run.tasks.append(&mut run.store.state().spawned);
+            run.tasks.retain_mut(|task| task.poll_unpin(&mut context).is_pending());
+            while let Some(event) = run.watch.next().now_or_never() {
+                match event {
+                    Ok(WatchEvent::Change(change)) => {
+                        sim.stats.feed.changes += 1;
+                        sim.trace(|| Some(format!("{self:?} receives {change:?}")));
+                        let item = item_index(sim, &change.address);
+                        let result = match self.covers(&change.address) {
+                            true => self.mirror.apply(sim, item, change),
+                            false => Err(format!("delivers {:?}", change.address)),
+                        };
+                        self.report(sim, result);
+                    }
+                    Ok(WatchEvent::Checkpoint(cursor)) => self.handle_checkpoint(sim, &mut run, &cursor),
+                    Err(WatchError::Unavailable(_)) => {}
+                    Err(error) => return self.handle_error(sim, &error),
+                }
+            }
+            if run.store.state().spawned.is_empty() {
+                break;
+            }
+        }
+        let waiting = std::mem::take(&mut run.store.state().waiting);
+        for (id, request) in waiting {
+            let node = match &request {
+                ItemRequest::Changes(poll) if !run.forwards_polls => sim.index_of(poll.node),
+                _ => run.node,
+            };
+            requests::send(sim, Sender::Watcher { index: self.index, run: self.runs, id }, request, node);
+        }
+        let timer = run.store.next_timer().expect("a watch waits for its next checkpoint");
+        self.schedule(sim, timer.as_nanos());
+        self.run = Some(run);
+    }
+
+    fn pause_or_crash(&mut self, sim: &mut SimCluster) {
+        // A caller cannot pause before the watch has returned its first event.
+        let crashes = self.cursor.is_none() || self.rng.chance(600_000);
+        self.resume_at = sim.now + (self.rng.between(1, ABSENCE_MS_MAX * MS) >> self.rng.pick(&[0, 3, 3, 8]));
+        self.plan_fault(sim);
+        sim.log(|| format!("{self:?} {} until {} ms", if crashes { "crashes" } else { "pauses" }, self.resume_at / MS));
+        if crashes {
+            self.run = None;
+            // Some users apply changes at once, and others in a transaction with the next checkpoint.
+            if self.rng.chance(500_000) {
+                self.mirror.save();
+            }
+        }
+    }
+
+    fn new_run(&mut self, sim: &mut SimCluster) -> WatchRun {
+        let start = if let Some(text) = &self.cursor {
+            sim.stats.feed.resumptions += 1;
+            self.mirror.resume(sim.now);
+            WatchStart::Cursor(text.parse().expect("the cursor of a checkpoint is valid"))
+        } else {
+            self.mirror = Mirror::new(sim.now, self.starts_with_snapshot);
+            if self.starts_with_snapshot { WatchStart::Snapshot } else { WatchStart::Now }
+        };
+        sim.trace(|| Some(format!("{self:?} starts at {start:?}")));
+        self.runs += 1;
+        let is_late_quorum = sim.options.feed.script == Some(FeedScript::LateQuorum);
+        let node = if is_late_quorum { faults::C } else { random_member(sim) };
+        let store = SimItemStore::new(self.rng.next_u64(), sim.options.n);
+        store.set_time(Instant::from_nanos(sim.now), WallTime::default());
+        store.state().scan_order = Some(ScanOrder::of(sim.layout()));
+        store.state().feed_cluster = Some(feed_cluster(sim, node));
+        store.state().write_time_max = write_time_max(&sim.options);
+        let watch = Watch::new(store.clone(), self.table.clone(), self.prefix.clone(), start);
+        let mut watch = watch.expect("the arguments are valid");
+        if let Some(SimBug::Feed(bug)) = sim.options.bug {
+            watch.inject_bug(bug);
+        }
+        let forwards_polls = !is_late_quorum && self.rng.chance(500_000);
+        let missing_shards = BTreeMap::new();
+        WatchRun { watch, store, tasks: Vec::new(), node, forwards_polls, missing_shards, has_all_items: None }
+    }
+
+    fn handle_checkpoint(&mut self, sim: &mut SimCluster, run: &mut WatchRun, cursor: &WatchCursor) {
+        sim.trace(|| Some(format!("{self:?} receives {cursor:?}")));
+        if self.cursor.is_none() {
+            let is_absent = |node: &u16| {
+                !sim.feed_history.future_members.contains(&node_id(*node))
+                    && run.missing_shards.get(node).is_none_or(|shards| !shards.is_empty())
+            };
+            self.mirror.record_first_checkpoint(sim.now, (0..sim.options.nodes).filter(is_absent).collect());
+        }
+        run.has_all_items = Some(!cursor.is_in_snapshot());
+        self.cursor = Some(cursor.to_string());
+        self.mirror.save();
+    }
+
+    /// Handles the end of a watch by starting over with a snapshot.
+    fn handle_error(&mut self, sim: &mut SimCluster, error: &WatchError<RequestFailed>) {
+        sim.log(|| format!("{self:?} fails: {error}"));
+        let result = match error {
+            WatchError::Feed(FeedError::CursorExpired | FeedError::TurnedOff) => self.mirror.check_expiry(sim),
+            WatchError::Store(_) if !has_feed_formats(sim) => Ok(()),
+            _ => Err(format!("fails: {error}")),
+        };
+        self.report(sim, result);
+        if matches!(error, WatchError::Feed(_)) {
+            sim.stats.feed.expiries += u64::from(self.cursor.take().is_some());
+            self.starts_with_snapshot = true;
+        }
+        self.resume_at = sim.now + self.rng.between(1, 500 * MS);
+        self.schedule(sim, self.resume_at);
+    }
+
+    fn report(&self, sim: &mut SimCluster, result: Result<(), String>) {
+        if let Err(problem) = result {
+            sim.report_violation(Checker::Feed, format!("{self:?} {problem}"));
+        }
+    }
+}
+
+/// Returns whether all members have enabled the format level of the feed.
+pub(super) fn has_feed_formats(sim: &SimCluster) -> bool {
+    sim.nodes.iter().all(|node| node.removed || node.view.formats.enabled() == FormatLevel::LATEST)
+}
+
+/// Returns the cluster as a client of `node` knows it.
+pub(super) fn feed_cluster(sim: &SimCluster, node: u16) -> FeedCluster {
+    let options = &sim.options;
+    FeedCluster {
+        id: ClusterId::new(options.seed.into()),
+        members: requests::visible_members(sim, node).active.into_iter().collect(),
+        read_quorum: overlapping_read_quorum(options.n, options.r, options.w),
+    }
+}
