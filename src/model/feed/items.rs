@@ -236,6 +236,9 @@ impl PendingItems {
         let state = ItemState::of(&change.item);
         // A state that ends no entry is older than all of them. A snapshot does not report absent items.
         let mut is_wanted = false;
+        // An item that was absent, written and deleted again looks unchanged, but a cache may have read the value.
+        let previous = self.delivered.states.get(address).filter(|_| change.item.versions.is_empty());
+        let mut is_deleted_again = false;
         let mut has_new_entry = false;
         let mut index = 0;
         item.entries.retain(|entry| {
@@ -245,6 +248,8 @@ impl PendingItems {
             if is_done {
                 is_wanted |= matches!(entry.page, PageId::Log(..)) || !change.item.versions.is_empty();
                 self.open_bytes -= entry.bytes(address);
+                is_deleted_again |=
+                    entry.state != LoggedState::Unknown && previous.is_some_and(|it| !it.covers(&entry.state));
                 finish(entry.page, entry.bytes(address));
             }
             has_new_entry |= !is_done && !is_older;
@@ -257,6 +262,6 @@ impl PendingItems {
             item.failures = Failures::default();
             self.enqueue(at, address.clone(), item);
         }
-        (is_wanted && self.delivered.replace(address, state)).then_some(change)
+        (is_wanted && (self.delivered.replace(address, state) || is_deleted_again)).then_some(change)
     }
 }

@@ -307,6 +307,16 @@ fn entry_that_no_read_shows_is_delivered_as_absent_after_the_write_time() {
 }
 
 #[test]
+fn absent_item_that_was_written_and_deleted_is_delivered_again() {
+    let mut fixture = Fixture::started();
+    for value in [1, 2] {
+        fixture.log(&[1], 7, value);
+        fixture.run(WRITE_TIME_MAX + 2 * SECOND).unwrap();
+        assert_eq!(fixture.take_changes(), [(7, None)]);
+    }
+}
+
+#[test]
 fn second_loss_of_any_kind_expires_the_cursor_until_the_first_is_forgotten() {
     let losses: [fn(&mut Fixture, u8); 4] = [
         Fixture::wipe,
