@@ -6,6 +6,9 @@ heartbeat, and others remove its entry 1.1 leases after they first *received* th
 
 Every write is conditional on the revision. One of unknown outcome therefore needs no resolve: it extends no lease,
 yields no token, and cannot apply after the contender's next applied write.
+
+The change feed only tells a waiter when to read. The next waiter always follows it. Those behind it pause between their
+reads, and follow the feed only if heartbeats are rarer than these reads.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from ._credentials import LOG
 from ._errors import ConditionFailed, Error, Indeterminate, LockBusy, LockLost, NotApplied, Rejected, Unavailable
 from ._runtime import RANDOM
 from ._values import Duration, Item, to_seconds
+from ._wakeups import Wakeups
 
 if TYPE_CHECKING:
     from ._table import AsyncTable
@@ -32,10 +36,14 @@ if TYPE_CHECKING:
 ENTRIES_MAX = 256
 LEASE_MIN, LEASE_MAX = 1, 3600
 POLL_MIN, POLL_MAX = 0.01, 1.0
+PAUSE_INTERVALS_MAX = 2
+SILENCE_MAX = 10
 LATE_RENEWAL_PAUSE = 0.3
 RETRY_DELAY = 0.05
 LEAVE_TIMEOUT = 5
 SETBACKS_MAX = 32
+# The seconds for which a queue must stand still before a waiter opens a watch, which costs a request to every shard.
+WATCH_DELAY = 0.1
 # Overrides the table's default TTL, which must not end a lease.
 QUEUE_TTL = timedelta(days=3650)
 
@@ -173,6 +181,8 @@ class Contender:
         self._entry = entry
         self._queue: dict[int, ObservedEntry] = {}
         self._context = ""
+        self._revision = 0
+        self._wakeups: Wakeups | None = None
         self._token: int | None = None
         self._renewed_at = -math.inf
         self._has_written = False
@@ -203,6 +213,8 @@ class Contender:
                 if time.monotonic() + delay >= deadline:
                     raise Unavailable(f"failed to acquire the lock: {error}")._with(code=error.code) from error
                 await self._runtime.sleep(delay)
+            finally:
+                await self._close_wakeups()
 
     async def send_heartbeat(self) -> bool:
         """Renews the entry, or appends it if it has no token. Returns whether the write applied."""
@@ -251,8 +263,10 @@ class Contender:
             else:
                 write_at = now + POLL_MAX
             if now < write_at:
-                wake_at = min(write_at, deadline) if now < deadline else write_at
-                await self._runtime.sleep(min(max((now - advanced_at) / 8, POLL_MIN), POLL_MAX, wake_at - now))
+                end = min(write_at, now + SILENCE_MAX, deadline if now < deadline else math.inf)
+                # The write is conditional, so it needs no read unless it is likely to fail.
+                if not await self._wait_for_change(now - advanced_at, end) and end == write_at:
+                    continue
             else:
                 setbacks = min(setbacks + 1, SETBACKS_MAX)
                 if await self.send_heartbeat():
@@ -260,6 +274,35 @@ class Contender:
                 # Waiters back off and holders do not, so that waiters cannot crowd out a renewal.
                 await self._runtime.sleep(RANDOM.random() * min((time.monotonic() - now) * 2 * setbacks, lease / 10))
             await self._read()
+
+    async def _wait_for_change(self, standstill: float, end: float) -> bool:
+        """Waits until the next read is due, at most until `end`. Returns false if the feed has shown no change."""
+        now, ahead = time.monotonic(), self._waiters_ahead()
+        intervals = min(ahead, PAUSE_INTERVALS_MAX)
+        interval = min(standstill / 8, POLL_MAX)
+        pause = max(interval * intervals, POLL_MIN / 2 * ahead)
+        read_at = min(now + max(interval, POLL_MIN, pause), end)
+        if sum(3 / it.entry.lease for it in self._queue.values()) * POLL_MAX * intervals >= 1:
+            await self._close_wakeups()
+        elif self._wakeups is None and standstill >= WATCH_DELAY:
+            self._wakeups = Wakeups(self._runtime, self._table.watch(prefix=self._key), self._key)
+        may_have_changed = True
+        if self._wakeups is not None:
+            may_have_changed = await self._wakeups.wait(self._revision, read_at, end)
+            read_at = min(now + pause, end)
+        await self._runtime.sleep(max(0, read_at - time.monotonic()))
+        return may_have_changed
+
+    async def _close_wakeups(self) -> None:
+        if (wakeups := self._wakeups) is not None:
+            self._wakeups = None
+            await wakeups.close()
+
+    def _waiters_ahead(self) -> int:
+        """Returns the number of earlier entries that do not hold the lock."""
+        ahead = list(takewhile(lambda it: it.entry.id != self._entry.id, self._queue.values()))
+        holders = max(1, len(list(takewhile(lambda it: it.entry.mode == "shared", ahead))))
+        return len(ahead[holders:])
 
     def _blockers(self) -> list[ObservedEntry]:
         ahead = takewhile(lambda it: it.entry.id != self._entry.id, self._queue.values())
@@ -285,7 +328,7 @@ class Contender:
                 raise
             self._decode(error.current)
             return None
-        self._observe(list(queue.values()), result.context)
+        self._observe(list(queue.values()), result.context, result.revision)
         return result.revision
 
     async def _read(self) -> None:
@@ -295,14 +338,14 @@ class Contender:
         try:
             match json.loads(item.values[0]) if item else {"queue": []}:
                 case {"queue": list(queue), **rest} if not rest and len(queue) <= ENTRIES_MAX:
-                    self._observe([Entry(**fields) for fields in queue], item.context)
+                    self._observe([Entry(**fields) for fields in queue], item.context, item.revision)
                 case _:
                     raise ValueError("invalid queue")
         except (ValueError, TypeError, RecursionError) as error:
             self._token = None
             raise Rejected(f"the item {self._key!r} is not a lock; use another key or delete the item") from error
 
-    def _observe(self, entries: list[Entry], context: str) -> None:
+    def _observe(self, entries: list[Entry], context: str, revision: int | None) -> None:
         now, queue = time.monotonic(), {}
         for entry in entries:
             observed = self._queue.get(entry.id)
@@ -310,5 +353,6 @@ class Contender:
                 observed = ObservedEntry(entry, now + 1.1 * entry.lease, was_renewed=observed is not None)
             queue[entry.id] = observed
         self._queue, self._context = queue, context
+        self._revision = revision or 0
         if self._entry.id not in queue:
             self._token = None

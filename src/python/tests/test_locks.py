@@ -6,9 +6,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support import fork, lose_reply, wait_for
+from support import DEADLINE, fork, lose_reply, wait_for
 
 import quorate
+from quorate import _lock, _wakeups
 
 
 def test_holders_exclude_each_other_and_get_rising_tokens(table, cas):
@@ -36,6 +37,77 @@ def test_lock_is_shared_with_the_command_line(cluster, cas):
         with cas.lock("k", shared=True, wait=0):
             pass
     assert not cas.get("k")
+
+
+@pytest.fixture
+def waiter(monkeypatch):
+    """Returns the contenders' reads so far, and a function that returns whether a waiter relies on its watch."""
+    reads, waiting = [], []
+    read, wait = _lock.Contender._read, _wakeups.Wakeups.wait
+
+    async def record_read(self):
+        reads.append(time.monotonic())
+        await read(self)
+
+    async def record_wait(self, *arguments):
+        waiting.append(self)
+        return await wait(self, *arguments)
+
+    monkeypatch.setattr(_lock.Contender, "_read", record_read)
+    monkeypatch.setattr(_wakeups.Wakeups, "wait", record_wait)
+    return reads, lambda: waiting[-1] if waiting and waiting[-1]._first is not None else None
+
+
+def acquire(table, **options):
+    with table.lock("k", **options):
+        pass
+
+
+def test_waiter_reads_only_when_its_watch_reports_a_change(monkeypatch, cluster, cas, waiter):
+    reads, wakeups = waiter
+    # Only the watch can end a wait, and a waiter that polls would do so all the time.
+    monkeypatch.setattr(_lock, "SILENCE_MAX", 2 * DEADLINE)
+    monkeypatch.setattr(_lock, "POLL_MAX", _lock.POLL_MIN)
+    monkeypatch.setattr(_wakeups, "CHECKPOINT_AGE_MAX", 2 * DEADLINE)
+    with ThreadPoolExecutor(1) as pool:
+        with cas.lock("k", lease=600):
+            granted = pool.submit(acquire, cas, lease=600, wait=2 * DEADLINE)
+            wait_for(wakeups)
+            count, cursor_time = len(reads), wakeups()._live_until
+            cas.put("k2", "another key with the prefix")
+            wait_for(lambda: wakeups()._live_until > cursor_time)
+            assert len(reads) == count
+            cluster.kill(cluster.urls.index(wakeups()._watch._reader.address.host.url))
+        granted.result(DEADLINE)
+    assert len(reads) <= count + 2
+
+
+@pytest.mark.parametrize("fault", ["refused", "expired", "stalled", "silent", "flooded"])
+def test_waiter_gets_the_lock_although_its_watch_fails(monkeypatch, cas, waiter, fault):
+    reads, wakeups = waiter
+    events = []
+
+    async def next_event(self):
+        if fault == "refused" or fault == "expired" and events:
+            raise quorate.Rejected() if fault == "refused" else quorate.CursorExpired()
+        while events and fault == "stalled" and not self._is_closed:
+            await self._endpoint.transport.runtime.sleep(0.01)
+        await self._endpoint.transport.runtime.sleep(0.002)
+        is_change = events and fault == "flooded"
+        events.append(quorate.Change(b"k2", b"", quorate.Item([], "")) if is_change else quorate.Checkpoint("", False))
+        return None if self._is_closed else events[-1]
+
+    monkeypatch.setattr(quorate.AsyncWatch, "_next", next_event)
+    monkeypatch.setattr(_wakeups, "CHECKPOINT_AGE_MAX", 0.1)
+    monkeypatch.setattr(_lock, "SILENCE_MAX", 2 * DEADLINE)
+    with ThreadPoolExecutor(1) as pool:
+        with cas.lock("k", lease=600):
+            # A silent watch is exposed by the waiter's heartbeat. The others need none.
+            granted = pool.submit(acquire, cas, lease=1.5 if fault == "silent" else 600, wait=2 * DEADLINE)
+            wait_for(wakeups)
+            count = len(reads)
+            wait_for(lambda: len(reads) > count + 2)
+        granted.result(DEADLINE)
 
 
 def test_lease_is_renewed_and_ends_before_a_takeover(cluster, proxy, cas):
