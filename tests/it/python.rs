@@ -37,7 +37,7 @@ fn run_cases(expression: &str) {
 
 #[test]
 fn synchronous_client_passes_its_tests() {
-    run_cases("not asyncio");
+    run_cases("not asyncio and not test_recipes");
 }
 
 #[test]
@@ -46,14 +46,19 @@ fn asyncio_client_passes_its_tests() {
 }
 
 #[test]
+fn recipes_survive_killed_workers_and_nodes() {
+    run_cases("test_recipes");
+}
+
+#[test]
 fn package_is_complete_and_passes_strict_type_checks() {
     let dir = install_package();
     let package = format!("'{ROOT}/src/python'");
     for arguments in [
         format!("ruff check --no-cache {package}"),
-        format!("ruff format --no-cache --check {package}/quorate {package}/tests"),
+        format!("ruff format --no-cache --check {package}/examples {package}/quorate {package}/tests"),
         "mypy --strict --package quorate".to_owned(),
-        format!("mypy --strict {package}/tests/typed_usage.py"),
+        format!("mypy --strict {package}/tests/typed_usage.py {package}/examples"),
     ] {
         run(&format!("python-client -B -m {arguments}"), dir.path());
     }
