@@ -95,6 +95,11 @@ def check():
     for table, key in VICTIMS:
         assert direct.table(table).get(key).value == b"original", (table, key)
 
+    # If nginx buffered the stream, the watch would take it for hung.
+    with carts_through("documented").watch(prefix="new/") as watch:
+        own.put("new/a", "x")
+        assert next(event.key for event in watch if isinstance(event, quorate.Change)) == b"new/a"
+
     # Both defenses work if the proxy removes a prefix, and neither gets around one of its rules.
     for path, target, status in [
         ("a~2F?escaped=true", "a~2F?escaped=true", b"200"),

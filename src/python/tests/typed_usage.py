@@ -14,6 +14,8 @@ def use_client(db: quorate.Client) -> None:
     with table.lock("k") as lock, db.batch() as batch:
         assert_type(lock.token, int)
         assert_type(batch.add(table, "k").result(), int)
+    with table.watch(prefix="k") as watch:
+        assert_type(next(watch), quorate.Change | quorate.Checkpoint)
     table.put("k", 1)  # type: ignore[arg-type]
     table.record("k").update(unknown=1)  # type: ignore[call-arg]
 
@@ -25,4 +27,6 @@ async def use_async_client(db: quorate.AsyncClient) -> None:
     async with table.lock("k") as lock, db.batch() as batch:
         assert_type(lock.token, int)
         assert_type(batch.add(table, "k").result(), int)
+    async with table.watch(snapshot=True) as watch:
+        assert_type([event async for event in watch], list[quorate.Change | quorate.Checkpoint])
     table.put("k", "v")  # type: ignore[unused-coroutine]
