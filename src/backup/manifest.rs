@@ -5,8 +5,9 @@ use std::iter::Sum;
 use std::ops::AddAssign;
 
 use quorate_model::objects::{BucketConfig, BucketName, object_at};
+use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::ring::TableSettings;
-use quorate_protocol::types::{TableOwner, WallTime};
+use quorate_protocol::types::{TableName, TableOwner, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessSnapshot;

@@ -12,10 +12,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use quorate_pki::Credentials;
 use quorate_protocol::access::{AccessPolicy, QuotaStatus};
-use quorate_protocol::formats::{FormatLevel, FormatPhase};
+use quorate_protocol::formats::{ClusterFormats, FormatLevel, FormatPhase};
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutId, Member, Tables};
 use quorate_protocol::settings::{ClusterSettings, SettingsChange};
-use quorate_protocol::types::{HostPort, NodeId, WallTime};
+use quorate_protocol::types::{HostPort, NodeId, TableName, WallTime};
 use quorate_protocol::wire::{
     ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, Failure, FailureCode, Frame, Hello, Kind,
     NodeMoves, NodeState, NodeStatsReply, NodeStatus, ReachRequest, ReachTarget, RecordBackupRequest, RekeyRequest,
@@ -189,6 +189,7 @@ impl AdminClient {
     /// parameters, and other errors if the request fails.
     pub async fn create(&self, spec: &ClusterSpec, level: FormatLevel) -> Result<NodeState, ClientError> {
         self.check_supported(level)?;
+        spec.require_level(level).map_err(ClientError::Local)?;
         let layout = Layout::verified(&spec.roster, spec.parameters, spec.layout);
         let layout = layout.map_err(|source| ClientError::Layout { address: self.address.clone(), source })?;
         let body =
@@ -264,6 +265,10 @@ impl AdminClient {
     ///
     /// Returns the resulting settings of all readable tables. Requires `admin` access to the table.
     pub async fn change_table(&self, change: &TableChange) -> Result<Tables, ClientError> {
+        // An older node would only report an invalid character.
+        if self.check_supported(TableName::format_level_of(change.name.as_bytes())).is_err() {
+            ClusterFormats::default().require_table(change.name.as_bytes()).map_err(ClientError::Local)?;
+        }
         self.call_tables(Kind::ChangeTable, encode_control(change)).await
     }
 

@@ -15,8 +15,8 @@ use quorate_pki::Role;
 use quorate_protocol::access::{AccessLevel, AccessSecret, Resource};
 use quorate_protocol::formats::{ClusterFormats, FormatLevel};
 use quorate_protocol::register::{ReceiptKey, RegisterState};
-use quorate_protocol::replica::ScanOrder;
-use quorate_protocol::ring::{LayoutId, Member, RingParameters, Roster};
+use quorate_protocol::replica::{ScanOrder, stripe_position};
+use quorate_protocol::ring::{KeyHash, LayoutId, Member, RingParameters, Roster};
 use quorate_protocol::types::{
     ActorId, Address, ClusterId, Consistency, Expiry, Hlc, Instant, NodeId, Quorum, Strictness, WallTime,
 };
@@ -317,7 +317,7 @@ impl FakeBackend {
             }
             Kind::Range => {
                 let request = RangeRequest::decode(body).map_err(|error| bad(error.to_string()))?;
-                range(&state, &request).encode(&mut out);
+                range(&state, ScanOrder::of(&view.layout), &request).encode(&mut out);
                 Kind::RangeReply
             }
             Kind::Scan => {
@@ -336,18 +336,23 @@ impl FakeBackend {
 }
 
 /// Lists a whole range in one page, and leaves each item to a separate get.
-fn range(state: &State, request: &RangeRequest) -> EncodedPage {
+fn range(state: &State, order: ScanOrder, request: &RangeRequest) -> EncodedPage {
     let RangeRequest { first, until, .. } = request;
     assert!(!request.reverse, "not supported: {request:?}");
     let mut items = EncodedItems::default();
     let mut last_group = None;
-    for (address, _) in state.items.range(first..) {
-        let has_same_key = address.table() == first.table() && address.key() == first.key();
-        let group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(address.sort()));
+    let hash = |address| KeyHash::of(address, order.hash_seed);
+    for address in state.items.keys().filter(|address| address.table() == first.table()) {
+        let name = match request.stripe_from {
+            Some(_) if hash(address) == hash(first) => stripe_position(address.key(), address.sort()),
+            None if address.key() == first.key() => address.sort().clone(),
+            _ => continue,
+        };
+        let group = request.grouping.as_ref().and_then(|grouping| grouping.prefix_of(&name)).map(<[u8]>::to_vec);
         let is_skipped = (request.after_first && address == first) || (group.is_some() && group == last_group);
-        if has_same_key && !is_skipped && (until.is_empty() || address.sort() < until) {
+        if name >= request.lower_bound() && !is_skipped && (until.is_empty() || name < until) {
             last_group = group;
-            items.push(address.sort(), None);
+            items.push(&name, None);
         }
     }
     EncodedPage { end: true, last_sort_key: Bytes::new(), items }

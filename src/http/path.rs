@@ -108,9 +108,10 @@ fn address_error(error: AddressError) -> ApiError {
         AddressError::TableTooLong(_) | AddressError::KeyTooLong(_) | AddressError::SortKeyTooLong(_) => {
             ApiError::failed(FailureCode::TooLarge, error.to_string())
         }
-        AddressError::TableEmpty | AddressError::TableCharacter(_) | AddressError::KeyEmpty => {
-            bad_input(error.to_string())
-        }
+        AddressError::TableEmpty
+        | AddressError::TableCharacter(_)
+        | AddressError::TableStripes
+        | AddressError::KeyEmpty => bad_input(error.to_string()),
     }
 }
 

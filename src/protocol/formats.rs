@@ -16,6 +16,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::TableName;
 use crate::wire::{Failure, FailureCode};
 
 /// The formats of one minor release, including those of all earlier ones.
@@ -174,6 +175,11 @@ impl ClusterFormats {
             level.release()
         );
         Err(Failure::new(FailureCode::Unsupported, message))
+    }
+
+    /// Fails if `table` is ordered and the level that allows its name is not enabled.
+    pub fn require_table(self, table: &[u8]) -> Result<(), Failure> {
+        self.require(TableName::format_level_of(table), "an ordered table")
     }
 
     /// Checks a session that has just completed its handshake.

@@ -56,6 +56,7 @@ impl<'a> RestorePlan<'a> {
             defects,
             stats,
         };
+        plan.check_ordered_tables().await?;
         plan.check_dynamodb().await?;
         plan.check_access().await?;
         plan.check_cluster_settings().await?;
@@ -68,6 +69,17 @@ impl<'a> RestorePlan<'a> {
             cluster.progress.warn(format!("fallback nodes held {hints} during the backup; it may lack those writes"));
         }
         Ok(plan)
+    }
+
+    /// Checks that the cluster can store the names of the target tables.
+    async fn check_ordered_tables(&self) -> Result<()> {
+        let ordered = self.targets.keys().find_map(|collection| match collection {
+            Collection::Table(table) => table.stripes().map(|_| table),
+            _ => None,
+        });
+        let Some(table) = ordered else { return Ok(()) };
+        let formats = self.cluster.retry(async || Ok(self.cluster.client.tables().formats().await?)).await?;
+        formats.require_table(table.as_bytes()).map_err(|failure| BackupError::Refused(failure.message))
     }
 
     async fn check_access(&mut self) -> Result<()> {

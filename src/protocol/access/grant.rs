@@ -26,7 +26,7 @@ pub enum GrantSyntaxError {
     /// The pattern has an unknown type or an invalid name.
     #[error(
         "invalid resource; use table:NAME or bucket:NAME, where NAME has 1 to {NAME_BYTES_MAX} characters from \
-         a-z 0-9 . - (in tables also _) and may end in *, or dynamodb:NAME"
+         a-z 0-9 . - (in tables also _ and a valid ~STRIPES) and may end in *, or dynamodb:NAME"
     )]
     Resource,
     /// The pattern has an invalid name of a DynamoDB table.
@@ -169,9 +169,10 @@ impl ResourcePattern {
 
     /// Returns the format level that introduced this kind of resource. An earlier release cannot decode the pattern.
     #[must_use]
-    pub const fn format_level(&self) -> FormatLevel {
+    pub fn format_level(&self) -> FormatLevel {
         match self.kind {
-            ResourceKind::Table | ResourceKind::Bucket => FormatLevel::V1,
+            ResourceKind::Table => TableName::format_level_of(self.name.as_bytes()),
+            ResourceKind::Bucket => FormatLevel::V1,
             ResourceKind::DynamoDb => FormatLevel::V2,
         }
     }
@@ -210,7 +211,13 @@ impl FromStr for ResourcePattern {
             _ => return Err(GrantSyntaxError::Resource),
         };
         let name = pattern.strip_suffix(WILDCARD).unwrap_or(pattern);
-        if kind != ResourceKind::DynamoDb && pattern != WILDCARD && !is_name(name) {
+        let is_valid = match kind {
+            ResourceKind::Table if name == pattern => TableName::new(name.to_owned().into()).is_ok(),
+            ResourceKind::Table if name.contains('~') => TableName::is_start_of_ordered_name(name),
+            ResourceKind::Table | ResourceKind::Bucket => pattern == WILDCARD || is_name(name),
+            ResourceKind::DynamoDb => true,
+        };
+        if !is_valid {
             return Err(GrantSyntaxError::Resource);
         }
         Ok(Self { kind, name: name.to_owned(), is_prefix: name != pattern })

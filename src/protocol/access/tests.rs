@@ -88,6 +88,21 @@ fn dynamodb_patterns_have_the_names_of_aws_and_need_level_2() {
 }
 
 #[test]
+fn patterns_of_ordered_tables_are_valid_names_and_need_level_2() {
+    for pattern in ["table:a~16", "table:a~16.cas", "table:a~*", "table:a~1*", "table:a~16.c*", "table:a*"] {
+        let level = pattern.parse::<ResourcePattern>().unwrap().format_level();
+        assert_eq!(level == FormatLevel::V2, pattern.contains('~'), "{pattern}");
+        assert_eq!(
+            highest(&index(&[(pattern, Read)]), Resource::Table(b"a~16.cas")).is_some(),
+            pattern != "table:a~16"
+        );
+    }
+    for pattern in ["table:a~", "table:a~3", "table:a~5*", "table:~*", "table:A~*", "bucket:a~16"] {
+        assert_eq!(pattern.parse::<ResourcePattern>(), Err(GrantSyntaxError::Resource), "{pattern}");
+    }
+}
+
+#[test]
 fn invalid_names_are_rejected_as_text_and_on_the_wire() {
     for text in ["carts", "*", "table:", "table:**", "table:a*b", "table:A", "bucket:a_b", "table:quorate.*", "row:a"] {
         assert!(text.parse::<ResourcePattern>().is_err(), "{text}");

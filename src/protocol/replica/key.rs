@@ -28,7 +28,7 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::purge::PurgeEpoch;
 use crate::ring::KeyHash;
 use crate::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
-use crate::types::{Address, Grouping, Hlc, NodeId, PartitionId, WallTime, end_of_prefix};
+use crate::types::{Address, Grouping, Hlc, NodeId, PartitionId, TableName, WallTime, end_of_prefix};
 use crate::version::DueTimes;
 
 /// The type of a RocksDB entry, stored as the first byte of its key.
@@ -201,6 +201,12 @@ impl ItemKey {
         Self::upper_bound(address, KeyHash::from_bits(0)).len()
     }
 
+    /// Returns the bytes with which the storage keys of a stripe start. A [`stripe_position`] follows them.
+    #[must_use]
+    pub fn stripe_prefix(table: &TableName, hash: KeyHash) -> Vec<u8> {
+        [&[KeyKind::Item as u8][..], &hash.to_bits().to_be_bytes(), table.as_bytes(), &[0]].concat()
+    }
+
     /// Returns the key of a hint for this item.
     #[must_use]
     pub fn hint_key(&self, hint: HintId) -> Self {
@@ -326,11 +332,34 @@ pub fn sort_key_suffix(prefix_len: usize, item_key: &[u8]) -> Option<Cow<'_, [u8
     rest.is_empty().then_some(sort)
 }
 
+/// Encodes the position of an item in its stripe, which is the end of its storage key. Positions sort by key and then
+/// by sort key.
+#[must_use]
+pub fn stripe_position(key: &[u8], sort: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(key.len() + sort.len() + 4);
+    escape(key, &mut out);
+    escape(sort, &mut out);
+    out.into()
+}
+
+/// Decodes the address at a [`stripe_position`] of `table`, or returns `None` if the position is malformed.
+pub(crate) fn address_at_position(table: &TableName, position: &Bytes) -> Option<Address> {
+    let share = |part: Cow<'_, [u8]>| match part {
+        Cow::Borrowed(part) => position.slice_ref(part),
+        Cow::Owned(part) => part.into(),
+    };
+    let (key, rest) = unescape(position)?;
+    Address::new(table.as_bytes().clone(), share(key), share(sort_key_suffix(0, rest)?)).ok()
+}
+
 /// Returns an exclusive upper bound for the item keys in the group of `item_key`, or `None` if it is in no group.
 pub(super) fn group_end(item_key: &[u8], grouping: &Grouping) -> Option<Bytes> {
     let after_table = item_key.get(9..)?.splitn(2, |byte| *byte == 0).nth(1)?;
     let (_, escaped_sort) = unescape(after_table)?;
     let mut prefix = item_key.strip_suffix(escaped_sort)?.to_vec();
+    if *grouping == Grouping::BY_KEY {
+        return Some(end_of_prefix(&prefix));
+    }
     escape(grouping.prefix_of(&sort_key_suffix(prefix.len(), item_key)?)?, &mut prefix);
     prefix.strip_suffix(&[0, 0]).map(end_of_prefix)
 }

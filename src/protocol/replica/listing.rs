@@ -13,10 +13,10 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
-use super::ItemKey;
+use super::{ItemKey, address_at_position, stripe_position};
 use crate::merkle::index_order;
 use crate::ring::{KeyHash, Layout, partition_of};
-use crate::types::limits::SORT_KEY_BYTES_MAX;
+use crate::types::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX};
 use crate::types::{Address, PartitionId, TableName};
 use crate::wire::{CursorError, ScanReply, ScanRequest, ScannedItem};
 
@@ -106,6 +106,8 @@ pub struct Listing {
     table: Bytes,
     /// The bytes with which the listed keys start.
     prefix: Bytes,
+    /// An address in each stripe, if the table is ordered.
+    stripes: Vec<Address>,
     order: ScanOrder,
     /// The partitions that have not been fully listed.
     partitions: VecDeque<PartitionId>,
@@ -128,7 +130,8 @@ pub enum ListingStep {
 }
 
 impl Listing {
-    /// Starts a listing of `table`, or of all tables if it is `None`.
+    /// Starts a listing of `table`, or of all tables if it is `None`. For an ordered table, it covers only the
+    /// partitions that have a stripe.
     #[must_use]
     pub fn new(layout: &Layout, table: Option<&TableName>) -> Self {
         Self::of_partitions(ScanOrder::of(layout), layout.partitions().collect(), table)
@@ -140,7 +143,8 @@ impl Listing {
         Self::of_partitions(ScanOrder::of(layout), [partition].into(), table)
     }
 
-    /// Starts a listing of the items in `table` whose keys start with `prefix`, and which follow `after`.
+    /// Starts a listing of the items in `table` whose keys start with `prefix`, and which follow `after`. In an
+    /// ordered table it seeks to the prefix, but still lists one stripe after another.
     #[must_use]
     pub fn with_prefix(order: ScanOrder, table: &TableName, prefix: Bytes, after: Option<&Address>) -> Self {
         let first = after.map_or(0, |after| order.partition(after).as_u16());
@@ -149,10 +153,14 @@ impl Listing {
         Self { prefix, cursor, ..Self::of_partitions(order, partitions.collect(), Some(table)) }
     }
 
-    fn of_partitions(order: ScanOrder, partitions: VecDeque<PartitionId>, table: Option<&TableName>) -> Self {
+    fn of_partitions(order: ScanOrder, mut partitions: VecDeque<PartitionId>, table: Option<&TableName>) -> Self {
+        let stripes: Vec<Address> = table.into_iter().flat_map(TableName::stripe_addresses).collect();
+        let used: Vec<PartitionId> = stripes.iter().map(|stripe| order.partition(stripe)).collect();
+        partitions.retain(|partition| used.is_empty() || used.binary_search(partition).is_ok());
         Self {
             table: table.map_or_else(Bytes::new, |table| table.as_bytes().clone()),
             prefix: Bytes::new(),
+            stripes,
             order,
             partitions,
             items: VecDeque::new(),
@@ -179,7 +187,7 @@ impl Listing {
         while self.partitions.front().is_some_and(|first| *first < partition) {
             self.skip_partition();
         }
-        self.cursor = last_item_key(address, self.order.hash_seed);
+        self.cursor = last_item_key(address.table(), address.key().clone(), KeyHash::of(address, self.order.hash_seed));
         self.items.drain(..self.items.partition_point(|item| index_order(&item.key) <= index_order(&self.cursor)));
     }
 
@@ -195,7 +203,7 @@ impl Listing {
                 {
                     return ListingStep::Item(ScanEntry { address, hash, bytes, live });
                 }
-            } else if self.more {
+            } else if self.more && self.seek_prefix(partition) {
                 let (table, after) = (self.table.clone(), self.cursor.clone());
                 return ListingStep::Fetch(ScanRequest { partition, limit: PAGE_KEYS, table, after, use_quorum: true });
             } else {
@@ -205,6 +213,38 @@ impl Listing {
         ListingStep::End
     }
 
+    /// In an ordered table, advances the cursor to the next place in `partition` where keys with the prefix can be.
+    /// Returns `false` if there is none.
+    fn seek_prefix(&mut self, partition: PartitionId) -> bool {
+        let Some((last_byte, start)) = self.prefix.split_last().filter(|_| !self.stripes.is_empty()) else {
+            return true;
+        };
+        let cursor = ItemKey::parse(&self.cursor);
+        let is_past_prefix = |key: &Bytes| *key > self.prefix && !key.starts_with(&self.prefix);
+        let stripes = self.stripes.iter().filter(|stripe| self.order.partition(stripe) == partition);
+        let next =
+            stripes.map(|stripe| (stripe.table(), KeyHash::of(stripe, self.order.hash_seed))).find(|(_, hash)| {
+                cursor.as_ref().is_none_or(|(at, address)| at < hash || at == hash && !is_past_prefix(address.key()))
+            });
+        let Some((table, hash)) = next else { return false };
+        // A scan request starts after a valid item key, so find the greatest one before the prefix.
+        let mut key = start.to_vec();
+        if let Some(lower) = last_byte.checked_sub(1) {
+            key.push(lower);
+            key.resize(KEY_BYTES_MAX, u8::MAX);
+        }
+        key.truncate(KEY_BYTES_MAX);
+        let before = match (key.is_empty(), hash.to_bits().checked_sub(1)) {
+            (false, _) => last_item_key(table, key.into(), hash),
+            (true, Some(lower)) => last_item_key(table, self.prefix.clone(), KeyHash::from_bits(lower)),
+            (true, None) => return true,
+        };
+        if index_order(&before) > index_order(&self.cursor) {
+            self.cursor = before;
+        }
+        true
+    }
+
     /// Adds a page of item keys to the listing, received in reply to a [`ListingStep::Fetch`].
     pub fn add_page(&mut self, page: ScanReply) {
         self.more = page.more;
@@ -212,40 +252,80 @@ impl Listing {
     }
 }
 
-/// Returns the greatest possible item key with the table and key of `address`.
-fn last_item_key(address: &Address, hash_seed: u64) -> Bytes {
+/// Returns the greatest possible item key with this table and key, which must be valid.
+fn last_item_key(table: &TableName, key: Bytes, hash: KeyHash) -> Bytes {
     let sort = Bytes::from_static(&[u8::MAX; SORT_KEY_BYTES_MAX]);
-    let last = Address::new(address.table().as_bytes().clone(), address.key().clone(), sort);
-    let last = last.expect("a valid address stays valid with the longest sort key");
-    ItemKey::new(&last, KeyHash::of(&last, hash_seed)).as_bytes().clone()
+    let last = Address::new(table.as_bytes().clone(), key, sort).expect("the key is valid");
+    ItemKey::new(&last, hash).as_bytes().clone()
 }
 
-/// A stateless pagination cursor for listing keys. It is displayed as base64url and parsed with [`str::parse`].
+/// A stateless cursor for the pages of a table. It is displayed as base64url and parsed with [`str::parse`].
+///
+/// ```text
+///   after a key     02 | table 00 | key
+///   within a key    03 | table 00 | versions returned u16 | stripe position
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct KeysCursor(Address);
+pub struct KeysCursor {
+    last: Address,
+    versions_returned: Option<u16>,
+}
 
-/// The format byte at the start of an encoded `KeysCursor`.
-const CURSOR_FORMAT: u8 = 2;
+const AFTER_KEY_FORMAT: u8 = 2;
+const WITHIN_KEY_FORMAT: u8 = 3;
 
 impl KeysCursor {
     /// Creates a cursor that resumes after all items with the key of `last`.
     #[must_use]
     pub const fn after(last: Address) -> Self {
-        Self(last)
+        Self { last, versions_returned: None }
     }
 
-    /// Returns an item address that holds the last key listed, after which the listing resumes.
+    /// Creates a cursor that resumes directly after the item `last`. If that is a cell, `versions_returned` is the
+    /// number of cells of its column that the scan has returned.
+    #[must_use]
+    pub const fn within_key(last: Address, versions_returned: u16) -> Self {
+        Self { last, versions_returned: Some(versions_returned) }
+    }
+
+    /// Returns the address after whose key, or after which, the scan resumes.
     #[must_use]
     pub const fn last(&self) -> &Address {
-        &self.0
+        &self.last
+    }
+
+    /// Returns the argument of [`Self::within_key`], or `None` if the cursor follows a whole key.
+    #[must_use]
+    pub const fn versions_returned(&self) -> Option<u16> {
+        self.versions_returned
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        let (format, rest) = bytes.split_first()?;
+        let mut parts = rest.splitn(2, |byte| *byte == 0);
+        let table = bytes.slice_ref(parts.next()?);
+        match (*format, parts.next()?) {
+            (AFTER_KEY_FORMAT, key) => Address::new(table, bytes.slice_ref(key), Bytes::new()).ok().map(Self::after),
+            (WITHIN_KEY_FORMAT, [high, low, position @ ..]) => {
+                let last = address_at_position(&TableName::new(table).ok()?, &bytes.slice_ref(position))?;
+                Some(Self::within_key(last, u16::from_be_bytes([*high, *low])))
+            }
+            _ => None,
+        }
     }
 }
 
 impl fmt::Display for KeysCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(last) = self;
-        let table = last.table().as_bytes();
-        f.write_str(&URL_SAFE_NO_PAD.encode([&[CURSOR_FORMAT], table.as_ref(), &[0], last.key().as_ref()].concat()))
+        let table: &[u8] = self.last.table().as_bytes();
+        let bytes = match self.versions_returned {
+            None => [&[AFTER_KEY_FORMAT], table, &[0], self.last.key()].concat(),
+            Some(versions) => {
+                let position = stripe_position(self.last.key(), self.last.sort());
+                [&[WITHIN_KEY_FORMAT], table, &[0], &versions.to_be_bytes(), &position].concat()
+            }
+        };
+        f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
@@ -254,11 +334,7 @@ impl FromStr for KeysCursor {
 
     fn from_str(text: &str) -> Result<Self, CursorError> {
         let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).map_err(|_| CursorError::Text)?;
-        let Some((&CURSOR_FORMAT, rest)) = bytes.split_first() else { return Err(CursorError::Text) };
-        let end = rest.iter().position(|byte| *byte == 0).ok_or(CursorError::Text)?;
-        let part = |range: core::ops::Range<usize>| Bytes::copy_from_slice(rest.get(range).unwrap_or_default());
-        let address = Address::new(part(0..end), part(end + 1..rest.len()), Bytes::new());
-        address.map(Self).map_err(|_| CursorError::Text)
+        Self::decode(&bytes.into()).ok_or(CursorError::Text)
     }
 }
 
@@ -289,11 +365,12 @@ mod tests {
 
     #[test]
     fn keys_cursor_round_trips_and_rejects_invalid_text() {
-        let of = |key: &'static [u8]| KeysCursor(Address::new("t".into(), key.into(), Bytes::new()).unwrap());
-        for cursor in [of(b"key"), of(b"\x00\xff"), of(&[7; 1_024])] {
+        let of = |key: &'static [u8]| KeysCursor::after(Address::new("t".into(), key.into(), Bytes::new()).unwrap());
+        let within = KeysCursor::within_key(Address::new("t~2".into(), "\0k".into(), "s\0".into()).unwrap(), 258);
+        for cursor in [within, of(b"key"), of(b"\x00\xff"), of(&[7; 1_024])] {
             assert_eq!(cursor.to_string().parse::<KeysCursor>().unwrap(), cursor);
         }
-        for text in ["", "x", "AWE", "AnQ", "AnQA", "Av8A_w"] {
+        for text in ["", "x", "AWE", "AnQ", "AnQA", "Av8A_w", "A3QAAABr"] {
             assert!(text.parse::<KeysCursor>().is_err(), "{text:?}");
         }
     }

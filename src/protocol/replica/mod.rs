@@ -14,9 +14,10 @@ mod storage;
 pub use actors::DotIssuer;
 pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
 pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor, ScrubPage, ScrubRange};
+pub(crate) use key::address_at_position;
 pub use key::{
     DueIndex, HintId, HintKind, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,
-    hint_prefix, is_in_hints_family, replica_config_key, sort_key_suffix,
+    hint_prefix, is_in_hints_family, replica_config_key, sort_key_suffix, stripe_position,
 };
 pub use listing::{
     KeysCursor, Listing, ListingStep, ScanEntry, ScanOrder, ScanPosition, overlapping_read_quorum, scan_quorum,

@@ -140,7 +140,7 @@ pub struct ItemPage {
     pub more: bool,
 }
 
-/// The parameters for reading a range of sort keys under one key from storage.
+/// The parameters for reading a range of the items under one key, or of one stripe, from storage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
     /// The partition that contains the key.

@@ -5,8 +5,14 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::TableOwner;
-use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, TABLE_BYTES_MAX};
+use super::limits::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX, STRIPES_MAX, TABLE_BYTES_MAX};
 use super::table_class::{dynamodb_digits, dynamodb_table};
+use crate::formats::FormatLevel;
+
+/// The end of the name of a linearizable table.
+const CAS_SUFFIX: &str = ".cas";
+/// The only spellings of the stripe counts. The count at index `i` is `1 << i`.
+const STRIPE_COUNTS: [&str; STRIPES_MAX.ilog2() as usize + 1] = ["1", "2", "4", "8", "16", "32", "64", "128", "256"];
 
 /// An invalid table name, key or sort key. Nothing was changed, and a retry cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +26,12 @@ pub enum AddressError {
     /// The table name contains an invalid character.
     #[error("the table name contains the invalid character {0:?}; use a-z 0-9 . _ -")]
     TableCharacter(char),
+    /// The table name contains a `~` that does not introduce a valid number of stripes.
+    #[error(
+        "invalid name of an ordered table; use NAME~STRIPES or NAME~STRIPES.cas, where STRIPES is a power of two \
+         from 1 to {STRIPES_MAX}, such as pages~16"
+    )]
+    TableStripes,
     /// The key is empty.
     #[error("the key is empty; it must have 1 to {KEY_BYTES_MAX} bytes")]
     KeyEmpty,
@@ -51,7 +63,8 @@ pub enum TableKindError {
     DynamoDbTable(TableName),
 }
 
-/// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`.
+/// A validated table name: 1 to 64 characters from `a-z 0-9 . _ -`. The name of an ordered table also has a `~` and
+/// its number of stripes, at the end or before `.cas`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TableName(Bytes);
 
@@ -59,7 +72,7 @@ impl TableName {
     /// Validates a table name.
     ///
     /// # Errors
-    /// Fails if the name is empty, is too long or contains an invalid character.
+    /// Fails if the name is empty, is too long, or has an invalid character or number of stripes.
     pub fn new(name: Bytes) -> Result<Self, AddressError> {
         if name.is_empty() {
             return Err(AddressError::TableEmpty);
@@ -69,9 +82,51 @@ impl TableName {
         }
         let allowed = |b: &u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
         match name.iter().find(|b| !allowed(b)) {
+            Some(b'~') if stripes_in(&name).is_none() => Err(AddressError::TableStripes),
+            Some(b'~') | None => Ok(Self(name)),
             Some(b) => Err(AddressError::TableCharacter(char::from(*b))),
-            None => Ok(Self(name)),
         }
+    }
+
+    /// Returns the number of stripes if the table is ordered. The name decides, as it does for `.cas`.
+    #[must_use]
+    pub fn stripes(&self) -> Option<u16> {
+        stripes_in(&self.0)
+    }
+
+    /// Returns the name of the ordered table that has this name otherwise: `pages~16.cas` for `pages.cas` and 16.
+    ///
+    /// # Errors
+    /// Fails if the table is already ordered, the number is invalid, or the name becomes too long.
+    pub fn with_stripes(&self, stripes: u16) -> Result<Self, AddressError> {
+        let name = self.as_str();
+        let (base, suffix) = name.strip_suffix(CAS_SUFFIX).map_or((name, ""), |base| (base, CAS_SUFFIX));
+        Self::new(format!("{base}~{stripes}{suffix}").into())
+    }
+
+    /// Returns a valid name of an ordered table for messages, if possible one like this name.
+    #[must_use]
+    pub fn ordered_example(&self) -> String {
+        self.with_stripes(16).map_or_else(|_| "pages~16".to_owned(), |name| name.as_str().to_owned())
+    }
+
+    /// Returns an address in each stripe, or nothing if the table is not ordered. See [`crate::ring::KeyHash::of`].
+    pub fn stripe_addresses(&self) -> impl Iterator<Item = Address> {
+        let address = |stripe| Address { table: self.clone(), key: vec![stripe].into(), sort: Bytes::new() };
+        (0..=u8::MAX).take(self.stripes().unwrap_or(0).into()).map(address)
+    }
+
+    /// Returns whether `start` has a `~` and can be continued to a valid name.
+    pub(crate) fn is_start_of_ordered_name(start: &str) -> bool {
+        let Some((base, _)) = start.split_once('~') else { return false };
+        let names = STRIPE_COUNTS.iter().flat_map(|count| ["", CAS_SUFFIX].map(|end| format!("{base}~{count}{end}")));
+        names.filter(|name| name.starts_with(start)).any(|name| Self::new(name.into()).is_ok())
+    }
+
+    /// Returns the lowest format level at which a name, or the start of one, can be stored and sent.
+    #[must_use]
+    pub fn format_level_of(name: &[u8]) -> FormatLevel {
+        if name.contains(&b'~') { FormatLevel::V2 } else { FormatLevel::V1 }
     }
 
     /// Returns the internal table that holds the items of the DynamoDB table with this ID.
@@ -117,7 +172,7 @@ impl TableName {
     /// Like [`Self::is_linearizable`], for a name that has not been validated.
     #[must_use]
     pub fn is_linearizable_name(name: &[u8]) -> bool {
-        name.ends_with(b".cas")
+        name.ends_with(CAS_SUFFIX.as_bytes())
     }
 
     /// Checks that the table supports conditions, counters and locks.
@@ -147,6 +202,15 @@ impl TableName {
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
+}
+
+/// Parses the number of stripes that follows the first `~`. A `.cas` before it is invalid, because the table would not
+/// be linearizable.
+fn stripes_in(name: &[u8]) -> Option<u16> {
+    let (base, rest) = name.split_at(name.iter().position(|byte| *byte == b'~')?);
+    let count = rest.strip_suffix(CAS_SUFFIX.as_bytes()).unwrap_or(rest).strip_prefix(b"~")?;
+    let exponent = STRIPE_COUNTS.iter().position(|valid| valid.as_bytes() == count)?;
+    (!base.is_empty() && !TableName::is_linearizable_name(base)).then_some(1 << exponent)
 }
 
 /// A `TableName` compares and hashes like its bytes.
@@ -231,5 +295,31 @@ impl fmt::Debug for Address {
             write!(f, "/{}", self.sort.escape_ascii())?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(name: &str) -> Result<TableName, AddressError> {
+        TableName::new(name.to_owned().into())
+    }
+
+    #[test]
+    fn each_stripe_count_has_exactly_one_spelling() {
+        for count in 0..=1_024_u16 {
+            let expected = (count.is_power_of_two() && count <= STRIPES_MAX).then_some(count);
+            for base in ["pages", "pages.cas"] {
+                let ordered = table(base).unwrap().with_stripes(count).ok();
+                assert_eq!(ordered.as_ref().map(TableName::stripes), expected.map(Some));
+                assert!(ordered.is_none_or(|it| it.is_linearizable() == (base == "pages.cas")));
+            }
+        }
+        for name in ["~16", "a~", "a~016", "a~+16", "a~16~16", "a~16x", "a.cas~16", "a~16.cas.cas", "a~.cas", "a~16 "] {
+            assert_eq!(table(name), Err(AddressError::TableStripes), "{name}");
+        }
+        assert_eq!(table("A~16"), Err(AddressError::TableCharacter('A')));
+        assert_eq!(table("pages16").unwrap().stripes(), None);
     }
 }

@@ -14,6 +14,9 @@ pub struct Grouping {
 }
 
 impl Grouping {
+    /// The grouping of a stripe's items by their keys. It applies to positions in the stripe instead of sort keys.
+    pub const BY_KEY: Self = Self { offset: u16::MAX, delimiter: Bytes::new() };
+
     /// Creates a grouping. Returns `None` if `delimiter` is empty or cannot fit in a sort key after `offset` bytes.
     #[must_use]
     pub fn new(offset: usize, delimiter: Bytes) -> Option<Self> {
@@ -25,9 +28,10 @@ impl Grouping {
     /// Returns the prefix of the group of `sort`, including the delimiter, or `None` if it is in no group.
     #[must_use]
     pub fn prefix_of<'a>(&self, sort: &'a [u8]) -> Option<&'a [u8]> {
-        let (offset, length) = (usize::from(self.offset), self.delimiter.len());
-        let position = sort.get(offset..)?.windows(length).position(|window| window == self.delimiter)?;
-        sort.get(..offset + position + length)
+        let (offset, delimiter) = if *self == Self::BY_KEY { (0, &[0, 0][..]) } else { self.parts() };
+        let offset = usize::from(offset);
+        let position = sort.get(offset..)?.windows(delimiter.len()).position(|window| window == delimiter)?;
+        sort.get(..offset + position + delimiter.len())
     }
 
     pub(crate) fn parts(&self) -> (u16, &[u8]) {

@@ -2,6 +2,8 @@
 
 /// The maximum length of a table name in bytes.
 pub const TABLE_BYTES_MAX: usize = 64;
+/// The maximum number of stripes of an ordered table. Every page of a scan reads all of them.
+pub const STRIPES_MAX: u16 = 256;
 /// The maximum length of a key in bytes. It is small because keys appear in every index block and message.
 pub const KEY_BYTES_MAX: usize = 1024;
 /// The maximum length of a sort key in bytes.

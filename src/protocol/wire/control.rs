@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupStatus, WireError};
+use super::{BackupStatus, Failure, WireError};
 use crate::formats::{ClusterFormats, FormatLevel};
 use crate::purge::PurgeStatus;
 use crate::ring::{Layout, LayoutError, LayoutId, RingParameters, Roster, TableSettings};
@@ -131,6 +131,11 @@ impl ClusterSpec {
         let layout = Layout::initial(&roster, parameters)?.id();
         let token_keys = TokenKeys { current: TokenKey::new(1, secret), previous: None };
         Ok(Self { cluster, roster, parameters, layout, token_keys, tables: Vec::new() })
+    }
+
+    /// Checks that a cluster that starts at `level` can store the names of the tables.
+    pub fn require_level(&self, level: FormatLevel) -> Result<(), Failure> {
+        self.tables.iter().try_for_each(|table| ClusterFormats::at(level).require_table(table.name.as_bytes()))
     }
 }
 

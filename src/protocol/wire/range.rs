@@ -1,14 +1,14 @@
 //! Messages for range reads over the sort keys of one key, and for comparing such a range between replicas.
 //!
 //! ```text
-//!   Range             first address | until len u16 | until | flags u8 (1 exclude first, 2 reverse, 4 no values)
-//!                     | limit u16 | bytes u32 | r u8 | strictness u8 | grouping
+//!   Range             first address | until len u16 | until | flags u8 (1 exclude first, 2 reverse, 4 no values,
+//!                     8 stripe) | limit u16 | bytes u32 | r u8 | strictness u8 | grouping | [from len u16 | from]
 //!   RangeReply        end u8 | last sort key len u16 | last sort key | count u16
 //!                     | (sort len u16 | sort | state u8 (0 included, 1 needs get) | [len u32 | GetReply body])*
 //!   RangeDigest       partition u16 | from len u16 | from | until len u16 | until | reverse u8 | running hash u64
 //!                     | grouping
 //!   RangeDigestReply  flags u8 (1 unverified, 2 has proposer) | [proposer u64] | KeysReply body
-//!   grouping          offset u16 | delimiter len u16 | delimiter      (both numbers are 0 for no grouping)
+//!   grouping          offset u16 | delimiter len u16 | delimiter      (0 and 0 for none, 65,535 and 0 for by key)
 //! ```
 //!
 //! An *included* item has the same guarantees as the result of a `Get`. An item that *needs a get* may differ between
@@ -16,6 +16,9 @@
 //!
 //! The only pagination state is `last_sort_key`, the last sort key examined. Any node can serve the next page at any
 //! later time.
+//!
+//! A *stripe range* spans the keys of one stripe of an ordered table. Its bounds, and the names of the items in its
+//! reply, are [positions](crate::replica::stripe_position) instead of sort keys.
 
 use std::fmt;
 use std::str::FromStr;
@@ -29,6 +32,7 @@ use super::body::{Body, Sink, put_bytes_u16};
 use super::codec::Reader;
 use super::exchange::KeysReply;
 use super::request::{GetReply, consistency, put_consistency};
+use crate::replica::address_at_position;
 use crate::types::limits::SORT_KEY_BYTES_MAX;
 use crate::types::{ActorId, Address, Consistency, Grouping, PartitionId, end_of_prefix};
 use crate::version::{SingleValue, TokenSigner};
@@ -46,6 +50,7 @@ const BYTES_DEFAULT: u32 = 1024 * 1024;
 const FLAG_AFTER: u8 = 1;
 const FLAG_REVERSE: u8 = 2;
 const FLAG_NO_VALUES: u8 = 4;
+const FLAG_STRIPE: u8 = 8;
 
 /// A request for the items under one key whose sort keys are between two bounds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +76,9 @@ pub struct RangeRequest {
     ///
     /// If that item needs a get, and the get finds it absent, the page says nothing about the rest of its group.
     pub grouping: Option<Grouping>,
+    /// The inclusive lower bound of a stripe range. `first` then only selects the stripe, and an item that is larger
+    /// than `bytes` needs a get.
+    pub stripe_from: Option<Bytes>,
 }
 
 /// One page of the result of a range read.
@@ -185,13 +193,20 @@ impl Body for RangeRequest {
     fn encode(&self, out: &mut impl Sink) {
         self.first.encode(out);
         put_bytes_u16(out, &self.until);
-        let flags =
-            [(self.after_first, FLAG_AFTER), (self.reverse, FLAG_REVERSE), (self.without_values, FLAG_NO_VALUES)];
+        let flags = [
+            (self.after_first, FLAG_AFTER),
+            (self.reverse, FLAG_REVERSE),
+            (self.without_values, FLAG_NO_VALUES),
+            (self.stripe_from.is_some(), FLAG_STRIPE),
+        ];
         out.put_u8(flags.iter().map(|(set, flag)| u8::from(*set) * flag).sum());
         out.put_u16(self.limit);
         out.put_u32(self.bytes);
         put_consistency(out, self.consistency);
         encode_grouping(out, self.grouping.as_ref());
+        if let Some(from) = &self.stripe_from {
+            put_bytes_u16(out, from);
+        }
     }
 }
 
@@ -209,7 +224,24 @@ impl RangeRequest {
             bytes: BYTES_DEFAULT,
             consistency: Consistency::sloppy(0),
             grouping: None,
+            stripe_from: None,
         }
+    }
+
+    /// Returns the lower bound, which is comparable with `until`.
+    #[must_use]
+    pub fn lower_bound(&self) -> &Bytes {
+        self.stripe_from.as_ref().unwrap_or(self.first.sort())
+    }
+
+    /// Returns the address of the item that has this sort key or position in a reply, or `None` if it is malformed.
+    #[must_use]
+    pub fn address_of(&self, name: Bytes) -> Option<Address> {
+        if self.stripe_from.is_some() {
+            return address_at_position(self.first.table(), &name);
+        }
+        let mut address = self.first.clone();
+        address.set_sort(name).ok().map(|()| address)
     }
 
     /// Restricts the range to sort keys that have the lower bound as a prefix.
@@ -242,7 +274,7 @@ impl RangeRequest {
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
         let (first, until, flags) = (reader.address()?, reader.bytes_u16("upper bound")?, reader.u8("flags")?);
-        if flags & !(FLAG_AFTER | FLAG_REVERSE | FLAG_NO_VALUES) != 0 {
+        if flags & !(FLAG_AFTER | FLAG_REVERSE | FLAG_NO_VALUES | FLAG_STRIPE) != 0 {
             return Err(WireError::Field { what: "set of range flags", found: u64::from(flags) });
         }
         let has = |flag: u8| flags & flag != 0;
@@ -256,6 +288,7 @@ impl RangeRequest {
             bytes: reader.u32("bytes")?,
             consistency: consistency(&mut reader, "r")?,
             grouping: decode_grouping(&mut reader)?,
+            stripe_from: has(FLAG_STRIPE).then(|| reader.bytes_u16("lower bound")).transpose()?,
         };
         reader.finish()?;
         Ok(out)
@@ -272,6 +305,7 @@ fn decode_grouping(reader: &mut Reader) -> Result<Option<Grouping>, WireError> {
     let (offset, delimiter) = (reader.u16("delimiter offset")?, reader.bytes_u16("delimiter")?);
     match u64::from(offset) + delimiter.len() as u64 {
         0 => Ok(None),
+        _ if (offset, delimiter.as_ref()) == Grouping::BY_KEY.parts() => Ok(Some(Grouping::BY_KEY)),
         found => Grouping::new(offset.into(), delimiter)
             .map(Some)
             .ok_or(WireError::Field { what: "end of the delimiter", found }),
@@ -328,8 +362,9 @@ impl EncodedItems {
     }
 
     /// Appends a single-valued item to a range read reply directly from its stored bytes, without decoding it fully.
-    pub fn push_single(&mut self, sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
-        self.start_item(sort, false);
+    /// `name` is its sort key or its position.
+    pub fn push_single(&mut self, name: &[u8], sort: &[u8], single: &SingleValue<'_>, signer: &TokenSigner) {
+        self.start_item(name, false);
         let length_at = self.bytes.len();
         self.bytes.put_u32(0);
         GetReply::encode_single(&mut self.bytes, sort, single, signer);
@@ -458,7 +493,7 @@ mod tests {
             for value in [Bytes::new(), vec![7; 3_000].into()] {
                 let item = single(vector, &|version| version.value = value.clone());
                 let (mut encoded, mut shown) = (EncodedItems::default(), EncodedItems::default());
-                encoded.push_single(b"sort", &SingleValue::parse(&item.to_record()).unwrap(), &signer);
+                encoded.push_single(b"sort", b"sort", &SingleValue::parse(&item.to_record()).unwrap(), &signer);
                 let seen = item.visible(WallTime::from_millis(5));
                 let reply =
                     GetReply { token: signer.token(&seen.context, b"sort"), versions: seen.live, horizon: Hlc::ZERO };

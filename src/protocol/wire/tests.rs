@@ -143,7 +143,10 @@ proptest! {
                 consistency,
                 ..RangeRequest::from(get_address.clone())
             };
+            let grouping = Some(crate::types::Grouping::BY_KEY).filter(|_| flag);
+            let stripe = RangeRequest { stripe_from: Some(record.clone()), grouping, ..range.clone() };
             prop_assert_eq!(RangeRequest::decode(range.to_body()).unwrap(), range);
+            prop_assert_eq!(RangeRequest::decode(stripe.to_body()).unwrap(), stripe);
         }
         let items = keys.iter().cloned().zip([Some(reply.clone()), None].into_iter().cycle()).collect();
         let page = RangeReply { end: unverified, last_sort_key: record.clone(), items };

@@ -9,7 +9,7 @@ use quorate_protocol::access::{AccessLevel, Resource, TableOperation};
 use quorate_protocol::register::Change;
 use quorate_protocol::replica::ItemKey;
 use quorate_protocol::ring::Tables;
-use quorate_protocol::types::TableOwner;
+use quorate_protocol::types::{TableName, TableOwner};
 use quorate_protocol::wire::{
     AccessRule, Failure, FailureCode, Frame, Kind, ScanReply, ScanRequest, UpdateRequest, WireError, decode_usage_reply,
 };
@@ -72,8 +72,10 @@ impl AccessControl {
         }
     }
 
-    /// Returns the body of a `TablesReply` with the tables that `role` may read.
-    pub(crate) fn visible_tables(&self, role: &Role, tables: &Tables) -> Bytes {
+    /// Returns the body of a `TablesReply` with the tables that `peer` may read and can decode.
+    pub(crate) fn visible_tables(&self, peer: &Peer, tables: &Tables) -> Bytes {
+        let role = &peer.identity().role;
+        let tables = tables.at_level(peer.hello().supported_level());
         tables.filter(|name| self.allows(role, Resource::Table(name.as_bytes()), AccessLevel::Read)).to_record()
     }
 
@@ -87,7 +89,8 @@ impl AccessControl {
     /// DynamoDB API. Leaving the item out would make a backup incomplete without any error. Denying every scan would
     /// stop the backups of clusters that do not use that API.
     pub(crate) fn scan_guard(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
-        self.reply_filter(peer, sender, |access, role, reply| {
+        self.reply_filter(peer, sender, |access, peer, reply| {
+            let role = &peer.identity().role;
             let is_harmless = |page: ScanReply| !page.items.iter().any(|item| is_dynamodb_key(&item.key));
             if reply.kind() == Some(Kind::ScanReply)
                 && !ScanReply::decode(reply.body.clone()).is_ok_and(is_harmless)
@@ -99,13 +102,17 @@ impl AccessControl {
         })
     }
 
-    /// Returns a channel that passes a shard's `UsageReply` on to `peer`, with only the tables that `peer` may read.
+    /// Returns a channel that passes a shard's `UsageReply` on to `peer`, with only the tables that `peer` may read
+    /// and can decode.
     pub(crate) fn usage_filter(self: &Arc<Self>, peer: &Peer, sender: &FrameSender) -> oneshot::Sender<Frame> {
-        self.reply_filter(peer, sender, |access, role, mut reply| {
+        self.reply_filter(peer, sender, |access, peer, mut reply| {
+            let role = &peer.identity().role;
+            let level = peer.hello().supported_level();
             if reply.kind() == Some(Kind::UsageReply) {
                 let mut usage = decode_usage_reply(&reply.body).expect("a local shard encoded the reply");
                 usage.retain(|table| {
                     access.allows(role, table.map_or(Resource::Everything, Resource::table), AccessLevel::Read)
+                        && table.is_none_or(|table| TableName::format_level_of(table.as_bytes()) <= level)
                 });
                 reply.body = usage.to_record().into();
             }
@@ -118,7 +125,7 @@ impl AccessControl {
         self: &Arc<Self>,
         peer: &Peer,
         sender: &FrameSender,
-        filter: fn(&Self, &Role, Frame) -> Bytes,
+        filter: fn(&Self, &Peer, Frame) -> Bytes,
     ) -> oneshot::Sender<Frame> {
         let access = self.clone();
         let peer = peer.clone();
@@ -126,7 +133,7 @@ impl AccessControl {
         let (reply_tx, reply_rx) = oneshot::channel::<Frame>();
         tokio::spawn(async move {
             if let Ok(reply) = reply_rx.await {
-                send_reply(&sender, filter(&access, &peer.identity().role, reply));
+                send_reply(&sender, filter(&access, &peer, reply));
             }
         });
         reply_tx

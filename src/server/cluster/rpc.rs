@@ -241,14 +241,15 @@ impl ControlHandler {
             }
             Some(Kind::Tables) => {
                 let view = shared.view().ok_or_else(Failure::uninitialized)?;
-                Ok(Some((Kind::TablesReply, shared.access.visible_tables(role, view.tables()))))
+                Ok(Some((Kind::TablesReply, shared.access.visible_tables(peer, view.tables()))))
             }
             Some(Kind::ChangeTable) => {
                 let change: TableChange = decode_control(&frame.body, "table change").map_err(bad_input)?;
                 let command = |reply_tx| ControlCommand::ChangeTable(role.clone(), change, reply_tx);
-                let (access, role) = (shared.access.clone(), role.clone());
+                let access = shared.access.clone();
+                let peer = peer.clone();
                 self.submit(responder, command, move |tables| {
-                    Ok((Kind::TablesReply, access.visible_tables(&role, &tables?)))
+                    Ok((Kind::TablesReply, access.visible_tables(&peer, &tables?)))
                 });
                 Ok(None)
             }
@@ -513,6 +514,7 @@ pub(crate) fn sync_member_links(cx: &ControlContext, view: &View) {
 fn decode_bootstrap(peer: &Peer, frame: &Frame) -> Result<Bootstrap, Failure> {
     if frame.kind() == Some(Kind::Create) {
         let request = CreateRequest::decode(&frame.body, peer.version()).map_err(bad_input)?;
+        request.spec.require_level(request.level)?;
         return Bootstrap::new(request).map_err(bad_input);
     }
     let (spec, record) = decode_with_layout(&frame.body, "join").map_err(bad_input)?;

@@ -30,6 +30,11 @@
 //!
 //! Fallbacks take no part in a range read, because they know only the writes that were sent to them.
 //!
+//! # Stripe ranges
+//!
+//! All keys of a stripe of an ordered table have the same key hash, so one range can span them. It works in the same
+//! way, but names its items by their positions in the stripe, and can group them by key.
+//!
 //! # Grouped ranges
 //!
 //! With a `Grouping`, each owner reads a group only up to its own first value, and then seeks to the next group. All
@@ -45,10 +50,13 @@ use bytes::Bytes;
 use quorate_protocol::merkle::running_hash;
 use quorate_protocol::register::Revision;
 use quorate_protocol::replica::{
-    ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row, sort_key_suffix,
+    ITEM_KEY_BYTES_MAX, ItemKey, KeyRange, RANGE_ROWS_MAX, RangePage, RangeRow, ReadError, ReadId, decode_verified_row,
+    sort_key_suffix,
 };
 use quorate_protocol::ring::KeyHash;
-use quorate_protocol::types::{ActorId, Address, Hlc, Instant, PartitionId, SortKey, WallTime, plural};
+use quorate_protocol::types::{
+    ActorId, Address, Grouping, Hlc, Instant, PartitionId, SortKey, WallTime, end_of_prefix, plural,
+};
 use quorate_protocol::version::{Siblings, SingleValue, TokenSigner};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
@@ -491,9 +499,11 @@ impl RangeCoordinator {
         let mut page = ClientPage { items, point_reads: 0, last_sort_key: SortKey::new(), is_last: !query.page.more };
         let mut last_sort_key = Cow::default();
         let first = &query.request.first;
-        let prefix_len = ItemKey::prefix_len(first);
-        let (policy, signer) =
-            (cx.env().view.policy(first.table()), TokenSigner::new(first, &cx.env().view.token_keys));
+        let stripe_from = query.request.stripe_from.as_ref();
+        let prefix_len =
+            stripe_from.map_or_else(|| ItemKey::prefix_len(first), |from| query.range.from.len() - from.len());
+        let policy = cx.env().view.policy(first.table());
+        let mut signer = TokenSigner::new(first, &cx.env().view.token_keys);
         let mut returned_group: Option<Vec<u8>> = None;
         for (key, row) in query.merged_keys() {
             let past_compared = query.compared_until.as_ref().is_some_and(|last| query.is_before(last, key));
@@ -504,11 +514,22 @@ impl RangeCoordinator {
                 page.is_last = false;
                 break;
             }
-            let Some(sort_key) = sort_key_suffix(prefix_len, key) else { continue };
+            // In a stripe range, the position of an item takes the place of its sort key.
+            let stripe_item = stripe_from.and_then(|_| ItemKey::parse(key)).map(|(_, address)| address);
+            let sort_key = match stripe_from {
+                Some(_) => stripe_item.as_ref().and(key.get(prefix_len..)).map(Cow::Borrowed),
+                None => sort_key_suffix(prefix_len, key),
+            };
+            let Some(sort_key) = sort_key else { continue };
             if returned_group.as_ref().is_some_and(|prefix| sort_key.starts_with(prefix)) {
                 continue;
             }
             last_sort_key = sort_key;
+            let mut item_sort: &[u8] = &last_sort_key;
+            if let Some(address) = &stripe_item {
+                signer = TokenSigner::new(address, &cx.env().view.token_keys);
+                item_sort = address.sort();
+            }
             let group = || query.request.grouping.as_ref()?.prefix_of(&last_sort_key).map(<[u8]>::to_vec);
             if cx.env().has_bug(InjectedBug::GroupEndsAtTombstone) {
                 returned_group = group();
@@ -517,12 +538,12 @@ impl RangeCoordinator {
                 continue;
             }
             let needs_point_read = query.mismatched_keys.contains(key) || cx.is_unsynced(key);
-            let row = row.filter(|_| !needs_point_read);
+            let row = row.filter(|row| !needs_point_read && row.record.len() <= query.record_bytes_max());
             if let Some(mut single) = row.and_then(|row| query.decode_single_value(row)) {
                 if query.request.without_values {
                     single.value = &[];
                 }
-                page.items.push_single(&last_sort_key, &single, &signer);
+                page.items.push_single(&last_sort_key, item_sort, &single, &signer);
                 returned_group = group();
                 continue;
             }
@@ -536,7 +557,7 @@ impl RangeCoordinator {
                         visible.live.iter_mut().for_each(|version| version.value = Bytes::new());
                     }
                     GetReply {
-                        token: revision.unwrap_or_else(|| signer.token(&visible.context, &last_sort_key)),
+                        token: revision.unwrap_or_else(|| signer.token(&visible.context, item_sort)),
                         versions: visible.live,
                         horizon: Hlc::ZERO,
                     }
@@ -647,25 +668,26 @@ impl RangeQuery {
         keys
     }
 
-    /// Decodes a stored item on which the owners in a range read's quorum agree. Returns `None` if it is corrupt or too
-    /// large for a page of results.
+    /// Returns the size above which an item is left to a point read. A scan holds a page of every stripe at once, so
+    /// those pages must not exceed their size by much.
+    const fn record_bytes_max(&self) -> usize {
+        let is_stripe_with_values = self.request.stripe_from.is_some() && !self.request.without_values;
+        (if is_stripe_with_values { self.request.bytes } else { RANGE_BYTES_MAX }) as usize
+    }
+
+    /// Decodes a stored item on which the owners in a range read's quorum agree. Returns `None` if it is corrupt.
     fn decode_item(&self, sort_key: &[u8], row: RangeRow<'_>) -> Option<Siblings> {
-        if row.record.len() > RANGE_BYTES_MAX as usize {
-            return None;
-        }
         if self.is_confirmed_by_peer() {
             return Siblings::decode_copied(row.record).ok();
         }
-        let mut address = self.request.first.clone();
-        address.set_sort(SortKey::copy_from_slice(sort_key)).ok()?;
+        let address = self.request.address_of(SortKey::copy_from_slice(sort_key))?;
         decode_verified_row(&address, row.record).ok()
     }
 
     /// Fast path of [`Self::decode_item`] for the common case of an item with a single value. Returns `None` if the
     /// caller must use the general path.
     fn decode_single_value<'a>(&self, row: RangeRow<'a>) -> Option<SingleValue<'a>> {
-        let can_inline = row.record.len() <= RANGE_BYTES_MAX as usize && self.is_confirmed_by_peer();
-        can_inline.then(|| SingleValue::parse(row.record)).flatten()
+        self.is_confirmed_by_peer().then(|| SingleValue::parse(row.record)).flatten()
     }
 
     /// Returns whether the range read's quorum includes a peer, in which case local rows that match the peer's need no
@@ -725,20 +747,46 @@ fn validate_range(request: &RangeRequest) -> Result<(), Failure> {
     if request.reverse && request.grouping.is_some() {
         return invalid("a reverse range with a delimiter is not supported; read in ascending order".to_owned());
     }
-    if !request.until.is_empty() && *request.first.sort() > request.until {
+    let is_by_key = request.grouping.as_ref().map(|grouping| *grouping == Grouping::BY_KEY);
+    if is_by_key.is_some_and(|is_by_key| is_by_key != request.stripe_from.is_some()) {
+        return invalid("invalid grouping; group a stripe by key, and the items of a key by a delimiter".to_owned());
+    }
+    if let Some(from) = &request.stripe_from {
+        if request.first.table().stripes().is_none() || request.reverse || request.after_first {
+            return invalid("invalid stripe range; read an ordered table in ascending order".to_owned());
+        }
+        if from.len().max(request.until.len()) > ITEM_KEY_BYTES_MAX {
+            return invalid(format!(
+                "a bound of the stripe range is too long; the limit is {ITEM_KEY_BYTES_MAX} bytes"
+            ));
+        }
+    }
+    if !request.until.is_empty() && *request.lower_bound() > request.until {
         return invalid("invalid range: the lower bound is greater than the upper bound".to_owned());
     }
     Ok(())
 }
 
-/// Converts the sort-key bounds of a request into a half-open range of storage keys.
+/// Converts a request into a read of a half-open range of storage keys.
 fn key_range(
     request: &RangeRequest,
     partition: PartitionId,
     hash: KeyHash,
     now: WallTime,
 ) -> Result<KeyRange, Failure> {
+    let (from, until) = storage_bounds(request, hash)?;
+    let (limit, bytes) = (usize::from(request.limit), request.bytes as usize);
+    let (reverse, grouping) = (request.reverse, request.grouping.clone());
+    Ok(KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: false, grouping, now })
+}
+
+fn storage_bounds(request: &RangeRequest, hash: KeyHash) -> Result<(Bytes, Bytes), Failure> {
     let first = &request.first;
+    if let Some(from) = &request.stripe_from {
+        let prefix = ItemKey::stripe_prefix(first.table(), hash);
+        let at = |position: &[u8]| Bytes::from([prefix.as_slice(), position].concat());
+        return Ok((at(from), if request.until.is_empty() { end_of_prefix(&prefix) } else { at(&request.until) }));
+    }
     let from = ItemKey::new(first, hash);
     // Appending a zero byte gives the next possible key, which makes the lower bound exclusive.
     let from =
@@ -750,9 +798,7 @@ fn key_range(
         let last = last.map_err(|error| Failure::new(FailureCode::TooLarge, error.to_string()))?;
         ItemKey::new(&last, hash).as_bytes().clone()
     };
-    let (limit, bytes) = (usize::from(request.limit), request.bytes as usize);
-    let (reverse, grouping) = (request.reverse, request.grouping.clone());
-    Ok(KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: false, grouping, now })
+    Ok((from, until))
 }
 
 /// Builds the request that asks another replica to compare its rows in a key range with a hash of the local rows in

@@ -1,8 +1,11 @@
 //! Tests of range reads: page contents, page boundaries, and items that the client must read with a separate get.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::replica::stripe_position;
 use quorate_protocol::types::{Address, Consistency, Durability, Expiry, Grouping, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{Body, Cursor, FailureCode, Kind, PutRequest, RangeReply, RangeRequest, WriteMode};
@@ -172,6 +175,11 @@ fn invalid_range_is_rejected() {
     let mut cluster = three_nodes();
     let wrong = [
         (RangeRequest { reverse: true, ..grouped_range() }, "read in ascending order"),
+        (RangeRequest { grouping: Some(Grouping::BY_KEY), ..range_from("") }, "invalid grouping"),
+        (RangeRequest { grouping: Grouping::new(0, "/".into()), ..stripe_range() }, "invalid grouping"),
+        (RangeRequest { first: address_at(""), ..stripe_range() }, "invalid stripe range"),
+        (RangeRequest { reverse: true, ..stripe_range() }, "invalid stripe range"),
+        (RangeRequest { until: vec![1; 65_535].into(), ..stripe_range() }, "too long"),
         (RangeRequest { limit: 0, ..range_from("") }, "1 to 1000"),
         (RangeRequest { limit: 1_001, ..range_from("") }, "1 to 1000"),
         (RangeRequest { bytes: 5 << 20, ..range_from("") }, "limit is 4194304"),
@@ -238,4 +246,46 @@ fn expired_value_does_not_hide_its_group() {
     put(&mut cluster, 0, "a/2", 2);
     cluster.advance(Duration::from_millis(30));
     assert_eq!(grouped_keys(&mut cluster, 0), ["a/1?"]);
+}
+
+fn stripe_item(key: &'static str, sort: &'static str) -> Address {
+    Address::new("t~1".into(), key.into(), sort.into()).unwrap()
+}
+
+fn stripe_range() -> RangeRequest {
+    RangeRequest { stripe_from: Some(Bytes::new()), ..RangeRequest::from(stripe_item("any", "")) }
+}
+
+#[test]
+fn stripe_range_spans_keys_and_returns_items_as_gets_do() {
+    let mut cluster = three_nodes();
+    let items = [("a", ""), ("a", "1"), ("a\0", ""), ("b", "1"), ("b", "2")].map(|(key, sort)| stripe_item(key, sort));
+    for (id, address) in (1..).zip(&items) {
+        cluster.put(0, &put_request(address, id, "value", &Bytes::new())).unwrap_put();
+    }
+    // A sibling takes the general path of the encoding.
+    cluster.put(0, &put_request(&items[3], 9, "sibling", &Bytes::new())).unwrap_put();
+    let mut read = |range: RangeRequest| -> Vec<_> {
+        let found = page(&mut cluster, 1, &range).items;
+        found.into_iter().map(|(name, item)| (range.address_of(name).unwrap(), item.map(|it| it.token))).collect()
+    };
+    let all = read(stripe_range());
+    let [from, until] = ["a\0", "b"].map(|key| stripe_position(key.as_bytes(), b""));
+    assert_eq!(read(RangeRequest { stripe_from: Some(from), until, ..stripe_range() }), all[2..3]);
+    let by_key = read(RangeRequest { grouping: Some(Grouping::BY_KEY), limit: 3, ..stripe_range() });
+    assert_eq!(by_key, [0, 2, 3].map(|index| all[index].clone()));
+    assert_eq!(read(RangeRequest { bytes: 1, ..stripe_range() }), [(items[0].clone(), None)]);
+    assert_eq!(all, items.map(|address| (address.clone(), Some(cluster.get(0, &address, 2).unwrap_get().token))));
+}
+
+#[test]
+fn i22_ordered_table_is_refused_below_format_level_2() {
+    let mut cluster = three_nodes();
+    cluster.crash(0);
+    Arc::make_mut(&mut cluster.views[0]).formats = ClusterFormats::at(FormatLevel::V1);
+    cluster.boot(0, false);
+    let put = put_request(&stripe_item("k", ""), 1, "value", &Bytes::new());
+    for response in [cluster.put(0, &put), request_range(&mut cluster, 0, &stripe_range())] {
+        assert!(response.unwrap_failure().message.starts_with("an ordered table needs format level 2"));
+    }
 }

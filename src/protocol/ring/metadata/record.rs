@@ -82,7 +82,7 @@ impl ClusterMetadata {
         let registry = self.registry.to_record();
         let layout = self.layout.to_record();
         let previous_layout = self.previous_layout.as_ref().map(Layout::to_record);
-        let tables = self.tables.to_record();
+        let tables = self.tables.at_level(level).to_record();
         if level == FormatLevel::V1 {
             let fields = encode_control(&(POSITIONAL_FORMAT, registry, layout, previous_layout, &self.access));
             return [fields, tables].concat();
