@@ -18,7 +18,7 @@ use crate::restore::{Collection, Selection};
 use crate::segment::IndexEntry;
 use crate::verify::invalid_manifest;
 
-/// The format of a manifest with DynamoDB tables, which is the highest that this version reads.
+/// The format of a manifest with DynamoDB or ordered tables, which is the highest that this version reads.
 pub(crate) const MANIFEST_FORMAT_MAX: u64 = 2;
 
 /// The number of tables from which a manifest lists only those with settings. Any client can create tables, and they
@@ -110,6 +110,13 @@ impl Sum for ItemCounts {
 }
 
 impl BackupManifest {
+    /// Sets the lowest format that the tables need. Any table that is not listed may be ordered.
+    pub(crate) fn set_format(&mut self) {
+        let is_new = |name: &String| TableName::format_level_of(name.as_bytes()) > FormatLevel::V1;
+        let has_ordered = self.tables.len() >= LISTED_TABLES_MAX || self.tables.keys().any(is_new);
+        self.format = (has_ordered || !self.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
+    }
+
     /// Checks that the backup lists only the tables of applications, and each DynamoDB table once.
     pub(crate) fn require_supported(&self) -> Result<()> {
         if !self.dynamodb_tables.is_consistent() {

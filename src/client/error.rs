@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_model::records::RecordError;
 use quorate_model::registers::WriteError;
 use quorate_model::row::CellError;
+use quorate_model::scan::ScanError;
 use quorate_pki::TlsError;
 use quorate_protocol::ring::{LayoutError, MetadataError};
 use quorate_protocol::types::limits::VALUE_BYTES_MAX;
@@ -141,6 +142,17 @@ impl From<WriteError<Self>> for ClientError {
             WriteError::OutcomeUnknown { write_id, cause, .. } => {
                 Self::OutcomeUnknown { write_id, cause: Box::new(cause) }
             }
+        }
+    }
+}
+
+impl From<ScanError> for ClientError {
+    fn from(error: ScanError) -> Self {
+        match error {
+            ScanError::CursorOfOtherTable(_) | ScanError::CursorOutside => Self::Cursor(CursorError::Outside),
+            ScanError::TableKind(error) => error.into(),
+            ScanError::Cell(error) => error.into(),
+            error => Self::Local(error.into()),
         }
     }
 }

@@ -1,21 +1,19 @@
-//! Paginated listing of a table's keys. Keys are in hash order, which is arbitrary but the same for all clients.
-//!
-//! A scan also returns deleted items, so each key is checked with a short quorum range read. A key is listed if at
-//! least one of its items has a live value.
+//! Paged scans of a table's keys, items or rows. Keys are in byte order if the table is ordered, and otherwise in hash
+//! order, which is arbitrary but the same for all clients.
 
-use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_model::row::CellSelection;
+use quorate_model::scan::{SCAN_LIMIT_MAX, ScanItem, ScanPage, ScanRow, TableScan};
 use quorate_protocol::replica::KeysCursor;
-use quorate_protocol::types::{Address, TableName};
-use quorate_protocol::wire::CursorError;
-use tokio::task::JoinHandle;
+use quorate_protocol::types::{Strictness, TableName};
 
 use crate::client::Client;
 use crate::error::ClientError;
-
-/// Maximum number of keys that are checked for live values concurrently.
-const CONCURRENCY_MAX: usize = 32;
+use crate::item_store::ClientItemStore;
+use crate::request::to_versions_unchecked;
+use crate::versions::Versions;
 
 /// One page of results from listing the keys of a table, with the cursor at which to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +24,51 @@ pub struct KeysPage {
     pub next: Option<KeysCursor>,
 }
 
+/// An item that a scan of a table has read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TableItem {
+    /// The item's key.
+    pub key: Bytes,
+    /// The item's sort key.
+    pub sort: Bytes,
+    /// The item's values and context, as a get would return them. Contains at least one value.
+    pub versions: Versions,
+}
+
+/// A builder for a read of one page of a table. The page may be short or empty without being the last.
+///
+/// ```no_run
+/// # async fn example(client: &quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let pages = quorate_protocol::types::TableName::new("pages~16".into())?;
+/// let mut scan = client.scan_table(&pages).prefix("org.debian.");
+/// loop {
+///     let page = scan.items().await?;
+///     for item in page.entries {
+///         println!("{:?}: {:?}", item.key, item.versions.values);
+///     }
+///     let Some(next) = page.next else { break };
+///     scan = scan.after(&next);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+#[must_use = "a request does nothing until it is sent"]
+pub struct TableScanRequest<'a> {
+    client: &'a Client,
+    scan: TableScan,
+    /// Whether R was set for this request, which `.cas` tables do not support.
+    has_own_quorum: bool,
+    timeout: Duration,
+}
+
 impl Client {
+    /// Returns a builder that reads a page of the keys, items or rows of `table`, by default the first 100.
+    pub fn scan_table(&self, table: &TableName) -> TableScanRequest<'_> {
+        let scan = TableScan { consistency: self.0.quorum_options().read(), ..TableScan::new(table.clone()) };
+        TableScanRequest { client: self, scan, has_own_quorum: false, timeout: self.0.timeouts.request }
+    }
+
     /// Lists up to `limit` keys of a table, starting after the cursor `after` or at the beginning. Keys written during
     /// the listing may or may not be included.
     ///
@@ -44,7 +86,7 @@ impl Client {
 
     /// Lists the keys of a table that start with `prefix`, with the pagination of [`Client::keys`].
     ///
-    /// Keys are stored in hash order, so this scans the entire table. Only matching keys are checked for live values.
+    /// Unless the table is ordered, this scans all of it. Only matching keys are checked for live values.
     ///
     /// # Errors
     /// See [`Client::keys`].
@@ -55,51 +97,102 @@ impl Client {
         after: Option<&KeysCursor>,
         limit: usize,
     ) -> Result<KeysPage, ClientError> {
-        let mut scan = self.scan(Some(table));
-        if let Some(last) = after.map(KeysCursor::last) {
-            if last.table() != table {
-                return Err(ClientError::Cursor(CursorError::Outside));
-            }
-            scan.skip_key(last);
-        }
-        let (mut keys, mut pending) = (Vec::new(), VecDeque::<(Address, JoinHandle<_>)>::new());
-        let mut scan_done = false;
-        let mut last = None;
+        let mut request = self.scan_table(table).prefix(Bytes::copy_from_slice(prefix));
+        request.scan.after = after.cloned();
+        let mut keys = Vec::new();
         loop {
-            while !scan_done && pending.len() < CONCURRENCY_MAX && keys.len() + pending.len() < limit {
-                let Some(found) = scan.next().await? else {
-                    scan_done = true;
-                    break;
-                };
-                scan.skip_key(&found);
-                if !found.key().starts_with(prefix) {
-                    continue;
-                }
-                let (client, table, key) = (self.clone(), found.table().as_bytes().clone(), found.key().clone());
-                let Ok(first) = Address::new(table, key, Bytes::new()) else { continue };
-                pending.push_back((first.clone(), tokio::spawn(async move { client.has_items(first).await })));
+            request.scan.limit = u16::try_from(limit - keys.len()).unwrap_or(u16::MAX).min(SCAN_LIMIT_MAX);
+            let ScanPage { entries, next } = request.keys().await?;
+            keys.extend(entries);
+            if next.is_none() || keys.len() == limit {
+                return Ok(KeysPage { keys, next });
             }
-            let Some((address, task)) = pending.pop_front() else { break };
-            if task.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))? {
-                keys.push(address.key().clone());
-            }
-            last = Some(address);
+            request.scan.after = next;
         }
-        let next = last.filter(|_| !scan_done).map(KeysCursor::after);
-        Ok(KeysPage { keys, next })
+    }
+}
+
+impl TableScanRequest<'_> {
+    /// Restricts the scan to keys that start with `prefix`. Unless the table is ordered, all of it is still listed.
+    pub fn prefix(mut self, prefix: impl Into<Bytes>) -> Self {
+        self.scan.prefix = prefix.into();
+        self
     }
 
-    /// Returns whether any item of the key has a live value.
-    async fn has_items(&self, first: Address) -> Result<bool, ClientError> {
-        let mut after = None;
-        loop {
-            let range = self.range(first.clone()).limit(1).without_values();
-            let page = if let Some(cursor) = &after { range.after(cursor) } else { range }.send().await?;
-            match page.next {
-                _ if !page.items.is_empty() => return Ok(true),
-                None => return Ok(false),
-                next => after = next,
-            }
+    /// Sets the inclusive lower bound of the keys. Needs an ordered table.
+    pub fn from(mut self, key: impl Into<Bytes>) -> Self {
+        self.scan.from = Some(key.into());
+        self
+    }
+
+    /// Sets the exclusive upper bound of the keys. Needs an ordered table.
+    pub fn until(mut self, key: impl Into<Bytes>) -> Self {
+        self.scan.until = Some(key.into());
+        self
+    }
+
+    /// Continues after the cursor of an earlier page of the same scan.
+    pub fn after(mut self, cursor: &KeysCursor) -> Self {
+        self.scan.after = Some(cursor.clone());
+        self
+    }
+
+    /// Sets the maximum number of keys, items or rows per page, from 1 to 1,000.
+    pub const fn limit(mut self, entries: u16) -> Self {
+        self.scan.limit = entries;
+        self
+    }
+
+    /// Sets the size of the keys and values at which a page ends, up to 4 MiB. Defaults to 1 MiB.
+    pub const fn bytes(mut self, bytes: u32) -> Self {
+        self.scan.bytes = bytes;
+        self
+    }
+
+    /// Sets the number of replicas that must respond (R), from 1 to N.
+    pub const fn r(mut self, replicas: u8) -> Self {
+        self.scan.consistency.required = replicas;
+        self.has_own_quorum = true;
+        self
+    }
+
+    /// Uses strict quorums, which do not count fallback nodes, to reread items on which the replicas differ.
+    pub const fn strict(mut self) -> Self {
+        self.scan.consistency.strictness = Strictness::Strict;
+        self
+    }
+
+    /// Sets the timeout for each underlying request, including retries.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Reads a page of the keys that have an item with a value.
+    pub async fn keys(&self) -> Result<ScanPage<Bytes>, ClientError> {
+        self.scan.keys(&self.store()?).await
+    }
+
+    /// Reads a page of items with their values.
+    pub async fn items(&self) -> Result<ScanPage<TableItem>, ClientError> {
+        let ScanPage { entries, next } = self.scan.items(&self.store()?).await?;
+        let convert = |ScanItem { address, item }| TableItem {
+            key: address.key().clone(),
+            sort: address.sort().clone(),
+            versions: to_versions_unchecked(item),
+        };
+        Ok(ScanPage { entries: entries.into_iter().map(convert).collect(), next })
+    }
+
+    /// Reads a page of the rows that have a selected cell, with the newest `versions` cells of each selected column.
+    pub async fn rows(&self, selection: &CellSelection, versions: u16) -> Result<ScanPage<ScanRow>, ClientError> {
+        self.scan.rows(&self.store()?, selection, versions).await
+    }
+
+    fn store(&self) -> Result<ClientItemStore, ClientError> {
+        if self.has_own_quorum {
+            self.scan.table.require_ordinary("read quorums")?;
         }
+        Ok(ClientItemStore::new(&self.client.0, self.timeout))
     }
 }

@@ -170,7 +170,7 @@ pub use client::Client;
 pub use clock::wall_clock_now;
 pub use error::ClientError;
 pub use item_store::ClientItemStore;
-pub use keys::KeysPage;
+pub use keys::{KeysPage, TableItem, TableScanRequest};
 pub use object_body::read_all;
 pub use options::{CONNECT_TIMEOUT, ClientOptions, Quorums, REQUEST_TIMEOUT, Timeouts};
 pub use policy_session::PolicySession;
@@ -179,6 +179,7 @@ pub use quorate_model::feed::{FeedError, ItemChange, Watch, WatchCursor, WatchCu
 pub use quorate_model::records::{AttributeValue, AttributeValueError, Attributes, RecordError};
 pub use quorate_model::registers::{Edit, Lock, LockError, LockGuard, UpdateResult};
 pub use quorate_model::row::{Cell, CellError, CellSelection, Column, ColumnFamily, Timestamp};
+pub use quorate_model::scan::{SCAN_LIMIT_MAX, ScanError, ScanPage, ScanRow};
 pub use quorate_model::tables::ItemCounts;
 pub use quorate_pki::Credentials;
 pub use quorate_protocol::merkle::Usage;

@@ -181,9 +181,8 @@ pub fn drop_corrupt_items(request: &RangeRequest, reply: &mut RangeReply) {
     if request.without_values {
         return;
     }
-    let (table, key) = (request.first.table().as_bytes(), request.first.key());
     for (sort, item) in &mut reply.items {
-        let address = Address::new(table.clone(), key.clone(), sort.clone()).ok();
+        let address = request.address_of(sort.clone());
         item.take_if(|item| {
             !address.is_some_and(|at| item.versions.iter().all(|version| version.has_valid_checksum(&at)))
         });
@@ -231,10 +230,7 @@ pub async fn read_page<I: ItemStore>(items: &I, request: RangeRequest) -> Result
 
 /// Gets one item of `range`. Returns `None` if the sort key is too long, which no node would list.
 async fn reread<I: ItemStore>(items: &I, range: &RangeRequest, sort: Bytes) -> Result<Option<GetReply>, I::Error> {
-    let mut address = range.first.clone();
-    if address.set_sort(sort).is_err() {
-        return Ok(None);
-    }
+    let Some(address) = range.address_of(sort) else { return Ok(None) };
     let mut item = items.get(GetRequest { address, consistency: range.consistency }).await?;
     if range.without_values {
         item.versions.iter_mut().for_each(|version| version.value = Bytes::new());

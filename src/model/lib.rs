@@ -15,6 +15,7 @@
 //! | [`objects`] | Buckets of objects of any size |
 //! | [`expiry`] | Setting, keeping and changing the expiry of an item |
 //! | [`feed`] | The change feed of a table |
+//! | [`scan`] | Pages of the keys, items or rows of a table, sorted if the table is ordered |
 //! | [`tables`] | Changes of table settings, and operations on all items of a key |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
@@ -28,6 +29,7 @@ pub mod objects;
 pub mod records;
 pub mod registers;
 pub mod row;
+pub mod scan;
 pub mod set;
 pub mod tables;
 mod timestamp;

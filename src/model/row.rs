@@ -408,6 +408,11 @@ fn column_prefix(family: &str, prefix: &[u8]) -> Vec<u8> {
     key
 }
 
+/// Returns the length of a cell's sort key without its timestamp, or `None` if the sort key does not belong to a cell.
+pub(crate) fn column_len(sort: &[u8]) -> Option<usize> {
+    parse_sort_key(sort).map(|(_, time)| sort.len() - time.map_or(0, |_| size_of::<u64>()))
+}
+
 /// Parses the column and timestamp from a sort key, or returns `None` if it does not belong to a cell.
 fn parse_sort_key(sort: &[u8]) -> Option<(Column, Option<Timestamp>)> {
     let (family, mut rest) = sort.split_at_checked(sort.iter().position(|byte| *byte == 0)?)?;

@@ -24,7 +24,7 @@ use crate::access::AccessSnapshot;
 use crate::cluster::Cluster;
 use crate::dynamodb::DynamoDbTables;
 use crate::error::{BackupError, Defects, Result};
-use crate::manifest::{BackupManifest, BucketSummary, ItemCounts, MANIFEST_FORMAT_MAX};
+use crate::manifest::{BackupManifest, BucketSummary, ItemCounts};
 use crate::memory::MemoryBudget;
 use crate::progress::Progress;
 use crate::prune::PrunePlan;
@@ -165,6 +165,7 @@ impl<'a> BackupJob<'a> {
         // Tables and buckets that were created in the meantime may have items in the backup.
         self.copy_settings().await?;
         self.save_dynamodb_tables(dynamodb_tables).await?;
+        self.manifest.get_mut().set_format();
         self.report_defects().await?;
         let parent = self.parent_id();
         let is_new = |_, file: &FileRef| Some(file.backup) > parent;
@@ -232,7 +233,7 @@ impl<'a> BackupJob<'a> {
         Ok(tables)
     }
 
-    /// Saves the definitions of the `selected` tables that still exist, and sets the format that they need.
+    /// Saves the definitions of the `selected` tables that still exist.
     async fn save_dynamodb_tables(&mut self, selected: Vec<TableDefinition>) -> Result<()> {
         if selected.is_empty() {
             return Ok(());
@@ -245,7 +246,6 @@ impl<'a> BackupJob<'a> {
         let manifest = self.manifest.get_mut();
         let directory = self.repository.partition(manifest.source, manifest.definitions_directory());
         manifest.dynamodb_tables.save(&directory, self.id, current).await?;
-        manifest.format = (!manifest.dynamodb_tables.is_empty()).then_some(MANIFEST_FORMAT_MAX);
         Ok(())
     }
 

@@ -1,0 +1,77 @@
+//! Pages of tables in hash order, whose keys must be listed before they can be read.
+
+use std::slice;
+
+use bytes::Bytes;
+use quorate_protocol::replica::{Listing, ListingStep};
+
+use super::merge::{CONCURRENCY_MAX, PageReader, Source};
+use super::{Position, ScanError};
+use crate::item_store::ScanStore;
+
+impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
+    /// Reads the page from a table in hash order. Returns whether it is the last.
+    pub(super) async fn read_listed(&mut self) -> Result<bool, S::Error> {
+        let scan = self.scan;
+        let mut listing = Listing::with_prefix(self.store.scan_order()?, &scan.table, Bytes::new(), None);
+        let mut keys = Vec::new();
+        let mut listed_until = None;
+        if let Some(cursor) = &scan.after {
+            let last = cursor.last();
+            listing.skip_key(last);
+            if cursor.versions_returned().is_some() && scan.contains(last.key()) {
+                keys.push(self.key_source(last.clone()));
+            }
+        }
+        loop {
+            let step = listing.take_next();
+            if let ListingStep::Item(entry) = &step {
+                let address = &entry.address;
+                let is_wanted = scan.contains(address.key());
+                // In a `.cas` table, a delete that all listed owners have may still never be chosen.
+                if is_wanted && !entry.live && !scan.table.is_linearizable() {
+                    listed_until = Some(Position::after_item(address));
+                    continue;
+                }
+                listing.skip_key(address);
+                listed_until = Some(Position::after_key(address.key()));
+                keys.extend(is_wanted.then(|| self.key_source(address.clone())));
+            }
+            let is_exhausted = self.is_exhausted();
+            let is_due = keys.len() >= self.page.room().min(CONCURRENCY_MAX);
+            if is_due || step == ListingStep::End || is_exhausted && matches!(step, ListingStep::Fetch(_)) {
+                if !self.read_keys(std::mem::take(&mut keys)).await? {
+                    return Ok(false);
+                }
+                self.page.position = listed_until.take().or(self.page.position.take());
+                if step == ListingStep::End {
+                    return Ok(true);
+                }
+                if self.page.is_full() || is_exhausted && self.page.has_advanced() {
+                    return Ok(false);
+                }
+                if is_exhausted && self.is_late() {
+                    return Err(ScanError::TimedOut.into());
+                }
+            }
+            if let ListingStep::Fetch(request) = step {
+                let reply = self.store.scan(request).await?;
+                // Empty partitions are free, because no cursor could mark the progress through them.
+                self.work_left = self.work_left.saturating_sub(reply.items.len());
+                listing.add_page(reply);
+            }
+        }
+    }
+
+    /// Passes the items of `keys` to the page. Returns whether it has passed all of them.
+    async fn read_keys(&mut self, mut keys: Vec<Source>) -> Result<bool, S::Error> {
+        self.fill(&mut keys).await?;
+        for source in &mut keys {
+            if !self.merge(slice::from_mut(source)).await? {
+                return Ok(false);
+            }
+            self.page.position = Some(Position::after_key(source.key()));
+        }
+        Ok(true)
+    }
+}
