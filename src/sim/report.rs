@@ -209,6 +209,8 @@ pub struct FeedStats {
     pub survived_losses: u64,
     /// The number of audits during which a node was down.
     pub outages: u64,
+    /// The number of polls of lock waiters that returned entries.
+    pub lock_wakeups: u64,
 }
 
 impl FeedStats {
@@ -219,6 +221,7 @@ impl FeedStats {
         self.audited_items += run.audited_items;
         self.survived_losses += run.survived_losses;
         self.outages += run.outages;
+        self.lock_wakeups += run.lock_wakeups;
     }
 }
 

@@ -432,7 +432,7 @@ fn data_models_keep_their_guarantees_and_cover_each_feature() {
         stats.add(&report.stats);
     }
     assert!(stats.model_calls.iter().all(|calls| *calls > 50), "{stats:?}");
-    assert!(stats.patches > 100 && stats.model_client_crashes > 10, "{stats:?}");
+    assert!(stats.patches > 100 && stats.model_client_crashes > 10 && stats.feed.lock_wakeups > 50, "{stats:?}");
     assert!(stats.model_histories_cut_short * 4 < stats.model_histories, "{stats:?}");
     assert!(stats.excuses.iter().sum::<u64>() * 10 < stats.model_histories, "{stats:?}");
 }

@@ -13,12 +13,13 @@ mod watcher;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::Consistency;
-use quorate_protocol::wire::{GetReply, GetRequest};
+use quorate_protocol::wire::{ChangesRequest, GetReply, GetRequest};
 
 use self::requests::Sender;
 use self::watcher::{Watcher, feed_cluster, has_feed_formats};
-use super::item_store::{ItemRequest, ItemResponse};
+use super::item_store::{ItemRequest, ItemResponse, SimItemStore};
 use super::layout_changes::AdminWorkload;
 use super::registers;
 use super::sessions::TABLES;
@@ -34,6 +35,21 @@ const OUTAGE_AUDIT_NS: u64 = 8_000 * MS;
 const FINAL_AUDIT_NS: u64 = 60_000 * MS;
 /// The interval at which an audit compares the mirrors.
 pub(crate) const AUDIT_INTERVAL_NS: u64 = 250 * MS;
+/// The longest time for which a shard holds the poll of a lock's waiter. A run does not end before the reply.
+const LOCK_POLL_MS_MAX: u32 = 1_000;
+
+/// Lets the locks of `store` follow the feed, if the cluster has one. Their waiters poll otherwise.
+pub(super) fn enable_for_locks(sim: &SimCluster, store: &SimItemStore, node: u16) {
+    store.state().scan_order = Some(ScanOrder::of(sim.layout()));
+    store.state().feed_cluster = has_feed_formats(sim).then(|| feed_cluster(sim, node));
+}
+
+/// Sends the poll of a lock's waiter. It does not occupy the session, which the waiter needs for its heartbeats.
+pub(super) fn send_lock_poll(sim: &mut SimCluster, session: usize, store: SimItemStore, id: u64, poll: ChangesRequest) {
+    let node = sim.index_of(poll.node);
+    let request = ItemRequest::Changes(ChangesRequest { wait_ms: poll.wait_ms.min(LOCK_POLL_MS_MAX), ..poll });
+    requests::send(sim, Sender::LockWaiter { session, store, id }, request, node);
+}
 
 /// A comparison of the mirrors with their tables.
 #[derive(Debug)]
@@ -93,7 +109,7 @@ impl FeedWorkload {
     /// Handles the response to a request, or its timeout.
     pub(crate) fn handle_response(&mut self, sim: &mut SimCluster, id: u64, bytes: Option<&Bytes>) {
         let Some((request, response)) = requests::finish(sim, id, bytes) else { return };
-        match (request.sender, &mut self.audit) {
+        match (request.sender.clone(), &mut self.audit) {
             (Sender::Watcher { index, run, id }, _) => {
                 if let Some(watcher) = self.watchers.get_mut(index) {
                     watcher.handle_response(sim, run, id, &request, response);
@@ -104,6 +120,12 @@ impl FeedWorkload {
                 _ => drop(audit.items.remove(&item)),
             },
             (Sender::Audit(_), None) => {}
+            (Sender::LockWaiter { session, store, id }, _) => {
+                let has_entries = matches!(&response, ItemResponse::Changes(reply) if !reply.entries.is_empty());
+                sim.stats.feed.lock_wakeups += u64::from(has_entries);
+                store.complete(id, response);
+                sim.events.push(sim.now, SimEvent::SessionStep { session });
+            }
         }
     }
 

@@ -1,4 +1,5 @@
-//! Sends the requests of watchers and audits. Each has one attempt, because a watch repeats its requests itself.
+//! Sends the requests of watchers and audits, and the polls of lock waiters. Each has one attempt, because its sender
+//! repeats it.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use quorate_protocol::wire::{
 use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::network::{CLIENT_LATENCY_NS_MAX, parse_frame};
-use crate::workload::item_store::{ItemRequest, ItemResponse, RequestFailed};
+use crate::workload::item_store::{ItemRequest, ItemResponse, RequestFailed, SimItemStore};
 use crate::workload::requests::{TIMEOUT_SLACK_NS, choose_process};
 
 /// The lowest operation ID of these requests, between those for linearizable items and those of probes.
@@ -19,12 +20,14 @@ pub(crate) const FIRST_ID: u64 = 1 << 39;
 const HEALED_BUDGET_MS: u32 = 2_000;
 
 /// The receiver of a response.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) enum Sender {
     /// A run of a watcher, with the ID that its store gave the request.
     Watcher { index: usize, run: u64, id: u64 },
     /// The audit of this item.
     Audit(usize),
+    /// The waiter of a lock, with the ID that its store gave the request.
+    LockWaiter { session: usize, store: SimItemStore, id: u64 },
 }
 
 /// A request in flight.

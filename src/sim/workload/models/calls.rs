@@ -331,7 +331,7 @@ impl Application {
     /// Acquires the lock, and records the period in which the guard claims to hold it.
     async fn hold_lock(mut self, lease: Duration) -> Result<(), RequestFailed> {
         let is_shared = self.rng.chance(300_000);
-        let lock = Lock::new(self.store.clone(), self.key.address.clone()).lease(lease).wait(TIMEOUT);
+        let lock = Lock::with_feed(self.store.clone(), self.key.address.clone()).lease(lease).wait(TIMEOUT);
         let guard = if is_shared { lock.shared() } else { lock }.acquire().await.map_err(lock_error)?;
         let call = self.begin(Action::Hold { token: guard.token().as_u64(), is_shared }, self.now());
         for _ in 0..self.rng.pick(&[1, 1, 1, 1, 8, 30]) {

@@ -32,8 +32,8 @@ use self::options::Model;
 use super::http::HttpClient;
 use super::item_store::{ItemRequest, RequestFailed, SimItemStore, WakeFlag};
 use super::registers::attempts::random_member;
-use super::requests;
 use super::sessions::SessionKind;
+use super::{feed, requests};
 use crate::bugs::SimBug;
 use crate::checkers::black_box::is_within_tolerance;
 use crate::checkers::models::ModelKey;
@@ -94,6 +94,13 @@ impl Client {
             && self.timer.replace(timer) != Some(timer)
         {
             sim.events.push(timer.as_nanos(), SimEvent::SessionStep { session });
+        }
+        let waiting = std::mem::take(&mut self.store.state().waiting);
+        for (id, request) in waiting {
+            match request {
+                ItemRequest::Changes(poll) => feed::send_lock_poll(sim, session, self.store.clone(), id, poll),
+                other => self.store.state().waiting.push_back((id, other)),
+            }
         }
         let next = if sim.workload.sessions[session].busy { None } else { self.store.state().waiting.pop_front() };
         let Some((id, mut request)) = next else { return false };
@@ -250,10 +257,14 @@ impl ModelWorkload {
         Some(client)
     }
 
-    fn start_call(&mut self, sim: &SimCluster, client: &mut Client) {
+    fn start_call(&mut self, sim: &mut SimCluster, client: &mut Client) {
         let is_loading = sim.phase == RunPhase::Load;
         if is_loading {
             client.key = self.current_key(client.key.model);
+        }
+        if client.key.model == Model::Lock {
+            let node = random_member(sim);
+            feed::enable_for_locks(sim, &client.store, node);
         }
         client.store.state().call_epoch = is_loading.then_some(sim.purge.epoch);
         let application = self.application(sim, client);
