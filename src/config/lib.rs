@@ -38,5 +38,5 @@ pub mod units;
 pub use environment::PROFILE_VARIABLE;
 pub use error::ConfigError;
 pub use profile::{Profile, ProfileError};
-pub use server::{HttpConfig, HttpData, LogConfig, LogFormat, LogLevel, ServerConfig, StorageConfig};
+pub use server::{FeedLogConfig, HttpConfig, HttpData, LogConfig, LogFormat, LogLevel, ServerConfig, StorageConfig};
 pub use units::ByteSize;

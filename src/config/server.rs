@@ -29,9 +29,9 @@ use crate::error::ConfigError;
 use crate::field;
 
 pub use checked::{
-    BLOCK_CACHE_MIN, DERIVED_SHARDS_MAX, DISK_RESERVE_MIN, DynamoDbConfig, HttpConfig, HttpData, INTERVAL_MAX,
-    ListenerTls, LogConfig, LogFormat, LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config,
-    SHARDS_MAX, ServerConfig, StorageConfig, WRITE_BUFFERS_MIN,
+    BLOCK_CACHE_MIN, DERIVED_SHARDS_MAX, DISK_RESERVE_MIN, DynamoDbConfig, FeedLogConfig, HttpConfig, HttpData,
+    INTERVAL_MAX, ListenerTls, LogConfig, LogFormat, LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX,
+    S3Config, SHARDS_MAX, ServerConfig, StorageConfig, WRITE_BUFFERS_MIN,
 };
 
 mod check;

@@ -12,9 +12,9 @@ use quorate_protocol::types::{Durability, HostPort, HostPortError};
 use toml::Spanned;
 
 use super::checked::{
-    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, DynamoDbConfig, HttpConfig, HttpData, INTERVAL_MAX, ListenerTls, LogConfig,
-    LogFormat, LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, SHARDS_MAX, ServerConfig,
-    StorageConfig, WRITE_BUFFERS_MIN, shard_port,
+    BLOCK_CACHE_MIN, DISK_RESERVE_MIN, DynamoDbConfig, FeedLogConfig, HttpConfig, HttpData, INTERVAL_MAX, ListenerTls,
+    LogConfig, LogFormat, LogLevel, MEMORY_MAX, NODE_NAME_BYTES_MAX, READ_THREADS_MAX, S3Config, SHARDS_MAX,
+    ServerConfig, StorageConfig, WRITE_BUFFERS_MIN, shard_port,
 };
 use super::raw::{self, Bytes, Text, Time};
 use crate::document::ConfigDocument;
@@ -39,6 +39,11 @@ const TRANSFER_MEMORY_DEFAULT_MAX: ByteSize = ByteSize::new(768 << 20);
 const HTTP_PORT_DEFAULT: u16 = 7480;
 const HINTS_DEFAULT: ByteSize = ByteSize::new(1 << 30);
 const HINTS_MIN: ByteSize = ByteSize::new(0);
+const FEED_RETENTION_DEFAULT: Duration = Duration::from_hours(24);
+const FEED_RETENTION_MAX: Duration = Duration::from_hours(30 * 24);
+const FEED_BYTES_DEFAULT: ByteSize = ByteSize::new(1 << 30);
+/// The lowest `feed.bytes_max` other than 0. Smaller logs would be trimmed in nearly every turn.
+const FEED_BYTES_MIN: ByteSize = ByteSize::new(1 << 20);
 const READ_THREADS_DEFAULT: usize = 2;
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// Maximum length of `dynamodb.region`, in bytes. AWS's longest name has half as many.
@@ -90,6 +95,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
         s3,
         dynamodb,
         storage,
+        feed: feed(document, &file.feed)?,
         log: log(document, &file.log)?,
     })
 }
@@ -454,6 +460,18 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageC
                 Some(size_in_range(document, &storage.disk_reserve, DISK_RESERVE_MIN, DISK_RESERVE_MIN, MEMORY_MAX)?)
             }
         },
+    })
+}
+
+fn feed(document: &ConfigDocument, feed: &raw::Feed) -> Result<FeedLogConfig, ConfigError> {
+    let is_valid = |bytes: &ByteSize| bytes.as_bytes() == 0 || (FEED_BYTES_MIN..=MEMORY_MAX).contains(bytes);
+    if let Some(invalid) = feed.bytes_max.as_ref().filter(|bytes| !is_valid(bytes.get_ref())) {
+        let reason = format!("must be between {FEED_BYTES_MIN} and {MEMORY_MAX}, or 0 to turn the change feed off");
+        return Err(document.reject(invalid.span(), reason));
+    }
+    Ok(FeedLogConfig {
+        retention: duration_in_range(document, &feed.retention, FEED_RETENTION_DEFAULT, FEED_RETENTION_MAX)?,
+        bytes_max: feed.bytes_max.as_ref().map_or(FEED_BYTES_DEFAULT, |bytes| *bytes.get_ref()),
     })
 }
 

@@ -81,6 +81,8 @@ pub struct ServerConfig {
     pub dynamodb: Option<DynamoDbConfig>,
     /// `[storage]`: the caches, threads and disk limits of the storage engine.
     pub storage: StorageConfig,
+    /// `[feed]`: the limits of the feed logs.
+    pub feed: FeedLogConfig,
     /// `[log]`: logging to standard error.
     pub log: LogConfig,
 }
@@ -193,6 +195,15 @@ pub struct StorageConfig {
     /// of the reserve, replication that would enlarge an item is rejected too. The default is 2% of the disk, at least
     /// 1 GiB and at most an eighth of the disk. Compaction needs the reserve to free the space of deleted data.
     pub disk_reserve: Option<ByteSize>,
+}
+
+/// The `[feed]` section, which limits the logs of the change feed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FeedLogConfig {
+    /// `retention`: the time for which entries are kept, up to 30 days. Default 24 hours.
+    pub retention: Duration,
+    /// `bytes_max`: the size of the logs of all shards, 1 MiB to 1 TiB, or 0 to keep none. Default 1 GiB.
+    pub bytes_max: ByteSize,
 }
 
 /// The `[log]` section, which configures logging to standard error.

@@ -64,6 +64,8 @@ impl ServerConfig {
             ("storage.read_threads", Some(self.storage.read_threads.to_string())),
             ("storage.hint_bytes_max", Some(text(&self.storage.hint_bytes_max))),
             ("storage.disk_reserve", self.storage.disk_reserve.map(|bytes| text(&bytes))),
+            ("feed.retention", Some(time(self.feed.retention))),
+            ("feed.bytes_max", Some(text(&self.feed.bytes_max))),
             ("log.level", Some(text(&self.log.level.as_str()))),
             ("log.format", Some(text(&self.log.format.as_str()))),
             ("log.slow_requests", Some(self.log.slow_requests.map_or_else(|| text(&"off"), time))),

@@ -141,6 +141,7 @@ section! {
         + s3: S3,
         + dynamodb: DynamoDb,
         + storage: Storage,
+        + feed: Feed,
         + log: Log,
     }
 }
@@ -280,6 +281,18 @@ section! {
 }
 
 section! {
+    /// The logs of changed keys that `quorate watch` and the clients read. See src/docs/change-feed.md.
+    Feed "feed" {
+        /// Time for which a watch can pause and then resume from its cursor, up to "30days".
+        retention: Time = Default "\"24h\"",
+
+        /// Size of this node's logs, at least 1 MiB. The oldest entries are dropped first, even within the retention.
+        /// "0 B" turns the logs off. A cluster can be watched only while at most one node has them off.
+        bytes_max: Bytes = Default "\"1 GiB\"",
+    }
+}
+
+section! {
     /// Logging to standard error. The RUST_LOG environment variable overrides the level.
     Log "log" {
         /// Log level: "error", "warn", "info" or "debug". Reloaded on SIGHUP.
@@ -296,7 +309,7 @@ section! {
 }
 
 /// All configuration sections, in the order of the reference configuration.
-pub(super) const SECTIONS: [SectionSpec; 8] = [
+pub(super) const SECTIONS: [SectionSpec; 9] = [
     Server::SECTION,
     Tls::SECTION,
     Http::SECTION,
@@ -304,5 +317,6 @@ pub(super) const SECTIONS: [SectionSpec; 8] = [
     S3::SECTION,
     DynamoDb::SECTION,
     Storage::SECTION,
+    Feed::SECTION,
     Log::SECTION,
 ];

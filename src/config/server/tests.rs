@@ -78,6 +78,10 @@ read_threads = 8
 hint_bytes_max = "2 GiB"
 disk_reserve = "3 GiB"
 
+[feed]
+retention = "2h"
+bytes_max = 0
+
 [log]
 level = "debug"
 format = "json"
@@ -145,6 +149,7 @@ fn minimal_file_uses_all_defaults() {
             hint_bytes_max: ByteSize::new(1 << 30),
             ..config.storage
         },
+        feed: FeedLogConfig { retention: Duration::from_hours(24), bytes_max: ByteSize::new(1 << 30) },
         log: LogConfig {
             level: LogLevel::Info,
             format: LogFormat::Auto,
@@ -205,6 +210,7 @@ fn full_file_sets_every_field() {
             disk_reserve: Some(ByteSize::new(3 << 30)),
             hint_bytes_max: ByteSize::new(2 << 30),
         },
+        feed: FeedLogConfig { retention: Duration::from_hours(2), bytes_max: ByteSize::new(0) },
         log: LogConfig { level: LogLevel::Debug, format: LogFormat::Json, slow_requests: Some(Duration::from_secs(2)) },
     };
     assert_eq!(config, expected);
@@ -321,6 +327,10 @@ fn out_of_range_errors_give_the_valid_range() {
     let value = "must be between 1B and 8MiB";
     assert_rejected(&with_line("value_bytes_max = \"9 MiB\""), &format!("1: value_bytes_max = \"9 MiB\": {value}"));
     assert_rejected(&with_line("value_bytes_max = 0"), &format!("1: value_bytes_max = 0: {value}"));
+    assert_rejected(
+        &with_section("[feed]\nbytes_max = 1000"),
+        "11: feed.bytes_max = 1000: must be between 1 MiB and 1024 GiB, or 0 to turn the change feed off",
+    );
     assert_rejected(
         &with_section("[storage]\nread_threads = 0"),
         "11: storage.read_threads = 0: must be between 1 and 64",
