@@ -70,6 +70,8 @@ const PUBLIC_SETTINGS: &[&str] = &[
     "storage.read_threads",
     "storage.hint_bytes_max",
     "storage.disk_reserve",
+    "feed.retention",
+    "feed.bytes_max",
 ];
 
 /// The state that all threads of a node share.

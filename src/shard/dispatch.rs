@@ -22,6 +22,7 @@ use quorate_protocol::wire::{AccessRule, BulkRepair, Failure, FailureCode, Frame
 
 use crate::anti_entropy::{AntiEntropy, ExchangePair};
 use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_failure};
+use crate::feed_polls::FeedPolls;
 use crate::handoff::Handoff;
 use crate::key_hints::KeyHints;
 use crate::local::{ItemRef, LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
@@ -50,6 +51,7 @@ pub(crate) struct Dispatcher {
     replica_reads: ReplicaReader,
     replica_writes: ReplicaWriter,
     pub(crate) scans: Scans,
+    pub(crate) feed_polls: FeedPolls,
     anti_entropy_server: AntiEntropyServer,
     pub(crate) anti_entropy: AntiEntropy,
     transfer: PartitionTransfer,
@@ -72,6 +74,7 @@ impl Dispatcher {
             replica_reads: ReplicaReader::default(),
             replica_writes: ReplicaWriter::default(),
             scans: Scans::default(),
+            feed_polls: FeedPolls::new(&env.view),
             anti_entropy_server: AntiEntropyServer::default(),
             anti_entropy: AntiEntropy::new(env, local),
             transfer: PartitionTransfer::default(),
@@ -218,6 +221,7 @@ impl Dispatcher {
             Some(Kind::Range) => self.ranges.handle_range(cx, source, frame),
             Some(Kind::RangeDigest) => self.ranges.handle_digest_request(cx, source, frame),
             Some(Kind::Scan) => self.scans.accept(cx, source, frame),
+            Some(Kind::Changes) => self.feed_polls.handle_request(cx, source, frame),
             Some(Kind::Usage) => accept_usage(cx, source, frame),
             Some(Kind::Inspect) => self.replica_reads.accept_inspect(cx, source, frame),
             Some(Kind::Read) => self.replica_reads.accept_read(cx, source, frame),
@@ -238,6 +242,11 @@ impl Dispatcher {
 
     /// Routes a peer's response to the state machine that sent the request.
     pub(crate) fn handle_response(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, frame: Frame) {
+        let correlation = Correlation::decode(frame.header.correlation);
+        // A long poll says nothing about the peer's latency, and its reply holds no item.
+        if let Correlation::Feed(id) = correlation {
+            return self.feed_polls.handle_response(cx.env_mut(), peer, id, Some(frame));
+        }
         let now = cx.now().instant;
         cx.env_mut().peers.latency.record_reply(peer, frame.header.correlation, frame.body.len(), now);
         // Pings are faster than writes, so they must not shorten the time after which a write is sent elsewhere.
@@ -253,7 +262,8 @@ impl Dispatcher {
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             self.rebalancer.handle_config_reply(cx, peer, &frame);
         }
-        match Correlation::decode(frame.header.correlation) {
+        match correlation {
+            Correlation::Feed(_) => unreachable!("handled above"),
             Correlation::Operation(_) | Correlation::Forward(_) => self.requests.handle_reply(cx, peer, frame),
             Correlation::Range(id) => self.ranges.handle_digest_reply(cx, peer, id, Some(&frame)),
             Correlation::Scan(id) => self.scans.handle_response(cx, peer, id, Some(&frame)),
@@ -275,6 +285,7 @@ impl Dispatcher {
                 self.registers.handle_response(cx, &mut self.requests.replicator.monitor, (peer, id), None);
             }
             Correlation::Rpc(rpc_id) => self.handle_rpc_response(cx, peer, rpc_id, None),
+            Correlation::Feed(id) => self.feed_polls.handle_response(cx.env_mut(), peer, id, None),
             Correlation::Handoff(_) => Handoff::handle_failure(cx, peer),
         }
     }
@@ -311,6 +322,7 @@ impl Dispatcher {
         if !up {
             self.transfer.handle_peer_down(cx.now().instant, peer);
             self.requests.handle_peer_down(cx, peer);
+            self.feed_polls.handle_peer_down(cx.env_mut(), peer);
             self.registers.handle_peer_down(cx, &mut self.requests.replicator.monitor, peer);
         }
     }
@@ -319,6 +331,8 @@ impl Dispatcher {
     pub(crate) fn next_wake(&mut self, env: &ShardEnv, local: &LocalState) -> Option<Instant> {
         let requests = self.requests.replicator.in_flight.next_timer().into_iter().chain(self.ranges.next_wake());
         let requests = requests.chain(self.scans.next_wake()).chain(self.registers.next_wake());
+        let requests =
+            requests.chain(self.feed_polls.next_wake()).chain(local.feed().next_trim_at(env, local.disk_level()));
         if !env.admitted {
             return requests.min();
         }
@@ -340,6 +354,8 @@ impl Dispatcher {
         self.ranges.handle_tick(cx);
         self.registers.handle_tick(cx, &mut self.requests.replicator.monitor);
         self.scans.handle_tick(cx);
+        self.feed_polls.handle_tick(cx);
+        cx.trim_feed();
         if !cx.env().admitted {
             return;
         }
@@ -414,6 +430,7 @@ impl Dispatcher {
                 Waiter::Ticket(Ticket::Round(id)) => {
                     self.registers.handle_durable(cx, &mut self.requests.replicator.monitor, id);
                 }
+                Waiter::FeedRows(sequence) => self.feed_polls.handle_stored(cx, sequence),
                 // The other tickets are only used for reads.
                 Waiter::Ticket(_) | Waiter::Fsync => {}
                 Waiter::Frame(output) => cx.env_mut().outbox.push(output),

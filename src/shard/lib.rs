@@ -35,6 +35,7 @@
 //! | `quorum` | Quorum decisions for one get or put (Dynamo 4.5) |
 //! | `registers` | Paxos rounds and votes for linearizable items |
 //! | `replica` | Handling of peer requests (reads, merges and comparisons), scans and inspection |
+//! | `feed_polls` | Long polls of the feed log, for watches |
 //! | `handoff` | Delivery of hints to their targets (Dynamo 4.6) |
 //! | `key_hints` | Storage and delivery of the keys whose writes another owner has missed |
 //! | `orphan_hints` | Recovery of hints that are corrupt or whose target does not own the partition |
@@ -44,12 +45,13 @@
 //! | `rebalance` | Changes of partition ownership |
 //! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
-//! | `local` | Local state: items, indexes, Merkle trees and hints |
+//! | `local` | Local state: items, indexes, Merkle trees, hints and the feed log |
 //! | `env` | The environment: ownership, peer state, outbox, throttling, counters and injected bugs |
 
 mod anti_entropy;
 mod dispatch;
 mod env;
+mod feed_polls;
 mod handoff;
 mod key_hints;
 mod local;
@@ -67,7 +69,8 @@ mod transfer;
 pub use env::{
     CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId, deadline_of,
 };
-pub use local::{DiskLevel, DiskSpace, OrphanHint, OrphanReason, VoteState};
+pub use feed_polls::FeedStats;
+pub use local::{DiskLevel, DiskSpace, FeedConfig, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
 pub use rebalance::MoveStatus;
 pub use registers::RegisterStats;
@@ -83,16 +86,17 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
 use quorate_protocol::replica::{
-    Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage,
+    Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage, StoredFeedRow,
 };
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::Frame;
+use xxhash_rust::xxh3::xxh3_64;
 
 use self::dispatch::Dispatcher;
 use self::env::{ShardEnv, TurnSize};
-use self::local::{LocalState, ShardContext, Waiter};
+use self::local::{FeedLog, LocalState, ShardContext, Waiter};
 
 /// The replication state machine for a fixed subset of a node's partitions.
 #[derive(Debug)]
@@ -129,7 +133,7 @@ impl Shard {
         })?;
         malformed.map_or(Ok(()), Err)?;
         let mut env = ShardEnv::new(config, view, seed, configs);
-        let mut local = LocalState::load(&mut env, storage)?;
+        let mut local = LocalState::load(&mut env, xxh3_64(&seed), storage)?;
         let mut dispatcher = Dispatcher::new(&env, &mut local);
         storage.load_hints(&mut |row, bytes| {
             local.load_hint(&env, row, bytes);
@@ -164,7 +168,10 @@ impl Shard {
     pub fn set_view(&mut self, now: Now, view: Arc<View>, storage: &mut dyn Storage) {
         self.env.set_view(view);
         self.local.forget_removed_peers(&self.env);
-        self.with_context(now, storage, |dispatcher, cx| dispatcher.rebalancer.handle_view(cx));
+        self.with_context(now, storage, |dispatcher, cx| {
+            dispatcher.rebalancer.handle_view(cx);
+            dispatcher.feed_polls.handle_view(cx);
+        });
     }
 
     /// Handles the completion of an [`Output::Create`]: the storage for `partition` now exists.
@@ -246,6 +253,10 @@ impl Shard {
     /// Replies from an unverified replica do not count toward R; see I4 (unknown is not absent).
     pub fn set_verification(&mut self, now: Now, verification: Verification) {
         let previous = std::mem::replace(&mut self.env.config.verification, verification);
+        if FeedLog::is_lost_by(verification) && FeedLog::is_on(&self.env) {
+            self.local.feed_mut().reset(&self.env);
+            self.dispatcher.feed_polls.handle_reset(&mut self.env);
+        }
         match (previous, verification) {
             (_, Verification::Verified) => self.local.readiness_mut().mark_disk_verified(),
             // The exchanges since the start still count.
@@ -283,7 +294,11 @@ impl Shard {
     /// Returns whether any local partition may lack acknowledged writes, so that its replies do not count toward R yet.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
-        self.local.has_unverified(&self.env)
+        // The node would otherwise store that it is verified, and could crash before its feed log is reset.
+        let is_resetting_feed = FeedLog::is_lost_by(self.env.config.verification)
+            && FeedLog::is_on(&self.env)
+            && self.local.feed().newest().is_none();
+        is_resetting_feed || self.local.has_unverified(&self.env)
     }
 
     /// Returns the partitions whose local copies may lack acknowledged writes.
@@ -309,8 +324,10 @@ impl Shard {
     }
 
     /// Starts a graceful shutdown. New client requests fail with `Stopping`, and requests in flight run to completion.
+    /// Polls of the change feed fail at once.
     pub fn start_shutdown(&mut self) {
         self.env.stopping = true;
+        self.dispatcher.feed_polls.handle_shutdown(&mut self.env);
     }
 
     /// Records the latest measurement of free disk space, which decides the writes that the shard accepts.
@@ -437,11 +454,25 @@ impl Shard {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.ranges.handle_page(cx, id, page));
     }
 
+    /// Handles the result of a `Storage::read_feed` call.
+    pub fn handle_feed_rows(
+        &mut self,
+        now: Now,
+        id: ReadId,
+        rows: Result<Vec<StoredFeedRow>, ReadError>,
+        storage: &mut dyn Storage,
+    ) {
+        self.with_context(now, storage, |dispatcher, cx| dispatcher.feed_polls.handle_rows(cx, id, rows));
+    }
+
     /// Returns whether the shard has writes to commit or outputs waiting for a commit. If so, the caller must call
     /// [`Shard::take_turn`].
     #[must_use]
     pub fn has_turn(&self) -> bool {
-        self.local.has_writes() || !self.env.outbox.is_empty() || self.local.durability().needs_turn()
+        self.local.has_writes()
+            || self.local.feed().has_writes(&self.env)
+            || !self.env.outbox.is_empty()
+            || self.local.durability().needs_turn()
     }
 
     /// Ends the current event-loop turn and returns its writes, which must be committed atomically.
@@ -474,7 +505,10 @@ impl Shard {
     fn wake_waiters(&mut self, now: Now, waiters: Vec<Waiter>, storage: &mut dyn Storage) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.wake_waiters(cx, waiters));
         // The new outputs can be released now, unless a waiter caused a write. Then they wait for the next commit.
-        if self.local.mutations().is_empty() && !self.local.durability().has_waiters() {
+        if self.local.mutations().is_empty()
+            && !self.local.feed().has_row(&self.env)
+            && !self.local.durability().has_waiters()
+        {
             self.ready.append(&mut self.env.outbox);
         }
     }
@@ -552,6 +586,24 @@ impl Shard {
         let knows_all_configs = || self.env.partitions().all(|partition| self.env.replica_config(partition).is_known());
         self.env.view.is_leaving()
             && (is_empty && knows_all_configs() || self.env.has_bug(InjectedBug::LeaveWithoutDrain))
+    }
+
+    /// Tells watches that the feed log gets no more rows. [`Shard::has_left`] must be true, and the caller must have
+    /// made the node's removal irrevocable: the node never owns a partition again, even after a restart.
+    pub fn close_feed(&mut self, now: Now, storage: &mut dyn Storage) {
+        self.with_context(now, storage, |dispatcher, cx| dispatcher.feed_polls.close(cx));
+    }
+
+    /// Returns whether a watch has recently read the feed log, and has not been told that it is closed.
+    #[must_use]
+    pub fn has_feed_readers(&self, now: Now) -> bool {
+        self.dispatcher.feed_polls.has_readers(now.instant)
+    }
+
+    /// Returns the size and age of the feed log, and the number of polls that wait for it.
+    #[must_use]
+    pub fn feed_stats(&self, now: Now) -> FeedStats {
+        self.dispatcher.feed_polls.stats(now.instant, self.local.feed())
     }
 
     /// Returns the number of partitions that this shard stores on disk.

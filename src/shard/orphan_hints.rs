@@ -24,7 +24,7 @@ use quorate_protocol::types::{Address, Instant, NodeId, PartitionId};
 use crate::env::{Ticket, TicketTable};
 use crate::local::{
     ItemRef, LocalCopy, LocalRead, LocalState, OrphanHints, OrphanReason, PAGE_BYTES, PAGE_HINTS, ShardContext,
-    StoredItem, latch_full_error,
+    StoreCause, StoredItem, latch_full_error,
 };
 
 /// Pause between two disk reads of the scan for hints whose target node no longer owns their partition.
@@ -228,7 +228,7 @@ fn merge_into(
     let before = ours.as_ref().map_or(0, |stored| stored.record.len());
     let has_space = cx.check_space_for_merge(before, joined.record.len()).is_ok();
     if has_space {
-        cx.store(partition, key, ours.as_ref(), joined);
+        cx.store(partition, key, ours.as_ref(), joined, StoreCause::Maintenance);
     }
     has_space
 }

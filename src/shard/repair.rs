@@ -13,7 +13,7 @@ use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, ReadReply};
 
 use crate::env::Ticket;
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem};
 
 /// Handles another owner's reply with its copy of an item that is corrupt on this node.
 pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id: u64, frame: Option<&Frame>) {
@@ -47,7 +47,7 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
     cx.quarantine_item(partition, key, corrupt.record);
     if !corrupt.merged.is_empty() {
         let record = corrupt.merged.to_record();
-        cx.store(partition, key, None, StoredItem::new(corrupt.merged, record));
+        cx.store(partition, key, None, StoredItem::new(corrupt.merged, record), StoreCause::Maintenance);
     }
     // The corrupt record's contribution to the Merkle tree is unknown, so it cannot be subtracted.
     cx.local_mut().trees_mut().rebuild(partition);

@@ -24,7 +24,8 @@ use quorate_protocol::wire::{Frame, Kind, PageReply, PageRequest};
 use crate::anti_entropy::ExchangePair;
 use crate::env::{ShardEnv, Ticket, TicketTable};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoredItem, pairs_of, transfer_cursor_mutation,
+    ItemRef, LocalCopy, LocalRead, LocalState, ShardContext, ShardEvent, StoreCause, StoredItem, pairs_of,
+    transfer_cursor_mutation,
 };
 
 /// Maximum number of concurrent partition transfers per shard.
@@ -248,7 +249,9 @@ impl PartitionTransfer {
         cx.env_mut().counters.transfer_received_bytes += record.len() as u64;
         let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
         match cx.read_local(ItemRef::new(partition, &key), &address, ticket) {
-            LocalRead::Ready(copy) => cx.repair(&address, partition, &key, theirs, copy),
+            LocalRead::Ready(copy) => {
+                cx.repair(&address, ItemRef::new(partition, &key), theirs, copy, StoreCause::Transfer)
+            }
             LocalRead::Pending => {
                 self.incoming.insert(IncomingItem { address, theirs, purge_epoch });
                 if let Some(transfer) = self.transfers.get_mut(&partition) {
@@ -269,7 +272,7 @@ impl PartitionTransfer {
     ) {
         let Some(IncomingItem { address, theirs, purge_epoch }) = self.incoming.remove(id) else { return };
         if cx.local().has_partition(partition) && cx.env().accepts_epoch(purge_epoch) {
-            cx.repair(&address, partition, key, theirs, copy);
+            cx.repair(&address, ItemRef::new(partition, key), theirs, copy, StoreCause::Transfer);
         }
         if let Some(transfer) = self.transfers.get_mut(&partition) {
             transfer.pending_reads -= 1;

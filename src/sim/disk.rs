@@ -15,14 +15,15 @@
 //! process finds some of those entries again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ListedItem, MerkleTree, TreeMetadata, leaf_of};
 use quorate_protocol::replica::{
-    Batch, DigestRange, DueIndex, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyKind, KeyRange, Lookup,
-    MapCursor, Mutation, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage,
-    ScrubRange, Storage, hint_prefix, is_in_hints_family, log_entry_sequence, replica_config_key, verified_header,
+    Batch, DigestRange, DueIndex, FeedRange, FeedRowId, FeedSeek, HintPage, HintRange, ItemKey, ItemPage, ItemRange,
+    KeyKind, KeyRange, Lookup, MapCursor, Mutation, PartitionImage, RangePage, ReadError, ReadId, RecordDigest,
+    ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family,
+    log_entry_sequence, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{Layout, ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::{BootGeneration, Hlc, NodeId, PartitionId};
@@ -42,6 +43,9 @@ const SHORT_PAGE_BYTES: u64 = 2048;
 
 /// The number of recent batches that exist only in the write-ahead log.
 const UNDO_BATCHES_MAX: usize = 64;
+
+/// The partition under which the feed logs are stored, so that every fault of the disk applies to them too.
+const FEED_PARTITION: PartitionId = PartitionId::new(u16::MAX);
 
 /// The key-value rows of each partition on a disk.
 type PartitionData = BTreeMap<PartitionId, BTreeMap<Bytes, Bytes>>;
@@ -135,6 +139,8 @@ enum DiskRead {
     Scrub(ReadId, ScrubRange),
     /// A request for one page of the items that share a key, ordered by sort key.
     Range(ReadId, KeyRange),
+    /// A request for one page of a feed log.
+    Feed(ReadId, FeedRange),
 }
 
 impl PendingRead {
@@ -156,6 +162,7 @@ impl DiskRead {
             Self::Digests(id, range) => ShardInput::Items { id: *id, page: disk.digests(bug, range) },
             Self::Scrub(id, range) => ShardInput::Scrub { id: *id, page: disk.scrub(range) },
             Self::Range(id, range) => ShardInput::Range { id: *id, page: disk.range(range) },
+            Self::Feed(id, range) => ShardInput::FeedRows { id: *id, rows: disk.feed_page(rng, range) },
         }
     }
 }
@@ -186,6 +193,11 @@ impl SimDisk {
                 Some(_) => {}
             }
         }
+        let feed_mutation =
+            |id: FeedRowId, value| Mutation { partition: FEED_PARTITION, key: id.to_key().to_vec().into(), value };
+        let deleted = batch.feed.deleted.into_iter().flat_map(|range| self.feed_rows(range));
+        mutations.extend(deleted.map(|(id, _)| feed_mutation(id, None)));
+        mutations.extend(batch.feed.rows.into_iter().map(|(id, record)| feed_mutation(id, Some(record))));
         for mutation in &mutations {
             self.cached.remove(&mutation.key);
         }
@@ -442,6 +454,26 @@ impl SimDisk {
             return RangePage::default();
         };
         range.page_of(map.range(range.from.clone()..range.until.clone()))
+    }
+
+    /// Returns the committed rows of the feed logs in `range`.
+    fn feed_rows<R: RangeBounds<FeedRowId>>(
+        &self,
+        range: R,
+    ) -> impl DoubleEndedIterator<Item = StoredFeedRow> + use<'_, R> {
+        let key = |id: &FeedRowId| Bytes::copy_from_slice(&id.to_key());
+        let keys = (range.start_bound().map(key), range.end_bound().map(key));
+        let rows = self.committed.get(&FEED_PARTITION).map(|map| map.range(keys)).into_iter().flatten();
+        rows.map(|(key, record)| (FeedRowId::from_key(key).expect("only feed rows are stored here"), record.clone()))
+    }
+
+    /// Reads a page of a feed log for a shard. Half of the pages are short. The read fails like a lookup.
+    fn feed_page(&self, rng: &mut SimRng, range: &FeedRange) -> Result<Vec<StoredFeedRow>, ReadError> {
+        if rng.chance(self.read_errors) {
+            return Err(ReadError("simulated read error".to_owned()));
+        }
+        let limit = rng.pick(&[SHORT_PAGE_ITEMS, usize::MAX]);
+        Ok(range.page_of(self.feed_rows(range.rows.clone()).take(limit)))
     }
 
     /// Returns the keys and records of all committed hints.
@@ -727,6 +759,17 @@ impl Storage for ShardDisk<'_> {
 
     fn list_hints(&mut self, id: ReadId, range: HintRange) {
         self.queue_read(DiskRead::Hints(id, range));
+    }
+
+    fn load_feed_row(&mut self, seek: FeedSeek) -> Result<Option<StoredFeedRow>, ReadError> {
+        Ok(match seek {
+            FeedSeek::AtOrAfter(id) => self.disk.feed_rows(id..).next(),
+            FeedSeek::AtOrBefore(id) => self.disk.feed_rows(..=id).next_back(),
+        })
+    }
+
+    fn read_feed(&mut self, id: ReadId, range: FeedRange) {
+        self.queue_read(DiskRead::Feed(id, range));
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::purge::PurgeState;
-use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage};
+use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow};
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::Frame;
@@ -60,6 +60,10 @@ pub(crate) enum ShardInput {
     Range {
         id: ReadId,
         page: RangePage,
+    },
+    FeedRows {
+        id: ReadId,
+        rows: Result<Vec<StoredFeedRow>, ReadError>,
     },
     Durable(u64),
     Link {

@@ -11,7 +11,7 @@ use quorate_protocol::types::limits::BUDGET_MS_MAX;
 use quorate_protocol::types::{Durability, Instant};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind};
-use quorate_shard::{Now, Output, Shard, ShardConfig, Source, SourceId};
+use quorate_shard::{FeedConfig, Now, Output, Shard, ShardConfig, Source, SourceId};
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::{Checker, Violation};
@@ -53,6 +53,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     node.incarnation += 1;
     node.running = true;
     let unclean_start = node.disk.boot_record.created && !node.disk.boot_record.clean;
+    let is_new_disk = !node.disk.boot_record.created;
     let origin = epoch::start(sim, node_idx);
     let node = &mut sim.nodes[at];
     let tracker = node.epoch_tracker.as_ref().filter(|_| !trust);
@@ -93,6 +94,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
             receipt_window: sim.options.receipt_window(),
+            feed: FeedConfig { retention: Duration::from_hours(24), bytes_max: 1 << 30, is_new_disk },
         };
         let mut reads = Vec::new();
         let bug = sim.options.bug.filter(|bug| *bug == SimBug::UseStaleTree);
@@ -264,6 +266,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::Items { id, page } => shard.handle_items(now, id, Ok(page), &mut shard_disk),
             ShardInput::Scrub { id, page } => shard.handle_scrub(now, id, Ok(page), &mut shard_disk),
             ShardInput::Range { id, page } => shard.handle_range(now, id, Ok(page), &mut shard_disk),
+            ShardInput::FeedRows { id, rows } => shard.handle_feed_rows(now, id, rows, &mut shard_disk),
             ShardInput::Durable(sequence) => shard.handle_durable(now, sequence, &mut shard_disk),
             ShardInput::Link { peer, up } => shard.handle_peer(now, PeerIndex::new(peer), up, &mut shard_disk),
             ShardInput::Reachability { peer, reachable } => {
@@ -287,12 +290,12 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
 /// the disk is full.
 fn commit(sim: &mut SimCluster, node_idx: u16, mut batch: Batch) -> Option<u64> {
     let disk = &mut sim.nodes[usize::from(node_idx)].disk;
-    if batch.mutations.is_empty() {
+    if batch.is_empty() {
         return Some(disk.reported_sequence());
     }
     let mut stale_cached = None;
     match sim.options.bug {
-        Some(SimBug::KeepStaleHeader) if sim.bug_rng.chance(100_000) => {
+        Some(SimBug::KeepStaleHeader) if !batch.mutations.is_empty() && sim.bug_rng.chance(100_000) => {
             let first = &batch.mutations[0];
             stale_cached = disk.stored(first.partition, &first.key).map(|old| (first.key.clone(), old.clone()));
         }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage};
+use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow};
 use quorate_protocol::types::PartitionId;
 
 /// The callbacks that notify a shard of completed reads, completed fsyncs and disk failure.
@@ -65,6 +65,13 @@ pub enum ReadCompletion {
         id: ReadId,
         /// The page of hints, or the read error.
         result: Result<HintPage, ReadError>,
+    },
+    /// The result of reading one page of a feed log.
+    Feed {
+        /// The ID that the shard assigned to the read.
+        id: ReadId,
+        /// The rows, or the read error.
+        result: Result<Vec<StoredFeedRow>, ReadError>,
     },
     /// A page of item keys from a scan. It is empty only at the end of the range.
     Scan {

@@ -8,13 +8,15 @@ use quorate_protocol::types::PartitionId;
 use crate::digest_index::WrittenBuckets;
 use crate::space::SpaceTracker;
 
-/// The name of a RocksDB column family: `meta`, `hints` or a partition.
+/// The name of a RocksDB column family: `meta`, `hints`, `feed` or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CfName {
     /// The node's identity, boot generation and cluster metadata.
     Meta,
     /// The column family for hinted handoff writes and for each partition's replica sets.
     Hints,
+    /// The feed logs of the shards. It exists from format level 2 on.
+    Feed,
     /// The data of one local partition.
     Partition(PartitionId),
 }
@@ -25,6 +27,7 @@ impl CfName {
         match name {
             "meta" => Some(Self::Meta),
             "hints" => Some(Self::Hints),
+            "feed" => Some(Self::Feed),
             _ => {
                 let partition = PartitionId::new(name.strip_prefix('p')?.parse().ok()?);
                 // Accept only the canonical form: p0012, but not p12 or p00012.
@@ -39,6 +42,7 @@ impl fmt::Display for CfName {
         match self {
             Self::Meta => f.write_str("meta"),
             Self::Hints => f.write_str("hints"),
+            Self::Feed => f.write_str("feed"),
             Self::Partition(partition) => partition.fmt(f),
         }
     }

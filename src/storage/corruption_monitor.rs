@@ -107,6 +107,9 @@ impl CorruptionMonitor {
             tracing::error!(%error, "failed to record corrupt column families; the next start will not rebuild them");
             return;
         }
+        if corrupt.contains(&CfName::Feed) {
+            database.discard_feed();
+        }
         for name in corrupt.difference(&self.recorded) {
             let Some(handle) = database.cf_handle(*name) else { continue };
             if let Err(error) = database.db().set_options_cf(&handle, &[("disable_auto_compactions", "true")]) {

@@ -16,7 +16,7 @@
 //! write of about a microsecond. Fsyncs do not take the lock, and are still shared.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use quorate_protocol::replica::ReadError;
@@ -55,6 +55,8 @@ pub(crate) struct Database {
     tick: AtomicU32,
     /// The column families in which a read has found a corrupt block.
     corrupt_families: Mutex<BTreeSet<CfName>>,
+    /// Whether the next open is certain to discard the `feed` column family.
+    is_feed_discarded: AtomicBool,
     seek_points: SeekPoints,
     stats: Arc<SharedStats>,
 }
@@ -86,6 +88,7 @@ impl Database {
             sync_queue: SyncQueue::default(),
             tick: AtomicU32::new(1),
             corrupt_families: Mutex::default(),
+            is_feed_discarded: AtomicBool::new(false),
             seek_points: SeekPoints::new(),
             stats,
         }
@@ -155,7 +158,7 @@ impl Database {
     pub(crate) fn partitions(&self) -> Vec<PartitionId> {
         let partition = |family: &Arc<ColumnFamily>| match family.name() {
             CfName::Partition(partition) => Some(partition),
-            CfName::Meta | CfName::Hints => None,
+            CfName::Meta | CfName::Hints | CfName::Feed => None,
         };
         self.families().iter().filter_map(partition).collect()
     }
@@ -291,6 +294,15 @@ impl Database {
                  rebuild the column family from its readable data"
             );
         }
+    }
+
+    /// Stops all writes to the `feed` column family, which has been durably recorded as corrupt.
+    pub(crate) fn discard_feed(&self) {
+        self.is_feed_discarded.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_feed_discarded(&self) -> bool {
+        self.is_feed_discarded.load(Ordering::Acquire)
     }
 
     /// Returns the storage stats from which metrics are produced.

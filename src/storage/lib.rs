@@ -13,6 +13,7 @@
 //!       SYNCED                 a file with the sequence number up to which the log is fsynced
 //!       meta                   node identity, boot generation, cluster metadata
 //!       hints                  writes held for unreachable owners
+//!       feed                   the feed logs of the shards, from format level 2 on
 //!       p0000 p0001 ..         one column family per local partition
 //!     rebuild/                 staging area for rebuilds of corrupt column families; empty while the node runs
 //!     quarantine/p0007/        corrupt files that a rebuild set aside; the operator may inspect or remove them
@@ -61,6 +62,7 @@
 //! | `database` | State shared by all threads: the commit sequence, the fsync and the failure state |
 //! | `tuning`, `column_family` | RocksDB options, and the names and format versions of column families |
 //! | `meta`, `hints` | The `meta` and `hints` column families |
+//! | `feed` | The `feed` column family |
 //! | `shard`, `callbacks` | A shard's access to storage, and its completion callbacks |
 //! | `cf_writer` | Writes to one column family, and trimming of recent-writes logs |
 //! | `item_cache` | The per-shard cache of recently used items |
@@ -85,6 +87,7 @@ mod database;
 mod digest_index;
 mod dir_identity;
 mod directory;
+mod feed;
 mod flusher;
 mod format_file;
 mod hints;

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! The server stores further opaque records here: the cluster metadata, the verification state, the disk epochs of this
-//! node and its peers, the purge epoch, the revoked serial numbers and the reset secret.
+//! node and its peers, the purge epoch, the revoked serial numbers, the reset secret, and the mark of a leaving
+//! node that has closed its feed logs.
 //!
 //! Every write is fsynced before it returns, regardless of the durability setting, because these records are rarely
 //! written and must not be lost.
@@ -70,10 +71,16 @@ impl MetaWriter {
         Self(database)
     }
 
-    /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered.
+    /// Durably marks the data directory as unreadable for releases below `level`. The mark is never lowered. Then
+    /// creates the column families that `level` adds.
     pub fn raise_format(&self, level: FormatLevel) -> Result<(), MetaError> {
         format_file::raise(self.0.db().path(), level)
-            .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })
+            .map_err(|error| MetaError::Failed { record: "FORMAT", message: error.to_string() })?;
+        if level < FormatLevel::V2 {
+            return Ok(());
+        }
+        let created = self.0.create_family(CfName::Feed);
+        created.map_err(|DiskFailure(message)| MetaError::Failed { record: "FORMAT", message })
     }
 
     /// Writes all `records` atomically, with one fsync.

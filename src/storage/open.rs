@@ -209,7 +209,7 @@ fn has_incomplete_blob_file(database: &Database, name: CfName) -> bool {
 /// only stop the node. The shard's later read of the same rows is served from memory.
 fn is_startup_state_readable(database: &Database, name: CfName) -> bool {
     let (from, until) = match name {
-        CfName::Meta => return true,
+        CfName::Meta | CfName::Feed => return true,
         CfName::Hints => (KeyKind::Hint as u8, KeyKind::KeyHint as u8 + 1),
         CfName::Partition(_) => (KeyKind::LogEntry as u8, KeyKind::LogEntry as u8 + 1),
     };

@@ -10,7 +10,8 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    DigestRange, HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId, ScanRange, ScrubRange, is_in_hints_family,
+    DigestRange, FeedRange, HintRange, ItemKey, ItemRange, KeyRange, ReadError, ReadId, ScanRange, ScrubRange,
+    is_in_hints_family,
 };
 use quorate_protocol::types::PartitionId;
 
@@ -18,6 +19,7 @@ use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::column_family::CfName;
 use crate::database::Database;
 use crate::digest_index::{read_digest_page, read_scan_page, read_scrub_page};
+use crate::feed::read_feed_page;
 use crate::hints::read_hint_page;
 use crate::range::read_range_page;
 use crate::scan::{missing_partition, read_item_page};
@@ -40,6 +42,7 @@ pub(crate) enum ReadTask {
     Hints(HintRange),
     Items(ItemRange),
     Range(KeyRange),
+    Feed(FeedRange),
 }
 
 /// A pool of threads that perform blocking disk reads on behalf of the shards.
@@ -163,6 +166,10 @@ impl ReadJob {
                 let result = read_hint_page(database, &range);
                 (callbacks.completed)(ReadCompletion::Hints { id, result });
             }
+            ReadTask::Feed(range) => {
+                let result = read_feed_page(database, &range);
+                (callbacks.completed)(ReadCompletion::Feed { id, result });
+            }
             ReadTask::Scan(partition, range) => {
                 let result = read_scan_page(database, partition, &range);
                 (callbacks.completed)(ReadCompletion::Scan { id, result });
@@ -187,6 +194,7 @@ impl ReadJob {
             ReadTask::Scan(..) => ReadCompletion::Scan { id, result: Err(error) },
             ReadTask::Hints(_) => ReadCompletion::Hints { id, result: Err(error) },
             ReadTask::Items(_) | ReadTask::Digests(_) => ReadCompletion::Items { id, result: Err(error) },
+            ReadTask::Feed(_) => ReadCompletion::Feed { id, result: Err(error) },
             ReadTask::Range(_) => ReadCompletion::Range { id, result: Err(error) },
         };
         (self.callbacks.completed)(completion);

@@ -47,6 +47,8 @@
 //! `meta` is not rebuilt: it holds the node's identity, and the directory is unusable without it. Readable hints are
 //! kept and the others are lost, so their writes survive only in the other acknowledged copies.
 //!
+//! `feed` is replaced by an empty column family, for the reason given in that module.
+//!
 //! The search can miss readable items between two unreadable ones, above all between the first and the last item of
 //! one key. Those items are part of a gap, so anti-entropy restores them too.
 
@@ -152,6 +154,13 @@ impl<'a> Rebuilder<'a> {
         corrupt.extend(unreadable);
         // `meta` holds the node's identity, so a partial copy would be unusable.
         corrupt.remove(&CfName::Meta);
+        if corrupt.remove(&CfName::Feed) {
+            let replaced =
+                self.database.drop_family(CfName::Feed).and_then(|()| self.database.create_family(CfName::Feed));
+            replaced.map_err(|DiskFailure(message)| RebuildError::RocksDb(message))?;
+            meta.apply(&[(meta::CORRUPT_FAMILIES, Some(encode_names(&corrupt)))])?;
+            tracing::error!("discarded the feed logs because they were corrupt; watches use those of the other nodes");
+        }
         for name in self.staged_families()? {
             corrupt.remove(&name);
             let report = self.read_report(name)?;
@@ -572,7 +581,7 @@ fn copy_limit(name: CfName, gaps: &[Gap]) -> Vec<u8> {
     match name {
         // Keep only the items; see the module documentation.
         CfName::Partition(_) if !gaps.is_empty() => vec![KeyKind::Item as u8 + 1],
-        CfName::Partition(_) | CfName::Hints | CfName::Meta => KEY_MAX.to_vec(),
+        CfName::Partition(_) | CfName::Hints | CfName::Meta | CfName::Feed => KEY_MAX.to_vec(),
     }
 }
 
@@ -585,7 +594,7 @@ fn is_counted(name: CfName, key: &[u8]) -> bool {
 fn partition_of(name: CfName) -> Option<PartitionId> {
     match name {
         CfName::Partition(partition) => Some(partition),
-        CfName::Hints | CfName::Meta => None,
+        CfName::Hints | CfName::Meta | CfName::Feed => None,
     }
 }
 

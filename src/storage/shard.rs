@@ -26,8 +26,9 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    Batch, DigestRange, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation, PartitionImage, ReadError,
-    ReadId, RecordDigest, ScanRange, ScrubRange, Storage, is_in_hints_family, log_entry_sequence,
+    Batch, DigestRange, FeedRange, FeedSeek, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
+    PartitionImage, ReadError, ReadId, RecordDigest, ScanRange, ScrubRange, Storage, StoredFeedRow, is_in_hints_family,
+    log_entry_sequence,
 };
 use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
@@ -37,6 +38,7 @@ use crate::callbacks::{ReadCompletion, ShardCallbacks};
 use crate::cf_writer::CfWriter;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::database::{Database, DiskFailure, is_cache_miss};
+use crate::feed::{load_feed_row, write_feed};
 use crate::flusher::FlusherTask;
 use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
@@ -58,6 +60,10 @@ pub enum CommitError {
     /// written.
     #[error("partition {0} has no column family on this node; create it before writing to it")]
     PartitionMissing(PartitionId),
+    /// The batch writes to a feed log before format level 2 was prepared, which is a bug in the caller. Nothing was
+    /// written.
+    #[error("the feed logs have no column family on this node; raise the format before writing to them")]
+    FeedMissing,
 }
 
 /// An owned handle to the database that can be sent to a shard's thread.
@@ -86,6 +92,8 @@ pub struct ShardStorage<'db> {
     unavailable: BTreeSet<PartitionId>,
     /// The writer for the `hints` column family, which all partitions share.
     hints: Option<CfWriter<'db>>,
+    /// The writer for the `feed` column family, from the first write on.
+    feed: Option<CfWriter<'db>>,
     /// Recently used items. The cache is never stale, because only this shard writes to its partitions.
     item_cache: ItemCache,
     /// Read options that use only memtables and the block cache, and fail instead of reading the disk.
@@ -119,6 +127,7 @@ impl ShardHandle {
             writers: Vec::new(),
             unavailable: BTreeSet::new(),
             hints: None,
+            feed: None,
             item_cache: ItemCache::new(self.item_cache_bytes),
             cache_only,
             write_options: WriteOptions::default(),
@@ -138,7 +147,7 @@ impl<'db> ShardStorage<'db> {
     /// On return, the data has reached the operating system. It is durable once [`ShardCallbacks::durable`] reports its
     /// sequence number.
     pub fn commit(&mut self, batch: &Batch) -> Result<u64, CommitError> {
-        if batch.mutations.is_empty() {
+        if batch.is_empty() {
             return Ok(self.database.committed());
         }
         let mut write_batch = WriteBatch::with_capacity_bytes(encoded_bytes(batch));
@@ -149,10 +158,20 @@ impl<'db> ShardStorage<'db> {
             let writer = self.writer_for(mutation).ok_or(CommitError::PartitionMissing(mutation.partition))?;
             writer.write(mutation, &mut write_batch);
         }
-        let replaced = self.count_replaced(batch);
+        let mut replaced = self.count_replaced(batch);
+        let has_feed = !batch.feed.is_empty() && !self.database.is_feed_discarded();
+        if has_feed {
+            self.feed = self.feed.take().or_else(|| CfWriter::resolve(self.database, CfName::Feed));
+            let writer = self.feed.as_mut().ok_or(CommitError::FeedMissing)?;
+            write_feed(writer, &batch.feed, &mut write_batch);
+            writer.take_replaced(&mut replaced);
+        }
         let written = write_with_replaced(self.database, write_batch, &self.write_options, &replaced);
         let sequence = written.map_err(|DiskFailure(message)| CommitError::Failed { message })?;
         let tick = self.database.tick();
+        if let Some(writer) = self.feed.as_ref().filter(|_| has_feed) {
+            writer.family.mark_dirty(tick);
+        }
         for (at, mutation) in batch.mutations.iter().enumerate() {
             if let Some(writer) = self.writer_for(mutation) {
                 writer.family.mark_dirty(tick);
@@ -336,6 +355,16 @@ impl Storage for ShardStorage<'_> {
         }
     }
 
+    fn load_feed_row(&mut self, seek: FeedSeek) -> Result<Option<StoredFeedRow>, ReadError> {
+        load_feed_row(self.database, seek)
+    }
+
+    fn read_feed(&mut self, id: ReadId, range: FeedRange) {
+        if let Err(error) = self.submit_read(id, ReadTask::Feed(range)) {
+            (self.callbacks.completed)(ReadCompletion::Feed { id, result: Err(error) });
+        }
+    }
+
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {
         let writer = self.hints.as_ref().ok_or_else(|| ReadError("the hints column family is missing".to_owned()))?;
         visit_hints(self.database, &writer.handle, visit)
@@ -391,7 +420,8 @@ fn encoded_bytes(batch: &Batch) -> usize {
     let value = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
     let bytes =
         batch.mutations.iter().map(|mutation| MUTATION_OVERHEAD_BYTES + mutation.key.len() + value(&mutation.value));
-    BATCH_HEADER_BYTES + bytes.sum::<usize>()
+    let feed = batch.feed.rows.iter().map(|(id, record)| MUTATION_OVERHEAD_BYTES + id.to_key().len() + record.len());
+    BATCH_HEADER_BYTES + bytes.chain(feed).sum::<usize>()
 }
 
 /// Size of a RocksDB write batch header: the sequence number and the entry count.

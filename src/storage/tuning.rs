@@ -19,9 +19,10 @@ use crate::blob_file::BLOB_COMPRESSION;
 use crate::column_family::CfName;
 use crate::options::StoreOptions;
 
-/// The RocksDB options for partition column families and for the `meta` and `hints` column families.
+/// The RocksDB options for partition column families and for the `feed`, `meta` and `hints` column families.
 pub(crate) struct CfOptions {
     partitions: Options,
+    feed: Options,
     others: Options,
 }
 
@@ -30,6 +31,7 @@ impl CfOptions {
     pub(crate) fn get(&self, name: CfName) -> &Options {
         match name {
             CfName::Partition(_) => &self.partitions,
+            CfName::Feed => &self.feed,
             CfName::Meta | CfName::Hints => &self.others,
         }
     }
@@ -91,7 +93,26 @@ impl Tuning {
         // slow writes down. The cost is that a lookup checks up to four more filters.
         partitions.set_level_zero_file_num_compaction_trigger(8);
         self.set_blob_files(&mut partitions);
-        CfOptions { partitions, others }
+        CfOptions { partitions, feed: self.feed_options(), others }
+    }
+
+    /// Returns the options for the feed logs, which are appended to and read in order.
+    fn feed_options(&self) -> Options {
+        let mut options = self.base_cf_options(Options::default());
+        // No row is looked up by its key, so the table files need no filters, and larger blocks compress better.
+        let mut table = BlockBasedOptions::default();
+        table.set_block_cache(&self.cache);
+        table.set_block_size(4 * BLOCK_BYTES);
+        table.set_format_version(TABLE_FORMAT);
+        table.set_cache_index_and_filter_blocks(true);
+        options.set_block_based_table_factory(&table);
+        options.set_level_zero_file_num_compaction_trigger(8);
+        // A backlog of compactions makes only watches slower, and must not stall the writes of items.
+        options.set_level_zero_slowdown_writes_trigger(1 << 20);
+        options.set_level_zero_stop_writes_trigger(1 << 20);
+        options.set_soft_pending_compaction_bytes_limit(0);
+        options.set_hard_pending_compaction_bytes_limit(0);
+        options
     }
 
     /// Makes flushes write large records to blob files, so that compactions copy only a reference to them.

@@ -16,6 +16,7 @@
 //!   digest index       0d | table 00 | hash u64 | esc(key) 00 00 | esc(sort key) 00 00
 //!   key hint           0f | target node u128 | partition u16 | item key
 //!   vote state         10
+//!   feed row           11 | shard u16 | sequence u64   (in the column family `feed`)
 //! ```
 //!
 //! Kinds 07 to 09 and 0f are in the column family `hints`, which exists even if this node does not store the partition.
@@ -65,6 +66,8 @@ pub enum KeyKind {
     KeyHint = 15,
     /// The reason why this node does not vote in the partition, if there is one. Since format level 2.
     VoteState = 16,
+    /// A row of a feed log. Since format level 2.
+    FeedRow = 17,
 }
 
 /// The form in which a node remembers a write that an owner has missed.
@@ -384,7 +387,7 @@ pub fn hint_prefix(kind: HintKind, target: NodeId, partition: PartitionId) -> Ve
 /// The length in bytes of the prefix of a hint's storage key: the key type byte and a [`HintId`].
 const HINT_PREFIX_BYTES: usize = 1 + 16 + 2 + 4;
 
-fn escape(bytes: &[u8], out: &mut Vec<u8>) {
+pub(super) fn escape(bytes: &[u8], out: &mut Vec<u8>) {
     for &byte in bytes {
         out.push(byte);
         if byte == 0 {
@@ -395,7 +398,7 @@ fn escape(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Unescapes `bytes` up to the terminator, and returns the result and the remaining input.
-fn unescape(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+pub(super) fn unescape(bytes: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let mut out = Vec::new();
     let mut rest = bytes;
     loop {

@@ -4,6 +4,7 @@
 mod actors;
 mod copy;
 mod digest_index;
+mod feed_row;
 pub mod inspection;
 mod key;
 mod listing;
@@ -14,6 +15,9 @@ mod storage;
 pub use actors::DotIssuer;
 pub use copy::{UnreadableCopy, decode_verified, decode_verified_row, verified_header};
 pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor, ScrubPage, ScrubRange};
+pub use feed_row::{
+    FeedEntry, FeedRange, FeedRow, FeedRowHeader, FeedRowId, FeedSeek, FeedState, FeedWrites, StoredFeedRow,
+};
 pub(crate) use key::address_at_position;
 pub use key::{
     DueIndex, HintId, HintKind, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,

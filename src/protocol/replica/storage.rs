@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{DigestRange, HintKind, ItemKey, ScrubRange};
+use super::{DigestRange, FeedRange, FeedSeek, FeedWrites, HintKind, ItemKey, ScrubRange, StoredFeedRow};
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{Grouping, NodeId, PartitionId, WallTime};
 
@@ -206,6 +206,16 @@ pub struct Batch {
     pub replaced: Vec<(PartitionId, usize)>,
     /// The total size in bytes of the hints that the batch overwrites or deletes.
     pub replaced_hint_bytes: usize,
+    /// The changes to the feed log.
+    pub feed: FeedWrites,
+}
+
+impl Batch {
+    /// Returns whether there is nothing to commit.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.mutations.is_empty() && self.feed.is_empty()
+    }
 }
 
 /// A shard's read interface to local storage. Writes are returned as a [`Batch`], which the shard's driver commits.
@@ -251,6 +261,13 @@ pub trait Storage {
 
     /// Starts listing hints. The page is passed to `Shard::handle_hints` with `id`.
     fn list_hints(&mut self, id: ReadId, range: HintRange);
+
+    /// Finds one row of the feed logs. Called a few hundred times at most when a shard starts, and may block.
+    fn load_feed_row(&mut self, seek: FeedSeek) -> Result<Option<StoredFeedRow>, ReadError>;
+
+    /// Starts reading a feed log. The page is passed to `Shard::handle_feed_rows` with `id`. It ends before a row that
+    /// is lost to corruption, so an error means that a retry may succeed.
+    fn read_feed(&mut self, id: ReadId, range: FeedRange);
 
     /// Calls `visit` with the key and record size of each stored hint of either kind. Called once when a shard starts,
     /// and may block.

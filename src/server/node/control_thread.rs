@@ -16,7 +16,7 @@ use quorate_protocol::types::Instant;
 use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{ClusterSpec, Failure, FailureCode, NodeState, decode_control};
-use quorate_shard::{ABSENT_AFTER, ShardConfig};
+use quorate_shard::{ABSENT_AFTER, FeedConfig, ShardConfig};
 use quorate_storage::{RebuildReport, ShardCallbacks, Store, StoreOptions};
 use quorate_transport::{ConnectionPurpose, NodeSecret, SegmentationOffload, TransportStats, bind, server_config};
 use tokio::sync::{mpsc, oneshot};
@@ -94,6 +94,8 @@ pub(super) struct ControlPlane {
     pub(super) phase_reporter: PhaseReporter,
     /// The last time that this node, while leaving the cluster, checked whether it still holds data.
     pub(super) leave_checked_at: Instant,
+    /// The time at which this node closed its feed logs. It can then no longer stay in the cluster.
+    pub(super) feed_closed_at: Option<Instant>,
     /// Whether another member has confirmed this node's departure.
     pub(super) leave_acknowledged: bool,
 }
@@ -141,6 +143,7 @@ impl ControlPlane {
         let epochs = epoch::open((&store, boot), (clock.instant(), disk_epoch), accept_loss)?;
         let secret = reset_secret(&store)?;
         let spec = load_spec(&store)?;
+        let feed_closed_at = store.meta().record(super::metadata::FEED_CLOSED_RECORD)?.map(|_| clock.instant());
         // No listener may start with credentials that lack a stored revocation.
         let stored_serials = revocation::load_serials(&store, &current)?;
         if let Some(spec) = &spec {
@@ -210,6 +213,7 @@ impl ControlPlane {
             connections_max: fd_limits.connections,
             phase_reporter,
             leave_checked_at: Instant::default(),
+            feed_closed_at,
             leave_acknowledged: false,
         })
     }
@@ -357,6 +361,11 @@ impl ControlPlane {
 
     async fn start_shards(&mut self, store: &Store, view: &Arc<View>) -> Result<(), Failure> {
         let verification = self.shared.verification();
+        let feed = FeedConfig {
+            retention: self.shared.config.feed.retention,
+            bytes_max: self.shared.config.feed.bytes_max.as_bytes() / u64::from(self.shared.config.shard_count()),
+            is_new_disk: self.spec.is_none(),
+        };
         let mut waiting = Vec::new();
         for (number, thread) in (0_u16..).zip(&mut self.shards) {
             let inbox = self.shared.inboxes.get(usize::from(number)).cloned();
@@ -384,6 +393,7 @@ impl ControlPlane {
                     unclean_start: self.unclean_start,
                     skew_max: HLC_AHEAD_MAX,
                     receipt_window: HLC_AHEAD_MAX,
+                    feed,
                 },
                 accept_policy: self.cx.accept_policy.clone(),
                 ready,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_pki::Role;
 use quorate_protocol::formats::FormatPhase;
 use quorate_protocol::ring::{ClusterMetadata, LayoutId, Removal, RemovedBy, TableSettings, Tables};
-use quorate_protocol::types::TableName;
+use quorate_protocol::types::{NodeId, TableName};
 use quorate_protocol::wire::{Failure, FailureCode, TableChange};
 use quorate_storage::MetaError;
 use quorate_transport::client_quota::within_fair_share;
@@ -26,9 +26,14 @@ use crate::cluster::epoch;
 use crate::cluster::gossip::send_metadata;
 use crate::cluster::rpc::sync_member_links;
 use crate::error::NodeError;
+use crate::shard::inbox::ShardInput;
 
 /// The interval at which a leaving node checks whether it still holds data and, if not, announces its departure.
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for which a leaving node lets watches read its closed feed logs before it announces its departure.
+const FEED_DRAIN_TIME_MAX: Duration = Duration::from_secs(60);
+/// The key of the empty record that commits a leaving node to its removal. It is part of the disk format.
+pub(super) const FEED_CLOSED_RECORD: &str = "feed-closed";
 
 impl ControlPlane {
     /// Applies an administrator's change of the members or layout, provided that the current layout is `expected`.
@@ -131,7 +136,11 @@ impl ControlPlane {
             tracing::warn!("rejected the metadata of a cluster that was created separately");
             return Ok(());
         }
-        let next = ClusterMetadata::clone(&ours).join(theirs);
+        let mut next = ClusterMetadata::clone(&ours).join(theirs);
+        // Watches have been told that this node acknowledges nothing more, so it is too late to cancel its departure.
+        if self.feed_closed_at.is_some() && !next.layout().leaving().contains(&self.shared.node) {
+            next = with_own_removal(&next, self.shared.node);
+        }
         let (Some(spec), Some(store)) = (&self.spec, &self.store) else { return Ok(()) };
         if next == *ours {
             return Ok(());
@@ -219,10 +228,14 @@ impl ControlPlane {
 
     /// Advances this node's graceful departure from the cluster. Once it has handed over all data, the node records its
     /// own permanent removal. Returns `true` when another member has confirmed the removal and the node can stop.
+    ///
+    /// While watches are reading its feed logs, the node first closes the logs and delays its removal. The other
+    /// members would disconnect it, and the watches would count the logs as lost.
     pub(super) async fn poll_leave(&mut self) -> Result<bool, NodeError> {
         let (me, now) = (self.shared.node, self.shared.clock.instant());
         let Some(metadata) = self.shared.metadata() else { return Ok(false) };
-        if !metadata.layout().leaving().contains(&me) || now.since(self.leave_checked_at) < LEAVE_CHECK_INTERVAL {
+        let is_leaving = metadata.layout().leaving().contains(&me) || self.feed_closed_at.is_some();
+        if !is_leaving || now.since(self.leave_checked_at) < LEAVE_CHECK_INTERVAL {
             return Ok(false);
         }
         self.leave_checked_at = now;
@@ -234,14 +247,32 @@ impl ControlPlane {
             return Ok(self.leave_acknowledged);
         }
         let reports = self.shared.reports().await;
-        if reports.len() == self.shared.inboxes.len() && reports.iter().all(|report| report.has_left) {
-            let registry =
-                metadata.registry().clone().with_removal(me, Removal { by: RemovedBy::Itself, accept_loss: false });
-            let removed = metadata.next(registry, metadata.layout().clone());
-            self.merge_metadata(removed.map_err(|error| NodeError::InvalidMetadata(error.to_string()))?).await?;
+        let has_left = reports.len() == self.shared.inboxes.len() && reports.iter().all(|report| report.has_left);
+        if !has_left && self.feed_closed_at.is_none() {
+            return Ok(false);
+        }
+        let has_readers = reports.iter().any(|report| report.has_feed_readers);
+        match (self.feed_closed_at, &self.store) {
+            (None, Some(store)) if has_readers => {
+                epoch::persist_records(store, vec![(FEED_CLOSED_RECORD, Bytes::new())]).await?;
+                self.feed_closed_at = Some(now);
+                tracing::info!("this node has handed over all data; waiting for watches to read its feed logs");
+            }
+            (Some(closed_at), _) if has_readers && now.since(closed_at) < FEED_DRAIN_TIME_MAX => {}
+            _ => self.merge_metadata(with_own_removal(&metadata, me)).await?,
+        }
+        // This is repeated, because the shards of a restarted node do not know it.
+        if self.feed_closed_at.is_some() {
+            self.shared.inboxes.iter().for_each(|inbox| inbox.push(ShardInput::CloseFeed));
         }
         Ok(false)
     }
+}
+
+/// Returns `metadata` with the record that the node `me` has left the cluster.
+fn with_own_removal(metadata: &ClusterMetadata, me: NodeId) -> ClusterMetadata {
+    let registry = metadata.registry().clone().with_removal(me, Removal { by: RemovedBy::Itself, accept_loss: false });
+    metadata.clone().join(metadata.next(registry, metadata.layout().clone()).expect("the layout is unchanged"))
 }
 
 /// Refuses to give a table settings if the client `author` has used up its quota of tables or of table names.

@@ -251,6 +251,7 @@ impl<'db> ShardDriver<'db> {
             oldest_scrub: self.shard.oldest_scrub_age(now),
             moves: self.shard.moves(),
             has_left: self.shard.has_left(),
+            has_feed_readers: self.shard.has_feed_readers(now),
         }
     }
 
@@ -326,6 +327,9 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Completed(ReadCompletion::Hints { id, result }) => {
                 self.shard.handle_hints(now, id, result, &mut self.storage);
             }
+            ShardInput::Completed(ReadCompletion::Feed { id, result }) => {
+                self.shard.handle_feed_rows(now, id, result, &mut self.storage);
+            }
             ShardInput::Completed(ReadCompletion::PartitionCreated(partition)) => {
                 self.storage.activate_partition(partition);
                 let created = self.shard.handle_created(now, partition, &mut self.storage);
@@ -350,6 +354,7 @@ impl<'db> ShardDriver<'db> {
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
             ShardInput::Verification(verification) => self.shard.set_verification(now, verification),
             ShardInput::AcceptLoss => self.shard.accept_majority_loss(),
+            ShardInput::CloseFeed => self.shard.close_feed(now, &mut self.storage),
             ShardInput::PurgeState(state) => self.shard.set_purge_state(now, state, &mut self.storage),
             ShardInput::ClockBounds(bounds) => self.shard.set_clock_bounds(bounds),
             ShardInput::SlowLogThreshold(threshold) => self.shard.set_slow_threshold(threshold),
@@ -374,7 +379,7 @@ impl<'db> ShardDriver<'db> {
         self.shard.handle_tick(now, &mut self.storage);
         while self.shard.has_turn() {
             let batch = self.shard.take_turn(now);
-            if !batch.mutations.is_empty() {
+            if !batch.is_empty() {
                 let started = self.clock.instant();
                 self.sequence = self.storage.commit(&batch)?;
                 // Refresh the time so that request latencies include the commit.

@@ -88,6 +88,8 @@ pub(crate) enum ShardInput {
     Verification(Verification),
     /// An administrator accepts the majority losses that the shard has detected.
     AcceptLoss,
+    /// The node has handed over all data and is committed to its removal, so the feed log gets no more rows.
+    CloseFeed,
     /// The node's purge state, or `None` if the shard must take no part in replication.
     PurgeState(Option<PurgeState>),
     /// The range in which this node's wall clock agrees with most members' clocks.
@@ -201,6 +203,7 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::Failed(_)
         | ShardInput::Verification(_)
         | ShardInput::AcceptLoss
+        | ShardInput::CloseFeed
         | ShardInput::PurgeState(_)
         | ShardInput::DiskLevel(..)
         | ShardInput::ClockBounds(_)

@@ -65,6 +65,8 @@ pub(crate) struct ShardReport {
     pub(crate) moves: Vec<MoveStatus>,
     /// Whether the node is leaving the cluster and this shard has handed over all its data.
     pub(crate) has_left: bool,
+    /// Whether a watch is reading the feed log, and has not been told that it is closed.
+    pub(crate) has_feed_readers: bool,
 }
 
 impl ShardReport {

@@ -46,8 +46,8 @@ use self::exchange::{Exchange, ExchangeOutcome, ExchangeStep, SyncResult};
 use self::schedule::{ExchangeSchedule, RUNNING_MAX};
 use crate::env::{ANNOUNCE_INTERVAL, Now, ShardEnv, Ticket, TicketTable};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoredItem, TreePageResult, VoteState,
-    pairs_of,
+    ItemRef, LocalCopy, LocalRead, LocalState, PAGE_ITEMS, ShardContext, StoreCause, StoredItem, TreePageResult,
+    VoteState, pairs_of,
 };
 
 /// Delay before a differing Merkle leaf is compared again. It is long enough for in-flight writes to reach both
@@ -498,7 +498,7 @@ impl AntiEntropy {
             let before = ours.as_ref().map_or(0, |stored| stored.record.len());
             let takes_over = cx.awaits_exchange(pair) && !is_leaving(cx, partition);
             match cx.check_space_for_merge(before, joined.record.len()) {
-                Ok(()) => cx.store(partition, key, ours.as_ref(), joined.clone()),
+                Ok(()) => cx.store(partition, key, ours.as_ref(), joined.clone(), StoreCause::Maintenance),
                 // A replica that could not store the item must not become ready or verified.
                 Err(_) if takes_over || cx.is_unverified(partition) => {
                     return self.fail_exchange(cx, exchange_id);

@@ -15,6 +15,8 @@ const RANGE_BITS: u64 = HANDOFF_BIT | RPC_BIT;
 const SCAN_BIT: u64 = 1 << 60;
 /// The bit that, together with `RANGE_BITS`, marks the correlation ID of a request for a vote.
 const ROUND_BIT: u64 = 1 << 59;
+/// The bit that, together with `RANGE_BITS`, marks the correlation ID of a forwarded poll of a feed log.
+const FEED_BIT: u64 = 1 << 58;
 
 /// A decoded correlation ID, which identifies the state machine and request that a response belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub(crate) enum Correlation {
     Scan(u64),
     /// A request for a vote on a linearizable item, with the ID of the round's step.
     Round(u64),
+    /// A forwarded poll of a feed log, with its ID.
+    Feed(u64),
     /// A background request, such as one for anti-entropy or for repairing a corrupt item, with its RPC ID.
     Rpc(u64),
     /// A hint delivery, with its ID. ID 0 marks a request whose response is ignored.
@@ -44,6 +48,7 @@ impl Correlation {
         match correlation & RANGE_BITS {
             RANGE_BITS if correlation & SCAN_BIT != 0 => Self::Scan(correlation & (SCAN_BIT - 1)),
             RANGE_BITS if correlation & ROUND_BIT != 0 => Self::Round(correlation & (ROUND_BIT - 1)),
+            RANGE_BITS if correlation & FEED_BIT != 0 => Self::Feed(correlation & (FEED_BIT - 1)),
             RANGE_BITS => Self::Range(correlation & !RANGE_BITS),
             RPC_BIT => Self::Rpc(correlation & (RPC_BIT - 1)),
             HANDOFF_BIT => Self::Handoff(correlation & (RPC_BIT - 1)),
@@ -59,6 +64,11 @@ impl Correlation {
     /// Returns the correlation ID for the requests of one step of a Paxos round.
     pub(crate) const fn round(id: u64) -> u64 {
         RANGE_BITS | ROUND_BIT | id
+    }
+
+    /// Returns the correlation ID for a forwarded poll of a feed log.
+    pub(crate) const fn feed(id: u64) -> u64 {
+        RANGE_BITS | FEED_BIT | id
     }
 
     /// Returns the correlation ID for a background request.

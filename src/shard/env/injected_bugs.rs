@@ -212,11 +212,13 @@ pub enum InjectedBug {
     ReusePurgedBallot,
     /// Violates I24 (reads settle writes): a proposer that resumes after a pause proposes a write that has timed out.
     ProposeAfterDeadline,
+    /// Violates I33 (the feed skips nothing): an owner does not log a write that it acknowledges but already has.
+    OnlyChangesLogged,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 88] = [
+    pub const ALL: [Self; 89] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -305,5 +307,6 @@ impl InjectedBug {
         Self::ReadIgnoresFirstPromise,
         Self::ReusePurgedBallot,
         Self::ProposeAfterDeadline,
+        Self::OnlyChangesLogged,
     ];
 }

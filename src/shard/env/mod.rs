@@ -52,6 +52,7 @@ use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
 use crate::anti_entropy::ExchangePair;
+use crate::local::FeedConfig;
 use crate::quorum::{JointQuorum, SetQuorum};
 
 /// Time budget of a background request to another owner.
@@ -94,6 +95,8 @@ pub struct ShardConfig {
     /// Time for which a linearizable item keeps a receipt, and by which a write ID may be ahead. Only the simulator
     /// uses a value other than `skew_max`.
     pub receipt_window: Duration,
+    /// The settings of the feed log.
+    pub feed: FeedConfig,
 }
 
 /// The state that a shard's state machines share in order to route requests and communicate with other nodes: the
@@ -565,6 +568,12 @@ impl ShardEnv {
 
     /// Returns whether all members report lost votes, and this node may store its vote states.
     pub(crate) fn tracks_lost_votes(&self) -> bool {
+        self.view.formats.prepared() >= FormatLevel::V2
+    }
+
+    /// Returns whether the members keep feed logs. They begin when they are prepared, so that all of them do by the
+    /// time that one is enabled and serves a watch.
+    pub(crate) fn has_feed_logs(&self) -> bool {
         self.view.formats.prepared() >= FormatLevel::V2
     }
 

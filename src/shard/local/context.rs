@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    DigestRange, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation, ReadId, ScanRange, Storage,
+    DigestRange, FeedRange, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, Mutation, ReadId, ScanRange,
+    Storage,
 };
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::view::PeerIndex;
@@ -99,6 +100,15 @@ impl<'a> ShardContext<'a> {
 
     pub(crate) fn list_hints(&mut self, id: ReadId, range: HintRange) {
         self.storage.list_hints(id, range);
+    }
+
+    pub(crate) fn read_feed(&mut self, id: ReadId, range: FeedRange) {
+        self.storage.read_feed(id, range);
+    }
+
+    /// Deletes the rows of the feed log that exceed its limits.
+    pub(crate) fn trim_feed(&mut self) {
+        self.local.feed.trim(self.now.instant, self.env, self.local.disk_level);
     }
 
     pub(crate) fn read_range(&mut self, id: ReadId, range: KeyRange) {

@@ -8,7 +8,7 @@ use quorate_protocol::replica::{DueIndex, ItemKey, Mutation};
 use quorate_protocol::types::{Hlc, Instant, PartitionId, WallTime};
 use quorate_protocol::version::{DueTimes, Siblings};
 
-use super::{ShardContext, ShardEvent, StoredItem};
+use super::{ShardContext, ShardEvent, StoreCause, StoredItem};
 
 /// Maximum time that anti-entropy waits for a partition's old tombstones to be removed after the purge horizon
 /// advances. Without the wait, it would compare every tombstone that only one replica has removed so far. Without the
@@ -109,7 +109,7 @@ impl ShardContext<'_> {
     /// to remove them.
     pub(crate) fn store_if_due(&mut self, partition: PartitionId, key: &ItemKey, stored: &StoredItem) {
         if self.is_due(stored.item.due_times()) {
-            self.store(partition, key, Some(stored), stored.clone());
+            self.store(partition, key, Some(stored), stored.clone(), StoreCause::Maintenance);
         }
     }
 

@@ -21,6 +21,8 @@ pub(crate) enum Waiter {
     /// A completed anti-entropy exchange that cannot count toward this replica's catch-up until the items it received
     /// are durable.
     Exchange(CompletedExchange),
+    /// The rows of the feed log up to this number, which may be served once they are durable.
+    FeedRows(u64),
     /// A request for an fsync on which no operation depends.
     Fsync,
 }

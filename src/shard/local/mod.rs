@@ -18,6 +18,7 @@ mod disk_space;
 mod due_rows;
 mod durability;
 mod events;
+mod feed;
 mod headers;
 mod hint_reads;
 mod hint_usage;
@@ -37,6 +38,8 @@ pub(crate) use disk_space::may_start_deletion;
 pub use disk_space::{DiskLevel, DiskSpace};
 pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;
+pub use feed::FeedConfig;
+pub(super) use feed::{FeedLog, Logged, StoreCause};
 pub(super) use headers::{ReadDetail, decode_header_reply, replaces_values};
 pub(super) use hint_reads::{HintRead, HintReads};
 pub(super) use hints::{DELIVERY_TIMEOUT, HintTarget, PAGE_BYTES, PAGE_HINTS};
@@ -213,7 +216,7 @@ impl ShardContext<'_> {
     }
 
     /// Replaces the local item `before` with `stored` in the next commit, and updates the recent-writes log, the
-    /// digest, expiry and purge indexes, and the Merkle tree.
+    /// digest, expiry and purge indexes, the Merkle tree and the feed log.
     ///
     /// Expired values are removed first, as are tombstones and other metadata older than the purge horizon. An item
     /// that is then empty is not kept on disk.
@@ -223,6 +226,7 @@ impl ShardContext<'_> {
         key: &ItemKey,
         before: Option<&StoredItem>,
         mut stored: StoredItem,
+        cause: StoreCause,
     ) {
         if key.is_hint() {
             let before = before.map(|stored| stored.record.len());
@@ -247,6 +251,7 @@ impl ShardContext<'_> {
         }
         self.env.counters.sibling_warnings += u64::from(stored.item.versions().len() == VERSIONS_WARN);
         self.env.counters.version_vector_warnings += u64::from(stored.item.vector().len() == VECTOR_ENTRIES_WARN);
+        self.log_change(key, before.map(|before| &before.item), &stored.item, cause);
         let is_register = stored.item.register().is_some();
         if is_register {
             // The copies that a repair has fetched may predate this write, and could not restore it as a vote.
@@ -332,6 +337,7 @@ impl ShardContext<'_> {
 
     /// Moves the corrupt record of an item to quarantine. The caller must rebuild the partition's Merkle tree.
     pub(crate) fn quarantine_item(&mut self, partition: PartitionId, key: &ItemKey, corrupt: Bytes) {
+        self.log_quarantine(key);
         self.local.batch.mutations.push(Mutation { partition, key: key.quarantine_key(), value: Some(corrupt) });
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
         self.write_digest(partition, &ListedItem::absent(key.as_bytes().clone()));
@@ -394,10 +400,10 @@ impl ShardContext<'_> {
     pub(crate) fn repair(
         &mut self,
         address: &Address,
-        partition: PartitionId,
-        key: &ItemKey,
+        ItemRef { partition, key }: ItemRef<'_>,
         theirs: StoredItem,
         copy: LocalCopy,
+        cause: StoreCause,
     ) {
         // Do not replace an unreadable copy here, because other owners may have versions that `theirs` lacks.
         let Ok(ours) = copy else { return };
@@ -407,7 +413,7 @@ impl ShardContext<'_> {
                 .check_space_for_merge(ours.as_ref().map_or(0, |stored| stored.record.len()), joined.record.len())
                 .is_ok()
         {
-            self.store(partition, key, ours.as_ref(), joined);
+            self.store(partition, key, ours.as_ref(), joined, cause);
         }
     }
 
@@ -418,10 +424,10 @@ impl ShardContext<'_> {
         issuer.or_insert_with(|| DotIssuer::new(self.env.rng.next_u64())).next_dot(stored.map(|stored| &stored.item))
     }
 
-    /// Returns whether the local copy of an item is committed and, with `sync` durability, fsynced. If not, the
-    /// operation tagged `ticket` is notified once it is.
-    pub(crate) fn poll_stored(&mut self, key: &ItemKey, ticket: Ticket) -> bool {
-        let written = self.local.items.is_written(key);
+    /// Returns whether the local copy of an item and its entry in the feed log are committed and, with `sync`
+    /// durability, fsynced. If not, the operation tagged `ticket` is notified once they are.
+    pub(crate) fn poll_stored(&mut self, key: &ItemKey, logged: Logged, ticket: Ticket) -> bool {
+        let written = logged.has_entry || self.local.items.is_written(key);
         self.local.durability.enqueue(key, written, Waiter::Ticket(ticket)).is_some()
     }
 

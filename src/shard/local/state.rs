@@ -19,6 +19,7 @@ use super::disk_space::{DiskLevel, DiskSpace};
 use super::due_rows::DueRows;
 use super::durability::{DurabilityQueue, Waiter};
 use super::events::ShardEvent;
+use super::feed::FeedLog;
 use super::hint_usage::HintUsage;
 use super::hints::Hints;
 use super::incarnations::Incarnations;
@@ -60,6 +61,7 @@ pub(crate) struct LocalState {
     /// The corrupt items that are being repaired.
     pub(super) corrupt: CorruptItems,
     pub(super) durability: DurabilityQueue,
+    pub(super) feed: FeedLog,
     /// The writes of the current event-loop turn.
     pub(super) batch: Batch,
     /// The shard events that the dispatcher has yet to deliver.
@@ -69,11 +71,12 @@ pub(crate) struct LocalState {
 }
 
 impl LocalState {
-    /// Loads the recent-writes logs and Merkle trees of this shard's partitions.
+    /// Loads the recent-writes logs and Merkle trees of this shard's partitions, and its feed log. `boot` is a random
+    /// ID of this process.
     ///
     /// # Errors
     /// Fails if the stored state of a partition cannot be read.
-    pub(crate) fn load(env: &mut ShardEnv, storage: &mut dyn Storage) -> Result<Self, ReadError> {
+    pub(crate) fn load(env: &mut ShardEnv, boot: u64, storage: &mut dyn Storage) -> Result<Self, ReadError> {
         let (mut partitions, mut trees) = (BTreeMap::new(), MerkleTrees::default());
         let (mut readiness, mut lost) = (PartitionReadiness::default(), BTreeSet::new());
         let mut scrubs = Scrubs::default();
@@ -130,6 +133,7 @@ impl LocalState {
             hints: Hints::default(),
             corrupt: CorruptItems::default(),
             durability: DurabilityQueue::new(env.config.durability),
+            feed: FeedLog::load(env, boot, storage),
             batch: Batch::default(),
             events: Vec::new(),
             disk_level: DiskLevel::default(),
@@ -197,6 +201,14 @@ impl LocalState {
 
     pub(crate) fn durability_mut(&mut self) -> &mut DurabilityQueue {
         &mut self.durability
+    }
+
+    pub(crate) fn feed(&self) -> &FeedLog {
+        &self.feed
+    }
+
+    pub(crate) fn feed_mut(&mut self) -> &mut FeedLog {
+        &mut self.feed
     }
 
     pub(crate) fn due_rows(&self) -> &DueRows {
@@ -447,6 +459,8 @@ impl LocalState {
             }
         }
         let mut batch = std::mem::take(&mut self.batch);
+        batch.feed = self.feed.take_writes(now.instant, env, self.disk_level);
+        self.durability.turn_waiters.extend(batch.feed.rows.last().map(|(id, _)| Waiter::FeedRows(id.sequence)));
         self.trees.write_checkpoints(&self.partitions, env.view.layout.partition_bits(), &mut batch);
         batch
     }

@@ -15,7 +15,8 @@ use quorate_protocol::wire::{
 use super::request::validate_linearizable;
 use crate::env::{Destination, InjectedBug, ShardEnv, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, VoteState, latch_full_failure, may_start_deletion,
+    ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem, VoteState, latch_full_failure,
+    may_start_deletion,
 };
 
 /// The decoded body of a request for a vote.
@@ -142,6 +143,7 @@ fn vote(
     let empty = Siblings::default();
     let ours = stored.as_ref().map_or(&empty, |stored| &stored.item);
     let mut vote = Vote { granted: false, promised: ours.promised(), record: Bytes::new(), proposer: None };
+    let mut logged = None;
     let changed = match request {
         VoteRequest::Peek(known) => {
             vote.granted = ours.proposal_id() == known && confirms_read(cx.env(), ours);
@@ -160,9 +162,11 @@ fn vote(
         VoteRequest::Accept(proposal) => {
             vote.granted =
                 proposal.item.promised() >= ours.promised() || cx.env().has_bug(InjectedBug::AcceptBelowPromise);
+            logged = vote.granted.then(|| cx.log_acknowledged(key, stored.as_ref(), &proposal.item));
             (vote.granted && proposal.item.proposal_id() > ours.proposal_id()).then_some(proposal)
         }
     };
+    let awaits_entry = changed.is_none() && logged.is_some_and(|logged| logged.needs_fsync(cx));
     if let Some(changed) = changed {
         // Only the value counts, so that reads and deletes keep working on a nearly full disk.
         let bytes = changed.item.value_bytes();
@@ -171,10 +175,17 @@ fn vote(
         {
             return Err(failure);
         }
-        cx.store(partition, key, stored.as_ref(), changed);
+        cx.store(
+            partition,
+            key,
+            stored.as_ref(),
+            changed,
+            logged.map_or(StoreCause::Maintenance, StoreCause::Acknowledged),
+        );
     }
     let bytes = Frame::encode(cx.env().response_header(Kind::Vote, header.correlation), &vote);
     match vote.granted {
+        true if awaits_entry => cx.reply_after_next_fsync(source, bytes),
         true => cx.reply_with_vote(source, key, bytes),
         false => cx.env_mut().reply(source, bytes),
     }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Nothing is answered before the round has its quorum, because the local copy may be stale or may hold a proposal
-//! that is never chosen. A request that arrives during a round waits for the next one.
+//! that is never chosen. A request that arrives during a round waits for the next one. A retry of an applied write
+//! takes no `Peek`, because the owners must log what they acknowledge: I33 (the feed skips nothing).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,7 +30,7 @@ use super::request::{RegisterRequest, RoundSummary};
 use super::vote_collector::VoteCollector;
 use crate::anti_entropy::ExchangePair;
 use crate::env::{Correlation, InjectedBug, Now, ShardEnv, Ticket, remaining_ms};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoredItem, latch_full_error};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, ShardEvent, StoreCause, StoredItem, latch_full_error};
 use crate::quorum::QuorumStatus;
 use crate::requests::{RequestMonitor, Verb, clock_skew_error};
 
@@ -274,6 +275,13 @@ impl Proposer {
 
     /// Returns whether a `Peek` can confirm the local copy `item`, and tells `votes` whose grant that needs.
     fn plan_peek(&self, cx: &ShardContext<'_>, item: &Siblings, votes: &mut VoteCollector) -> bool {
+        // The owners that would confirm an earlier attempt may have received it in a transfer, without logging it.
+        if self.batch.iter().any(RegisterRequest::is_replayed_write)
+            && cx.may_be_watched(&self.key)
+            && !cx.env().has_bug(InjectedBug::OnlyChangesLogged)
+        {
+            return false;
+        }
         let proposer = item.proposal_id().ballot.proposer;
         let needs_proposer = !item.versions().is_empty() && cx.needs_proposer(self.partition, proposer);
         confirms_read(cx.env(), item) && (!needs_proposer || votes.require_proposer(cx, proposer))
@@ -296,7 +304,7 @@ impl Proposer {
         let request = PrepareRequest { address: self.address.clone(), ballot, known: item.proposal_id() };
         if item.promise(ballot) && !cx.env().has_bug(InjectedBug::OwnPromiseLast) {
             cx.cache_next_write();
-            cx.store(self.partition, &self.key, stored, StoredItem::encode(item));
+            cx.store(self.partition, &self.key, stored, StoredItem::encode(item), StoreCause::Maintenance);
         }
         let frame = Frame::encode(self.header(cx, Kind::Prepare), &request);
         self.start_vote(cx, Phase::Prepare(Promises { ballot, highest: Siblings::default() }), votes, frame);
@@ -337,8 +345,9 @@ impl Proposer {
         let item = state.into_proposal(&self.address, id, &self.clock(cx));
         let frame = MergeRequest::encode_frame(self.header(cx, Kind::Accept), &self.address, &item);
         let record = frame.slice(frame.len() - item.record_bytes()..);
+        let cause = StoreCause::Acknowledged(cx.log_acknowledged(&self.key, stored, &item));
         cx.cache_next_write();
-        cx.store(self.partition, &self.key, stored, StoredItem::new(item, record));
+        cx.store(self.partition, &self.key, stored, StoredItem::new(item, record), cause);
         self.start_vote(cx, Phase::Accept(id), votes, frame);
     }
 

@@ -77,6 +77,11 @@ impl RegisterRequest {
         }
     }
 
+    /// Returns whether the last evaluation has found that an earlier attempt of this write was applied.
+    pub(super) fn is_replayed_write(&self) -> bool {
+        matches!(self.evaluation, Some(Evaluation::Replayed(receipt)) if receipt.outcome.is_applied())
+    }
+
     /// Applies the request to `state`, and keeps the result until the round has its quorum.
     pub(super) fn evaluate(&mut self, env: &ShardEnv, state: &mut RegisterState, clock: &RegisterClock) {
         let is_repeat = self.is_repeat() && !env.has_bug(InjectedBug::OmitFailureReceipts);

@@ -8,7 +8,8 @@ use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, K
 
 use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, latch_full_failure, may_start_deletion, replaces_values,
+    ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem, latch_full_failure, may_start_deletion,
+    replaces_values,
 };
 
 /// A peer's merge or hint request that is waiting for the local copy to be read from disk.
@@ -165,6 +166,8 @@ impl ReplicaWriter {
             cx.log_late_writes(ItemRef::new(partition, key), &ours.item, &theirs.item);
         }
         let before = ours.as_ref().map_or(0, StoredItem::stored_bytes);
+        // Only an `Accept` counts for a linearizable item. If the merge fails after all, its entry costs watches a read.
+        let logged = theirs.item.register().is_none().then(|| cx.log_acknowledged(key, ours.as_ref(), &theirs.item));
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
             let after = joined.record.len();
             if let Err(failure) = cx.check_hint_capacity(key, before, after) {
@@ -176,7 +179,13 @@ impl ReplicaWriter {
             {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
-            cx.store(partition, key, ours.as_ref(), joined);
+            cx.store(
+                partition,
+                key,
+                ours.as_ref(),
+                joined,
+                logged.map_or(StoreCause::Maintenance, StoreCause::Acknowledged),
+            );
         }
         let fsynced = cx.local().durability().is_sync() || header.wants_fsync();
         let kind = if key.is_hint() { Kind::HintReply } else { Kind::MergeReply };
@@ -184,6 +193,7 @@ impl ReplicaWriter {
         let reply_header = cx.env().response_header(kind, header.correlation);
         let bytes = Frame::encode(reply_header, &reply);
         match header.wants_fsync() {
+            _ if logged.is_some_and(|logged| logged.needs_fsync(cx)) => cx.reply_after_next_fsync(source, bytes),
             true => cx.reply_when_fsynced(source, key, bytes),
             false => cx.reply_when_durable(source, key, bytes),
         }

@@ -43,7 +43,7 @@ use super::operation::{Operation, PutStage};
 use super::replicate::Replicator;
 use super::write::{add_receipt, covers_context, live_version_count};
 use crate::env::Ticket;
-use crate::local::{ShardContext, StoredItem};
+use crate::local::{ShardContext, StoreCause, StoredItem};
 
 /// The classification of a put by the earlier uses of its write ID (idempotency key), which distinguishes a new write
 /// from a retry.
@@ -125,10 +125,11 @@ pub(super) fn try_handle_retry(
     put.stage = PutStage::Minted { dot, token, versions: live_version_count(item, cx.now().wall_time) };
     operation.start_write_quorum(cx.env());
     let record = replicator.replicate(cx, id, item, &[]);
+    let logged = cx.log_acknowledged(&key, existing, item);
     if changed {
-        cx.store(partition, &key, existing, StoredItem::new(item.clone(), record));
+        cx.store(partition, &key, existing, StoredItem::new(item.clone(), record), StoreCause::Acknowledged(logged));
     }
-    if cx.poll_stored(&key, Ticket::Operation(id)) {
+    if cx.poll_stored(&key, logged, Ticket::Operation(id)) {
         replicator.on_local_write_stored(cx, id);
     }
     true

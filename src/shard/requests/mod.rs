@@ -178,7 +178,7 @@ use self::replicate::Replicator;
 use self::timers::TimerKind;
 use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
-use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, latch_full_failure, may_start_deletion};
+use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure, may_start_deletion};
 
 /// The state machine that coordinates or forwards the gets and puts of one shard.
 #[derive(Debug)]
@@ -577,7 +577,7 @@ impl RequestCoordinator {
             Some(LocalReadPurpose::ReadRepair { address, merged, purge_epoch })
                 if cx.env().accepts_epoch(purge_epoch) =>
             {
-                return cx.repair(&address, partition, key, *merged, local);
+                return cx.repair(&address, ItemRef::new(partition, key), *merged, local, StoreCause::Maintenance);
             }
             Some(LocalReadPurpose::ReadRepair { .. }) | None => return,
         };

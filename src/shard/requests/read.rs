@@ -48,7 +48,9 @@ use super::replicate::Replicator;
 use super::stats::Verb;
 use super::timers::TimerKind;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
-use crate::local::{HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ShardContext, StoredItem, decode_header_reply};
+use crate::local::{
+    HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem, decode_header_reply,
+};
 use crate::quorum::{
     GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
 };
@@ -628,7 +630,9 @@ impl ReadCoordinator {
             }
             let merged = StoredItem::new(item.clone(), record.clone());
             match cx.read_local(ItemRef::new(partition, key), address, Ticket::Request(self.local_reads.next_id())) {
-                LocalRead::Ready(local) => cx.repair(address, partition, key, merged, local),
+                LocalRead::Ready(local) => {
+                    cx.repair(address, ItemRef::new(partition, key), merged, local, StoreCause::Maintenance)
+                }
                 LocalRead::Pending => {
                     let (address, purge_epoch) = (address.clone(), operation.purge_epoch);
                     self.local_reads.insert(LocalReadPurpose::ReadRepair {

@@ -38,7 +38,7 @@ use super::reply::{quorum_failure, repair_missed_owners, send_get_reply, send_pu
 use super::stats::{RequestMonitor, Verb};
 use super::timers::TimerKind;
 use crate::env::{BUDGET_MS_DEFAULT, InjectedBug, Source, Ticket};
-use crate::local::{LocalCopy, ShardContext, StoredItem};
+use crate::local::{LocalCopy, ShardContext, StoreCause, StoredItem};
 use crate::quorum::{QuorumStatus, ReplicaAck, Slot, WriteQuorum};
 
 /// Holds a shard's requests in flight, replicates their writes and sends their replies.
@@ -157,6 +157,7 @@ impl Replicator {
         let (local_slot, initial_policy) = (operation.local_slot, cx.env().initial_policy(operation.address.table()));
         let Ok(stored) = local else { return self.on_replica_write_failed(cx, id, local_slot) };
         let mut item = stored.as_ref().map(|stored| stored.item.clone()).unwrap_or_default();
+        let logged = cx.log_acknowledged(&key, stored.as_ref(), &merged);
         if item.join(&merged, initial_policy) {
             let record = item.to_record();
             let old_bytes = stored.as_ref().map_or(0, |stored| stored.record.len());
@@ -164,9 +165,9 @@ impl Replicator {
             if space_check.and_then(|()| cx.check_hint_capacity(&key, old_bytes, record.len())).is_err() {
                 return self.on_replica_write_failed(cx, id, local_slot);
             }
-            cx.store(partition, &key, stored.as_ref(), StoredItem::new(item, record));
+            cx.store(partition, &key, stored.as_ref(), StoredItem::new(item, record), StoreCause::Acknowledged(logged));
         }
-        if cx.poll_stored(&key, Ticket::Operation(id)) {
+        if cx.poll_stored(&key, logged, Ticket::Operation(id)) {
             self.on_local_write_stored(cx, id);
         }
     }

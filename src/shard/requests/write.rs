@@ -22,7 +22,7 @@ use super::touch::{apply_touch, touched_writes, validate_touch};
 use super::validate::{validate_context, validate_item_limits, validate_vector_size};
 use super::write_order::{WriteOrder, closes_receipt};
 use crate::env::{InjectedBug, Now, Ticket};
-use crate::local::{ShardContext, StoredItem};
+use crate::local::{ShardContext, StoreCause, StoredItem};
 
 /// Runs the checks on a put that do not need the stored item, and returns the client's decoded context.
 ///
@@ -136,11 +136,18 @@ pub(super) fn apply_write(
     operation.start_write_quorum(cx.env());
     // `replicate` encodes the record, which is reused for the local copy. Its messages leave only after the commit.
     let record = replicator.replicate(cx, id, item, &[]);
+    let logged = cx.log_acknowledged(&key, existing, item);
     // Ask the storage to cache this item, because later requests for it are likely to be coordinated here too.
     cx.cache_next_write();
-    cx.store(partition, &key, existing, StoredItem::new(std::mem::take(item), record));
+    cx.store(
+        partition,
+        &key,
+        existing,
+        StoredItem::new(std::mem::take(item), record),
+        StoreCause::Acknowledged(logged),
+    );
     // The ticket comes back after the commit (and the fsync, if required).
-    if cx.poll_stored(&key, Ticket::Operation(id)) {
+    if cx.poll_stored(&key, logged, Ticket::Operation(id)) {
         replicator.on_local_write_stored(cx, id);
     }
     Ok(())

@@ -23,14 +23,15 @@ use quorate_protocol::types::{
 use quorate_protocol::version::{ConflictPolicy, Siblings, checksum};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{
-    Body, ClusterSpec, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply, InspectRequest, Kind,
-    PutReply, PutRequest, RangeReply, ScanReply, TableRecord, UpdateReply, WriteMode, decode_control,
+    Body, ChangesReply, ClusterSpec, Failure, Frame, FrameDecoder, GetReply, GetRequest, Header, InspectReply,
+    InspectRequest, Kind, PutReply, PutRequest, RangeReply, ScanReply, TableRecord, UpdateReply, WriteMode,
+    decode_control,
 };
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 pub(super) use super::disk::TestDisk;
-use crate::{ABSENT_AFTER, InjectedBug, Now, Output, Shard, ShardConfig, Source, SourceId};
+use crate::{ABSENT_AFTER, FeedConfig, InjectedBug, Now, Output, Shard, ShardConfig, Source, SourceId};
 
 /// A test node with one shard, a purge tracker and a disk. Only the disk survives a crash.
 #[derive(Default)]
@@ -64,6 +65,7 @@ pub(super) enum Response {
     Inspect(InspectReply),
     Range(RangeReply),
     Scan(ScanReply),
+    Changes(ChangesReply),
     Failed(Failure),
     Other(Kind),
 }
@@ -85,6 +87,8 @@ pub(crate) struct TestCluster {
     pub(super) unclean_start: bool,
     /// The bug that new purge trackers are started with.
     pub(super) purge_bug: Option<PurgeBug>,
+    /// The settings of the feed log for nodes that start from now on.
+    pub(super) feed: FeedConfig,
     durability: Durability,
     next_request: u64,
     boots: u16,
@@ -130,6 +134,7 @@ impl TestCluster {
             accept_loss: false,
             unclean_start: false,
             purge_bug: None,
+            feed: FeedConfig { retention: Duration::from_hours(24), bytes_max: 1 << 30, is_new_disk: true },
             durability,
             next_request: 0,
             boots: 0,
@@ -140,6 +145,7 @@ impl TestCluster {
             cluster.nodes.push(node);
             cluster.start(at, Verification::Verified, DiskOrigin::Bootstrap);
         }
+        cluster.feed.is_new_disk = false;
         cluster
     }
 
@@ -172,6 +178,7 @@ impl TestCluster {
             unclean_start: self.unclean_start,
             skew_max: HLC_AHEAD_MAX,
             receipt_window: HLC_AHEAD_MAX,
+            feed: self.feed,
         };
         let node = &mut self.nodes[at];
         let mut seed = [0; 32];
@@ -378,6 +385,10 @@ impl TestCluster {
             while let Some((id, page)) = node.disk.scans.pop_if(|_| !node.disk.hold_scans) {
                 shard.handle_scan(now, id, Ok(page), &mut node.disk);
             }
+            while let Some((id, range)) = node.disk.feed_reads.pop_if(|_| !node.disk.hold_feed_reads) {
+                let rows = node.disk.feed_page(&range);
+                shard.handle_feed_rows(now, id, Ok(rows), &mut node.disk);
+            }
             let more = shard.has_turn();
             for output in outputs {
                 self.handle_output(at, output);
@@ -427,6 +438,7 @@ impl TestCluster {
                     Some(Kind::InspectReply) => Response::Inspect(InspectReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::RangeReply) => Response::Range(RangeReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::ScanReply) => Response::Scan(ScanReply::decode(frame.body.clone()).unwrap()),
+                    Some(Kind::ChangesReply) => Response::Changes(ChangesReply::decode(frame.body.clone()).unwrap()),
                     Some(Kind::Error) => Response::Failed(decode_control(&frame.body, "error").unwrap()),
                     kind => Response::Other(kind.unwrap()),
                 };

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    Batch, DigestRange, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange, Lookup, MapCursor, PartitionImage,
-    RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage, ScrubRange, Storage, hint_prefix,
-    is_in_hints_family, replica_config_key, verified_header,
+    Batch, DigestRange, FeedRange, FeedRowId, FeedSeek, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange,
+    Lookup, MapCursor, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage,
+    ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family, replica_config_key, verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
@@ -48,6 +48,10 @@ pub(super) struct TestDisk {
     /// The number of calls to `invalidate_cache`.
     pub(super) cache_invalidations: u64,
     pub(super) caches_headers: bool,
+    pub(super) feed: BTreeMap<FeedRowId, Bytes>,
+    pub(super) feed_reads: Vec<(ReadId, FeedRange)>,
+    /// Whether `feed_reads` stay pending instead of completing at the end of the turn.
+    pub(super) hold_feed_reads: bool,
     /// The state that the purge tracker has stored.
     pub(super) purge_record: Option<Bytes>,
 }
@@ -55,6 +59,10 @@ pub(super) struct TestDisk {
 impl TestDisk {
     pub(super) fn commit(&mut self, batch: &Batch) {
         self.replaced_bytes += batch.replaced.iter().map(|(_, bytes)| bytes).sum::<usize>();
+        for range in &batch.feed.deleted {
+            self.feed.retain(|id, _| !range.contains(id));
+        }
+        self.feed.extend(batch.feed.rows.iter().cloned());
         for mutation in &batch.mutations {
             let key = (mutation.partition, mutation.key.clone());
             match &mutation.value {
@@ -133,6 +141,10 @@ impl TestDisk {
         range.page_of(rows.map(|((_, key), record)| (key, record)))
     }
 
+    pub(super) fn feed_page(&self, range: &FeedRange) -> Vec<StoredFeedRow> {
+        range.page_of(self.feed.range(range.rows.clone()).map(|(id, row)| (*id, row.clone())))
+    }
+
     pub(super) fn hint_page(&self, range: &HintRange) -> HintPage {
         let prefix = hint_prefix(range.kind, range.target, range.partition);
         let after = |key: &ItemKey| range.after.as_ref().is_none_or(|after| key > after);
@@ -189,6 +201,18 @@ impl Storage for TestDisk {
 
     fn list_hints(&mut self, id: ReadId, range: HintRange) {
         self.hint_reads.push((id, range));
+    }
+
+    fn load_feed_row(&mut self, seek: FeedSeek) -> Result<Option<StoredFeedRow>, ReadError> {
+        let row = match seek {
+            FeedSeek::AtOrAfter(id) => self.feed.range(id..).next(),
+            FeedSeek::AtOrBefore(id) => self.feed.range(..=id).next_back(),
+        };
+        Ok(row.map(|(id, row)| (*id, row.clone())))
+    }
+
+    fn read_feed(&mut self, id: ReadId, range: FeedRange) {
+        self.feed_reads.push((id, range));
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {

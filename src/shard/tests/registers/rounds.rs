@@ -275,12 +275,12 @@ fn ballot_is_not_reused_after_its_record_was_silently_lost() {
 
 #[test]
 fn round_does_not_outlive_its_purge_epoch() {
-    check(&[], [1, 1, 1], |s| {
+    check(&[], [0, 2, 1], |s| {
         s.cluster.budget_ms = 60_000;
         s.cluster.drop_filter = Box::new(|packet| packet.frame.kind() == Some(Kind::Vote));
         s.send_add(0, 1);
         assert!(s.cluster.next_epoch());
-        // The new round finds the receipt of the first one, so it has nothing to propose.
+        // The new round finds the receipt of the first one, and proposes the same state again.
         rounds(s, 0)
     });
 }
