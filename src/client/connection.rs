@@ -42,7 +42,7 @@ const LIVENESS_RTT_FACTOR: u32 = 3;
 const GRACE: Duration = Duration::from_millis(50);
 
 /// Maximum number of long polls on one connection. It leaves three quarters of the calls to other requests.
-const LONG_POLLS_MAX: usize = 4_096;
+pub(crate) const LONG_POLLS_MAX: usize = 4_096;
 
 /// A callback that receives the node's handshake message whenever a connection is established.
 pub(crate) type OnUp = Box<dyn Fn(&Hello) + Send + Sync>;

@@ -7,3 +7,4 @@ mod routing;
 mod scans;
 mod sessions;
 mod timing;
+mod watches;
