@@ -172,6 +172,8 @@ class Table:
     range = iterating(AsyncTable.range)
     keys = iterating(AsyncTable.keys)
     watch = adapt(AsyncTable.watch, Watch)
+    scan = iterating(AsyncTable.scan)
+    rows = iterating(AsyncTable.rows)
     set = adapt(AsyncTable.set, Set)
     record = adapt(AsyncTable.record, Record)
     row = adapt(AsyncTable.row, Row)

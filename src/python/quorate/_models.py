@@ -134,12 +134,12 @@ class AsyncRow:
         """Returns up to `versions` cells of one column, newest first."""
         query = self._endpoint.read_options | {"versions": versions}
         cells, _ = await self._endpoint.page(self._path(family, column), "cells", query)
-        return [_decode_cell(cell) for cell in cells]
+        return [decode_cell(cell) for cell in cells]
 
     def cells(self, family: str | None = None, *, prefix: Data | None = None, versions: int = 1) -> Listing[Cell]:
         """Yields up to `versions` cells of each column in the row, in a family, or with a prefix in a family."""
         query = self._endpoint.read_options | {"columns": prefix, "versions": versions}
-        return Listing(self._endpoint, self._path(family, None), "cells", query, _decode_cell)
+        return Listing(self._endpoint, self._path(family, None), "cells", query, decode_cell)
 
     async def put(
         self,
@@ -171,6 +171,32 @@ class AsyncRow:
         return self._endpoint.path("row" if column is None else "cell", self._key, *names)
 
 
+class RowListing(Listing[tuple[bytes, list[Cell]]]):
+    """An asynchronous iterator over whole rows. It joins the parts of a row that a node returns in several pages."""
+
+    _unfinished: tuple[bytes, list[Cell]] | None = None
+
+    async def _next_page(self) -> list[tuple[bytes, list[Cell]]]:
+        rows: list[tuple[bytes, list[Cell]]] = []
+        while not rows and self._remaining != 0:
+            # Only the start of another row shows that a row is complete.
+            limit = min((self._remaining or PAGE_MAX) + 1, PAGE_MAX)
+            entries, self._after = await self._fetch(self._query | {"limit": limit, "after": self._after})
+            rows = [self._unfinished] if self._unfinished else []
+            for key, cells in map(self._decode, entries):
+                if rows and rows[-1][0] == key:
+                    rows[-1][1].extend(cells)
+                else:
+                    rows.append((key, cells))
+            self._unfinished = None if self._after is None else rows.pop()
+            rows = rows[: self._remaining]
+            if self._after is None:
+                self._remaining = 0
+            elif self._remaining is not None:
+                self._remaining -= len(rows)
+        return rows
+
+
 def update_fields(attributes: Mapping[str, object] | None, remove: Iterable[str]) -> Fields:
     return {"set": validate_names(attributes or {}), "remove": [remove] if isinstance(remove, str) else list(remove)}
 
@@ -183,7 +209,7 @@ def validate_names(attributes: Mapping[str, object]) -> Fields:
     return dict(attributes)
 
 
-def _decode_cell(cell: Fields) -> Cell:
+def decode_cell(cell: Fields) -> Cell:
     column = decode_bytes(cell["column"])
     value = decode_bytes(cell["value"])
     return Cell(cell["family"], column, value, cell["time_micros"], parse_time(cell.get("expires_at")))

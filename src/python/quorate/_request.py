@@ -25,7 +25,7 @@ class ResourcePath:
         """Returns a path, or raises `Rejected` if a proxy could shift its segments by merging slashes."""
         segments = tuple(map(to_bytes, (table, *names)))
         if not table or UNSAFE.search(segments[0]):
-            raise Rejected(f"invalid table name {table!r}; use a-z 0-9 . _ -")._with(code="bad_input")
+            raise Rejected(f"invalid table name {table!r}; use a-z 0-9 . _ - ~")._with(code="bad_input")
         # Only a column, the fourth segment, may be empty.
         if not all(segments[:3]):
             raise Rejected("the key or family is empty; use at least one byte")._with(code="bad_input")

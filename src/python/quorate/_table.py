@@ -10,7 +10,7 @@ from ._attempts import BACKOFF_MAX, RETRY_SHARE_MIN
 from ._endpoint import JSON, Endpoint, Listing
 from ._errors import ConditionFailed, Indeterminate, Unavailable
 from ._lock import AsyncLock
-from ._models import AsyncRecord, AsyncRow, AsyncSet
+from ._models import AsyncRecord, AsyncRow, AsyncSet, Cell, RowListing, decode_cell
 from ._request import Request
 from ._retry import Resolve
 from ._runtime import RANDOM
@@ -221,17 +221,61 @@ class AsyncTable:
         limit: int | None = None,
     ) -> Listing[tuple[bytes, Item]]:
         """Yields the sort keys and items under `key` in order: those with `prefix`, or `start <= sort < stop`."""
-        prefix, start, stop = (None if it is None else to_bytes(it) for it in (prefix, start, stop))
+        query = self._endpoint.read_options | _bounds(prefix, start, stop) | {"reverse": reverse}
         # A node takes an empty upper bound for none.
-        if stop == b"":
+        if query.get("until") == b"":
             limit = 0
-        query = self._endpoint.read_options | {"prefix": prefix, "from": start, "until": stop, "reverse": reverse}
         path = self._endpoint.path("range", key)
         return Listing(self._endpoint, path, "items", query, _decode_entry, limit)
 
-    def keys(self) -> Listing[bytes]:
-        """Yields all keys of the table in hash order. `r` and `strict` do not apply."""
-        return Listing(self._endpoint, self._endpoint.path("keys"), "keys", {}, lambda it: decode_key(it, "key"))
+    def keys(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        stop: Data | None = None,
+        limit: int | None = None,
+    ) -> Listing[bytes]:
+        """Yields the keys of the table that have `prefix` and satisfy `start <= key < stop`.
+
+        An ordered table, whose name is like `pages~16`, yields them in sorted order. Any other table yields them in
+        hash order, reads all keys to find a prefix, and rejects `start` and `stop`. `r` and `strict` do not apply.
+        """
+        query = _bounds(prefix, start, stop)
+        return Listing(self._endpoint, self._endpoint.path("keys"), "keys", query, _decode_key, limit)
+
+    def scan(
+        self,
+        *,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        stop: Data | None = None,
+        limit: int | None = None,
+    ) -> Listing[tuple[bytes, bytes, Item]]:
+        """Yields the key, the sort key and the item for each item under the keys that `keys` would yield."""
+        query = self._endpoint.read_options | _bounds(prefix, start, stop)
+        return Listing(self._endpoint, self._endpoint.path("scan"), "items", query, _decode_scanned, limit)
+
+    def rows(
+        self,
+        family: str | None = None,
+        column: Data | None = None,
+        *,
+        column_prefix: Data | None = None,
+        versions: int = 1,
+        prefix: Data | None = None,
+        start: Data | None = None,
+        stop: Data | None = None,
+        limit: int | None = None,
+    ) -> Listing[tuple[bytes, list[Cell]]]:
+        """Yields the key and the cells of each row under the keys that `keys` would yield.
+
+        The cells are the newest `versions` of each column in the row, in `family`, in one `column` of it, or in its
+        columns with `column_prefix`. Rows without such cells are skipped.
+        """
+        selection = {"family": family, "column": column, "columns": column_prefix, "versions": versions}
+        query = self._endpoint.read_options | _bounds(prefix, start, stop) | selection
+        return RowListing(self._endpoint, self._endpoint.path("rows"), "rows", query, _decode_row, limit)
 
     def watch(self, *, prefix: Data = b"", cursor: str | None = None, snapshot: bool = False) -> AsyncWatch:
         """Returns an iterator and context manager with the changes of the items whose keys start with `prefix`.
@@ -310,6 +354,23 @@ class AsyncTable:
 
     def _with_timeout(self, limit: float) -> "AsyncTable":
         return AsyncTable(replace(self._endpoint, timeout=min(limit, self._endpoint.timeout)))
+
+
+def _bounds(prefix: Data | None, start: Data | None, stop: Data | None) -> Fields:
+    bounds = {"prefix": prefix, "from": start, "until": stop}
+    return {name: to_bytes(bound) for name, bound in bounds.items() if bound is not None}
+
+
+def _decode_key(entry: Fields) -> bytes:
+    return decode_key(entry, "key")
+
+
+def _decode_scanned(entry: Fields) -> tuple[bytes, bytes, Item]:
+    return _decode_key(entry), *_decode_entry(entry)
+
+
+def _decode_row(entry: Fields) -> tuple[bytes, list[Cell]]:
+    return _decode_key(entry), [decode_cell(cell) for cell in entry["cells"]]
 
 
 def _decode_entry(entry: Fields) -> tuple[bytes, Item]:

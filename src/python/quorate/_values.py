@@ -101,11 +101,14 @@ class TableSettings:
     """The default number of versions per column of a row."""
     changed_at: datetime | None
     changed_by: str | None
+    stripes: int | None = None
+    """The number of stripes of an ordered table, which is part of its name, or `None` for any other table."""
 
     @classmethod
     def _decode(cls, reply: Fields) -> Self:
         ttl = timedelta(milliseconds=reply["ttl_ms"]) if reply["ttl_ms"] else None
-        return cls(reply["conflicts"], ttl, reply["versions"], parse_time(reply["changed_at"]), reply["changed_by"])
+        changed_at = parse_time(reply["changed_at"])
+        return cls(reply["conflicts"], ttl, reply["versions"], changed_at, reply["changed_by"], reply.get("stripes"))
 
 
 @dataclass(frozen=True, slots=True)

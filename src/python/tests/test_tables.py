@@ -215,3 +215,48 @@ def test_requests_are_adapted_to_a_node_of_version_0_2(proxy, table):
     proxy.faults += [unknown("escaped"), respond(400, error_body("bad_input", False, message=echo))]
     with pytest.raises(quorate.Rejected, match="a proxy rewrites"):
         remote.put("a/b", "v")
+
+
+def test_ordered_table_is_scanned_by_prefix_and_range(db, table):
+    pages = db.table(f"{table.name}~4", strict=True)
+    keys = [b"a", b"b", b"b/+ &", b"c", b"\xff\x00"]
+    for key in reversed(keys):
+        pages.put(key, key, ttl=HOUR)
+    pages.put("b", "sibling", sibling=True)
+    pages.put("b", "sorted", sort=b"\xfe")
+    assert list(pages.keys()) == keys and list(pages.keys(start="b", stop=b"\xff", limit=2)) == keys[1:3]
+    assert list(pages.keys(prefix="b/+ ")) == [keys[2]] and list(pages.keys(stop="")) == []
+    addresses = [(b"b", b""), (b"b", b"\xfe"), (keys[2], b"")]
+    assert list(pages.scan(prefix="b")) == [(key, sort, pages.get(key, sort=sort)) for key, sort in addresses]
+    assert (pages.settings().stripes, table.settings().stripes) == (4, None)
+    with pytest.raises(quorate.Rejected, match="greater"):
+        list(pages.scan(start="b", stop="a"))
+
+
+def test_other_tables_are_scanned_by_prefix_and_reject_ranges(table, cas):
+    revisions = {key: cas.put(key, "v").revision for key in [b"a", b"ba", b"bb"]}
+    del revisions[b"a"]
+    assert {key: item.revision for key, _, item in cas.scan(prefix="b")} == revisions
+    for listing in table.keys(start="a"), table.scan(stop=""), table.rows(start="a"):
+        with pytest.raises(quorate.Rejected, match="ordered table"):
+            list(listing)
+
+
+def test_rows_are_whole_even_if_they_span_pages(db, table):
+    pages = db.table(f"{table.name}~2", strict=True)
+    for key, size in ("a", 1), ("b", 400_000), ("c", 1):
+        for column in "c1", "c2", "d1", "d2":
+            pages.row(key).put("f", column, "x" * size)
+    for value in "old", "new":
+        pages.row("c").put("g", "c", value, versions=2)
+    rows = [(key, list(pages.row(key).cells())) for key in (b"a", b"b", b"c")]
+    assert list(pages.rows()) == rows and list(pages.rows(start="b", limit=1)) == rows[1:2]
+    assert list(pages.rows("f", column_prefix="d", stop="b")) == [(b"a", rows[0][1][2:])]
+    assert list(pages.rows("g", "c", versions=2)) == [(b"c", pages.row("c").get("g", "c", versions=2))]
+
+
+def test_bounds_are_not_dropped_for_a_node_of_version_0_2(proxy, table):
+    message = 'unknown query parameter "prefix"; a key listing accepts limit, after and timeout_ms'
+    proxy.faults.append(respond(400, error_body("bad_input", False, message=message)))
+    with pytest.raises(quorate.Rejected, match="prefix"):
+        list(proxy.db.table(table.name).keys(prefix="a"))

@@ -10,6 +10,8 @@ def use_client(db: quorate.Client) -> None:
     table = db.table("t")
     assert_type(table.get("k", sort="s"), quorate.Item)
     assert_type(table.range("k"), Iterator[tuple[bytes, quorate.Item]])
+    assert_type(table.scan(start="a"), Iterator[tuple[bytes, bytes, quorate.Item]])
+    assert_type(table.rows("f", prefix="a"), Iterator[tuple[bytes, list[quorate.Cell]]])
     assert_type([value for value in table.set("k") if value in table.set("other")], list[bytes])
     with table.lock("k") as lock, db.batch() as batch:
         assert_type(lock.token, int)
