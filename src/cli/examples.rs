@@ -117,6 +117,15 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
             ("quorate keys --table log", "List the keys in hash order"),
             ("quorate keys --table log --limit 100 --after AmxvZwBhcHA", "List the next 100 keys after a cursor"),
             ("quorate keys --table packages --prefix lib", "List the keys that start with lib"),
+            ("quorate keys --table pages~16 --from org.a --until org.m", "List a range of keys of an ordered table"),
+        ],
+    ),
+    (
+        "scan",
+        &[
+            ("quorate scan --table carts", "Print the first 1,000 items with their values"),
+            ("quorate scan --table pages~16 --prefix org.gnu. --json", "Print the items with a key prefix as JSON"),
+            ("quorate scan --table pages~16 --from org.a --until org.m", "Print a range of an ordered table"),
         ],
     ),
     (
@@ -173,10 +182,16 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
     ),
     (
         "row scan",
-        &[(
-            "quorate row scan lib about:version --table packages",
-            "Print one column of every row whose key starts with lib",
-        )],
+        &[
+            (
+                "quorate row scan lib about:version --table packages",
+                "Print one column of every row whose key starts with lib",
+            ),
+            (
+                "quorate row scan '' anchor --from org.a --until org.m --table pages~16",
+                "Print one family of a range of rows of an ordered table",
+            ),
+        ],
     ),
     (
         "row delete",
@@ -464,6 +479,7 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
                 "Create a last-writer-wins table whose values expire after 12 hours",
             ),
             ("quorate table create metrics --versions 5", "Keep five versions of each cell by default"),
+            ("quorate table create pages --ordered", "Create the table pages~16, whose keys can be scanned in order"),
         ],
     ),
     (

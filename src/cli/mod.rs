@@ -43,7 +43,6 @@ mod generate;
 mod get;
 mod import;
 mod key;
-mod keys;
 mod lock;
 mod object;
 mod probe;
@@ -52,6 +51,7 @@ mod range;
 mod record;
 mod register;
 mod row;
+mod scan;
 mod server;
 mod set;
 mod sim;
@@ -110,8 +110,9 @@ enum Command {
     Add(register::AddArgs),
     Resolve(register::ResolveArgs),
     Range(range::RangeArgs),
-    Keys(keys::KeysArgs),
     Watch(watch::WatchArgs),
+    Keys(scan::KeysArgs),
+    Scan(scan::ScanArgs),
     Set(set::SetArgs),
     Record(record::RecordArgs),
     Row(row::RowArgs),
@@ -181,8 +182,9 @@ fn dispatch(cli: Cli) -> anyhow::Result<CommandOutcome> {
         Command::Add(args) => register::add(&args, &connector),
         Command::Resolve(args) => register::resolve(&args, &connector),
         Command::Range(args) => range::run(&args, &connector),
-        Command::Keys(args) => keys::run(&args, &connector),
         Command::Watch(args) => watch::run(&args, &connector),
+        Command::Keys(args) => scan::keys(&args, &connector),
+        Command::Scan(args) => scan::items(&args, &connector),
         Command::Set(args) => set::run(&args, &connector),
         Command::Record(args) => record::run(&args, &connector),
         Command::Row(args) => row::run(&args, &connector),

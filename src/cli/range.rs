@@ -1,7 +1,7 @@
 //! `quorate range`: reads the items of one key in sort-key order.
 
 use clap::Args;
-use quorate_client::{Cursor, Page, RangeItem};
+use quorate_client::{Cursor, Page, RangeItem, Versions};
 use quorate_protocol::types::{Address, TableName};
 use quorate_protocol::wire::RANGE_ITEMS_MAX;
 
@@ -89,7 +89,7 @@ pub(crate) fn run(args: &RangeArgs, connector: &Connector) -> anyhow::Result<Com
     let Page { items, next } = page?;
     let text = match args.request.json {
         true => items.iter().map(|item| args.item_json(item)).collect::<anyhow::Result<String>>()?.into_bytes(),
-        false => format_items(&items),
+        false => items.iter().flat_map(|item| format_values(&item.sort, &item.versions)).collect(),
     };
     output::print_data(&text)?;
     if let Some(next) = next {
@@ -122,10 +122,8 @@ impl RangeArgs {
     }
 }
 
-/// Formats one `SORT<tab>[REVISION<tab>]VALUE` line per value.
-fn format_items(items: &[RangeItem]) -> Vec<u8> {
-    let lines = items.iter().flat_map(|item| item.versions.values.iter().map(move |value| (item, &value.bytes)));
-    let separator =
-        |item: &RangeItem| item.versions.revision().map_or_else(|| "\t".to_owned(), |it| format!("\t{it}\t"));
-    lines.flat_map(|(item, value)| [&item.sort[..], separator(item).as_bytes(), value, b"\n"].concat()).collect()
+/// Formats one `NAME<tab>[REVISION<tab>]VALUE` line per value of an item.
+pub(super) fn format_values(name: &[u8], versions: &Versions) -> Vec<u8> {
+    let separator = versions.revision().map_or_else(|| "\t".to_owned(), |it| format!("\t{it}\t"));
+    versions.values.iter().flat_map(|value| [name, separator.as_bytes(), &value.bytes, b"\n"].concat()).collect()
 }

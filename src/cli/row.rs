@@ -5,9 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{
-    Cell, CellSelection, CellsPage, Client, Column, ColumnFamily, Cursor, KeysCursor, Row, Timestamp, WriteResult,
+    Cell, CellSelection, CellsPage, Client, Column, ColumnFamily, Cursor, Row, ScanRow, Timestamp, WriteResult,
 };
 use quorate_model::json;
 use quorate_protocol::types::{TableName, plural};
@@ -19,9 +18,7 @@ use super::exit_code::{CommandOutcome, UsageError};
 use super::output;
 use super::put::parse_ttl;
 use super::request::{RequestArgs, replica_count_parser};
-
-/// The number of rows that `row scan` reads concurrently.
-const SCAN_CONCURRENCY: usize = 16;
+use super::scan::BoundsArgs;
 
 /// Read and write wide-column rows.
 ///
@@ -44,10 +41,11 @@ enum RowCommand {
     /// Each line has the column, timestamp and value, separated by tabs and sorted by family and column. The exit code
     /// is 4 if no cell matches.
     Get(RowGetArgs),
-    /// Print cells of all rows with a key prefix.
+    /// Print cells of the rows with a key prefix or in a range of keys.
     ///
-    /// Each line has the key, column, timestamp and value. Rows are printed in hash order, which is stable. All keys of
-    /// the table are scanned.
+    /// Each line has the key, column, timestamp and value. The rows of an ordered table (see `quorate table create
+    /// --help`) are sorted by key. Those of any other table are in hash order, which is stable, and all of its keys are
+    /// scanned. Rows without matching cells are skipped. The exit code is 4 if no cell matches.
     Scan(RowScanArgs),
     /// Delete cells of a row with all their versions.
     Delete(RowDeleteArgs),
@@ -130,19 +128,12 @@ struct RowGetArgs {
 #[derive(Debug, Args)]
 struct RowScanArgs {
     /// Prefix of the row keys, or '' for all rows.
-    #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
+    #[arg(value_name = "PREFIX", default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     key: String,
-    /// Table to scan.
-    #[arg(long, default_value = DEFAULT_TABLE, value_name = "TABLE", value_parser = parse_table_name)]
-    table: TableName,
+    #[command(flatten)]
+    bounds: BoundsArgs,
     #[command(flatten)]
     select: CellSelectionArgs,
-    /// Maximum number of rows, including rows without matching cells.
-    #[arg(long, default_value = "1000", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
-    /// Continue from the cursor of an earlier scan.
-    #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
-    after: Option<KeysCursor>,
 }
 
 /// The arguments of `quorate row delete`.
@@ -260,40 +251,40 @@ fn get(args: &RowGetArgs, connector: &Connector) -> anyhow::Result<CommandOutcom
 }
 
 fn scan(args: &RowScanArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    args.table.require_ordinary("rows")?;
-    let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
-    let result = connector.with_client(args.select.request.timeout, async |client| {
-        let page = client.keys_with_prefix(&args.table, args.key.as_bytes(), args.after.as_ref(), limit).await?;
-        let read = |key: Bytes| async move {
-            let row = client.row(args.table.as_bytes().clone(), key.clone())?;
-            let (mut cells, mut after) = (Vec::new(), None);
-            loop {
-                let page = args.select.read(&row, usize::MAX, after.as_ref()).await?;
-                cells.extend(page.cells);
-                after = page.next;
-                if after.is_none() {
-                    return anyhow::Ok((key, cells));
+    let RowScanArgs { key: prefix, bounds, select } = args;
+    bounds.table.require_ordinary("rows")?;
+    let mut reader = bounds.validate(prefix)?.with_quorum(select.r, &select.request);
+    let selection = select.selection();
+    let versions = select.versions.max(1);
+    connector.with_client(select.request.timeout, async move |client| {
+        while let Some(request) = reader.next_request(client) {
+            let mut rows = reader.advance(request.rows(&selection, versions).await?);
+            // A row counts once toward the limit, and is one line of JSON, even if it spans pages.
+            while let Some(last) = rows.last_mut()
+                && let Some(request) = reader.rest_of_key(client, &last.key)
+            {
+                let page = request.rows(&selection, versions).await?;
+                if page.entries.iter().any(|row| row.key != last.key) {
+                    break;
                 }
+                last.cells.extend(page.entries.into_iter().flat_map(|row| row.cells));
+                reader.skip_to(page.next);
             }
-        };
-        let rows: Vec<_> = stream::iter(page.keys).map(read).buffered(SCAN_CONCURRENCY).try_collect().await?;
-        Ok((rows, page.next))
-    });
-    let (rows, next) = result?;
-    let rows: Vec<_> = rows.into_iter().filter(|(_, cells)| !cells.is_empty()).collect();
-    if args.select.request.json {
-        for (key, cells) in &rows {
-            let cells: Vec<_> = cells.iter().map(Cell::to_json).collect();
-            output::print_json(&json!({ "key": json::to_json(key), "cells": cells }))?;
+            print_rows(&rows, select)?;
         }
-    } else {
-        let cells = rows.iter().flat_map(|(key, cells)| cells.iter().map(move |cell| (Some(key), cell)));
-        print_cells(cells, args.select.print_expiry)?;
+        Ok(reader.finish(client).await)
+    })
+}
+
+fn print_rows(rows: &[ScanRow], select: &CellSelectionArgs) -> anyhow::Result<()> {
+    if !select.request.json {
+        let cells = rows.iter().flat_map(|row| row.cells.iter().map(move |cell| (Some(&row.key), cell)));
+        return print_cells(cells, select.print_expiry);
     }
-    if let Some(next) = next {
-        output::print_stderr(&format!("more results: continue with --after {next}"));
-    }
-    Ok(if rows.is_empty() { CommandOutcome::NotFound } else { CommandOutcome::Success })
+    rows.iter().try_for_each(|ScanRow { key, cells }| {
+        let cells: Vec<_> = cells.iter().map(Cell::to_json).collect();
+        output::print_json(&json!({ "key": json::to_json(key), "cells": cells }))
+    })
 }
 
 fn delete(args: &RowDeleteArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {

@@ -27,12 +27,16 @@ use super::output;
 use super::output::Colors;
 use super::text_table::TextTable;
 
+/// The number of stripes of `--ordered`. More spread a table over more nodes, but each page of a scan reads them all.
+const DEFAULT_STRIPES: u16 = 16;
+
 /// Create, configure, list and drop tables.
 ///
 /// A table can be written to without being created: by default it keeps siblings and has no TTL. Changes require an
 /// administrator certificate or an admin grant on the table. A client sees only the tables that it may read.
 ///
 /// A table whose name ends in .cas is linearizable. It has no conflicts or rows, so its only setting is the TTL.
+/// A table with a name like pages~16 is ordered by key; see `quorate table create --help`.
 #[derive(Debug, Args)]
 pub(crate) struct TableArgs {
     #[command(subcommand)]
@@ -49,15 +53,46 @@ enum TableCommand {
 }
 
 /// Create the settings of a table.
+///
+/// By default, a table keeps its keys in hash order. With --ordered, it keeps them sorted, so that `quorate keys`,
+/// `quorate scan` and `quorate row scan` can read a prefix or a range of keys without scanning the rest.
+///
+/// The name of an ordered table includes its number of stripes: `quorate table create pages --ordered` creates the
+/// table pages~16, and all requests must use that name. pages remains a different table. A stripe is stored in one
+/// partition, and each page of a scan reads all stripes. Their number cannot be changed later.
 #[derive(Debug, Args)]
 struct TableCreateArgs {
     /// Name of the table.
     #[arg(value_name = "TABLE", value_parser = parse_table_name)]
     name: TableName,
+    /// Keep the keys sorted, for scans by prefix and range. Adds the number of stripes to the name, as in pages~16.
+    #[arg(long)]
+    ordered: bool,
+    /// Number of stripes of an ordered table: a power of two from 1 to 256. Implies --ordered. Default: 16.
+    #[arg(long, value_name = "N")]
+    stripes: Option<u16>,
     #[command(flatten)]
     requested: TableSettingsArgs,
     #[command(flatten)]
     member: MemberArgs,
+}
+
+impl TableCreateArgs {
+    /// Returns the name of the table, including the stripes that the flags request.
+    fn full_name(&self) -> Result<TableName, UsageError> {
+        let name = &self.name;
+        match (name.stripes(), self.stripes) {
+            (Some(named), Some(requested)) if named != requested => Err(UsageError(format!(
+                "the name {} means {}; omit --stripes {requested} or change the name",
+                name.as_str(),
+                plural(named, "stripe")
+            ))),
+            (None, stripes) if self.ordered || stripes.is_some() => {
+                name.with_stripes(stripes.unwrap_or(DEFAULT_STRIPES)).map_err(|error| UsageError(error.to_string()))
+            }
+            _ => Ok(name.clone()),
+        }
+    }
 }
 
 /// Change the settings that `quorate table create` gave a table.
@@ -167,15 +202,15 @@ enum TableAction {
 }
 
 impl TableCommand {
-    fn split(self) -> (TableAction, MemberArgs) {
-        match self {
-            Self::Create(TableCreateArgs { name, requested, member }) => (TableAction::Create(name, requested), member),
+    fn split(self) -> Result<(TableAction, MemberArgs), UsageError> {
+        Ok(match self {
+            Self::Create(args) => (TableAction::Create(args.full_name()?, args.requested), args.member),
             Self::Set(TableSetArgs { name, requested, yes, member }) => {
                 (TableAction::Set(name, requested, yes), member)
             }
             Self::List(TableListArgs { json, member }) => (TableAction::List(json), member),
             Self::Drop(TableDropArgs { name, yes, member }) => (TableAction::Drop(name, yes), member),
-        }
+        })
     }
 }
 
@@ -185,7 +220,7 @@ impl TableCommand {
 /// Fails if a request fails, `create` finds different settings, `set` finds none, or a confirmation is needed without a
 /// terminal.
 pub(crate) fn run(args: TableArgs, connector: &Connector) -> anyhow::Result<CommandOutcome> {
-    let (action, member) = args.command.split();
+    let (action, member) = args.command.split()?;
     if matches!(&action, TableAction::Set(_, requested, _) if requested.is_empty()) {
         return Err(UsageError("no setting to change; pass --conflicts, --ttl or --versions".to_owned()).into());
     }
@@ -227,7 +262,30 @@ async fn create(client: &Client, name: &TableName, requested: &TableSettingsArgs
         None if hides_siblings(None, settings) => ensure_no_siblings(&tables, name).await?,
         None => {}
     }
-    print_change(name, &settings, &tables.change(name, current, Some(settings)).await?)
+    let outcome = print_change(name, &settings, &tables.change(name, current, Some(settings)).await?)?;
+    if name.stripes().is_none() {
+        warn_about_similar_names(name, all.iter().map(|(name, ..)| name));
+        return Ok(outcome);
+    }
+    let table = name.as_str();
+    output::print_stderr(&format!(
+        "use the full name {table} in every request, as in `quorate scan --table {table} --from a --until b`"
+    ));
+    // The table that the user has in mind may have items but no settings.
+    warn_about_similar_names(name, listed_tables(&all, &tables.usage().await.tables).into_keys());
+    Ok(outcome)
+}
+
+/// Prints a warning for each of `others` whose name differs from that of `table` only in its stripes.
+pub(super) fn warn_about_similar_names<'a>(table: &TableName, others: impl Iterator<Item = &'a str>) {
+    let without_stripes = |name: &str| match name.split_once('~') {
+        Some((start, rest)) => [start, rest.trim_start_matches(|c: char| c.is_ascii_digit())].concat(),
+        None => name.to_owned(),
+    };
+    let name = table.as_str();
+    for other in others.filter(|other| *other != name && without_stripes(other) == without_stripes(name)) {
+        output::print_stderr(&format!("warning: there is also a table {other}, which shares no items with {name}"));
+    }
 }
 
 /// Fails if the table has siblings, which the last-writer-wins policy would hide.
@@ -381,6 +439,9 @@ pub(super) fn describe_settings(name: &TableName, settings: &TableSettings) -> S
         ConflictPolicy::Siblings => "conflicts siblings".to_owned(),
         ConflictPolicy::LastWriterWins => "conflicts lww".to_owned(),
     };
+    if let Some(stripes) = name.stripes() {
+        text = format!("ordered ({}), {text}", plural(stripes, "stripe"));
+    }
     if let Some(ttl) = settings.ttl() {
         write!(text, ", ttl {}", humantime::format_duration(ttl)).expect("writing to a String cannot fail");
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_model::json::format_time;
 use quorate_protocol::merkle::Usage;
 use quorate_protocol::ring::{TableSettings, Tables};
-use quorate_protocol::types::{TableName, TableOwner};
+use quorate_protocol::types::{TableName, TableOwner, plural};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -13,8 +13,9 @@ use crate::cell::{TableCell, TableColumn};
 use crate::units;
 
 /// The columns of [`table_row`].
-pub const COLUMNS: [TableColumn; 6] = [
+pub const COLUMNS: [TableColumn; 7] = [
     TableColumn::text("TABLE", 0),
+    TableColumn::text("ORDER", 1),
     TableColumn::text("CONFLICTS", 0),
     TableColumn::text("TTL", 0),
     TableColumn::number("VERSIONS", 2),
@@ -29,7 +30,18 @@ pub fn table_row(name: &str, settings: &TableSettings, usage: Usage) -> Vec<Tabl
         settings.ttl().map_or_else(TableCell::none, |ttl| TableCell::new(humantime::format_duration(ttl).to_string()));
     let versions = settings.versions.map_or_else(TableCell::none, |versions| TableCell::new(versions.to_string()));
     let (items, size) = (TableCell::new(usage.live_items.to_string()), TableCell::new(units::bytes(usage.bytes)));
-    vec![TableCell::new(name), TableCell::new(conflicts_label(name, settings)), ttl, versions, items, size]
+    let order = TableCell::new(order_label(name));
+    vec![TableCell::new(name), order, TableCell::new(conflicts_label(name, settings)), ttl, versions, items, size]
+}
+
+/// Returns the order of a table's keys: `hash`, or for example `key (16 stripes)`.
+#[must_use]
+pub fn order_label(name: &str) -> String {
+    stripes(name).map_or_else(|| "hash".to_owned(), |stripes| format!("key ({})", plural(stripes, "stripe")))
+}
+
+fn stripes(name: &str) -> Option<u16> {
+    TableName::new(name.to_owned().into()).ok()?.stripes()
 }
 
 /// Returns a table's conflict policy, or `linearizable` for a table that has no conflicts.
@@ -60,6 +72,8 @@ pub fn listed_tables<'a>(all: &'a Tables, usage: &'a BTreeMap<TableName, Usage>)
 pub struct SettingsJson {
     /// `siblings`, `lww`, or `linearizable` for a .cas table.
     conflicts: &'static str,
+    /// The number of stripes of an ordered table, which is part of its name. Null if the keys are in hash order.
+    stripes: Option<u16>,
     /// The default time to live in milliseconds.
     ttl_ms: Option<u64>,
     /// The default number of versions per column of a row.
@@ -77,6 +91,7 @@ impl SettingsJson {
         let change = all.entry(name).filter(|entry| entry.settings.is_some() && !entry.author.is_empty());
         Self {
             conflicts: conflicts_label(name, &settings),
+            stripes: stripes(name),
             ttl_ms: settings.ttl_ms,
             versions: settings.versions,
             changed_at: change.map(|entry| format_time(entry.stamp.wall_time())),
