@@ -61,6 +61,8 @@ impl AccessRule {
             Route::Items
             | Route::Range
             | Route::Keys
+            | Route::Scan
+            | Route::Rows
             | Route::Watch
             | Route::Values
             | Route::Record

@@ -5,7 +5,8 @@
 //!   POST                 /v1/kv/{table}/{key}[/{sort}]             an addition or a resolve in a .cas table
 //!   PATCH                /v1/kv/{table}/{key}[/{sort}]             a touch, which changes only the expiry
 //!   GET HEAD DELETE      /v1/range/{table}/{key}                   the items of one key, in sort key order
-//!   GET HEAD             /v1/keys/{table}                          the keys of a table, in hash order
+//!   GET HEAD             /v1/keys/{table}                          the keys of a table, in key or hash order
+//!   GET HEAD             /v1/scan/{table}  /v1/rows/{table}        its items with their values, and its rows
 //!   GET                  /v1/watch/{table}                         the changes of a table, as server-sent events
 //!   GET HEAD PUT PATCH   /v1/record/{table}/{key}[/{sort}]         an item with individually updatable attributes
 //!   GET HEAD DELETE      /v1/row/{table}/{key}[/{family}]          the cells of a key, by family and column

@@ -27,11 +27,11 @@ use crate::response::{CONTEXT, ETAG, JSON, WRITE_ID};
 use crate::routes::Route;
 use crate::routes::batch::{BatchResultJson, Operation as BatchOperation};
 use crate::routes::bulk::DeleteProgressJson;
-use crate::routes::keys::KeysJson;
 use crate::routes::range::PageJson;
 use crate::routes::record::RecordJson;
 use crate::routes::register::ResolutionJson;
 use crate::routes::row::{CellsJson, DeleteResultJson};
+use crate::routes::scan::{ItemsJson, KeysJson, RowsJson};
 use crate::routes::set::ValuesJson;
 use crate::routes::status::StatusJson;
 use crate::routes::tables::TableProgressJson;
@@ -50,7 +50,9 @@ const API_DESCRIPTION: &str = "An item is addressed by a table, a key and an opt
     linearizable. Its items have a revision, which is their ETag, and support If-Match, If-None-Match and counters. A \
     write to it is applied (200), fails its condition (412), has an unknown outcome (504), or is not applied (any \
     other error). Such a table rejects sets, records, rows, r, w, quorum=sloppy and sibling=true. Any other request \
-    for data with a precondition is rejected with status 400 and the code `unsupported`.";
+    for data with a precondition is rejected with status 400 and the code `unsupported`.\n\nA table whose name has \
+    a number of stripes, such as pages~16 or pages~16.cas, is ordered: scans return its keys in byte order, and accept \
+    `from` and `until`. The number is a power of two from 1 to 256.";
 
 /// Returns the `OpenAPI` document as pretty-printed JSON.
 #[must_use]
@@ -228,15 +230,7 @@ impl OperationSpec {
                     data_errors(WRITE_ONLY_FAILURES, &[]),
                 )
             },
-            (Route::Keys, _) => Self {
-                summary: "List the keys of a table in hash order",
-                query: Some(&parameter_names::KEYS),
-                ..Self::json_operation(
-                    "One page of keys. It can be short even if more follow; continue until `next` is null.",
-                    schemas.json_content::<KeysJson>(),
-                    data_errors(WRITE_ONLY_FAILURES, &[]),
-                )
-            },
+            (Route::Keys | Route::Scan | Route::Rows, _) => Self::scan(route, schemas),
             (Route::Watch, _) => Self::watch(schemas),
             (Route::Values, method) => Self::for_values(method, schemas),
             (Route::Record, "GET" | "HEAD") => Self {
@@ -324,6 +318,25 @@ impl OperationSpec {
                 vec![(EVENT_STREAM, json!({"type": "string", "x-events": events}))],
                 data_errors(WRITE_ONLY_FAILURES, &[ErrorCode::CursorExpired]),
             )
+        }
+    }
+
+    fn scan(route: Route, schemas: &mut Schemas) -> Self {
+        let (summary, query, content) = match route {
+            Route::Scan => (
+                "Read the items of a table with their values",
+                &parameter_names::SCAN,
+                schemas.json_content::<ItemsJson>(),
+            ),
+            Route::Rows => ("Read the rows of a table", &parameter_names::ROWS, schemas.json_content::<RowsJson>()),
+            _ => ("List the keys of a table", &parameter_names::KEYS, schemas.json_content::<KeysJson>()),
+        };
+        let description = "One page, sorted by key if the table is ordered, and otherwise in hash order. It can be \
+            short or empty even if more follow; continue until `next` is null.";
+        Self {
+            summary,
+            query: Some(query),
+            ..Self::json_operation(description, content, data_errors(WRITE_ONLY_FAILURES, &[]))
         }
     }
 
@@ -654,6 +667,9 @@ fn parameter(name: &ParamSpec, location: &str) -> Json {
 /// The pattern of a timestamp: microseconds since the Unix epoch, or RFC 3339 with the suffix `Z`.
 const TIME: &str = "^([0-9]{1,19}|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{1,9})?Z)$";
 
+/// The pattern of a table name, with the stripes of an ordered table.
+const TABLE_NAME: &str = "^[a-z0-9._-]+(~(1|2|4|8|16|32|64|128|256)(\\.cas)?)?$";
+
 /// The pattern of an expiry time.
 const EXPIRY_TIME: &str = "^(never|[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{1,9})?Z)$";
 
@@ -669,6 +685,7 @@ fn param_schema(values: ParamType) -> Json {
         ParamType::ExpiryTime => json!({"type": "string", "pattern": EXPIRY_TIME}),
         ParamType::Target => json!({"type": "string", "pattern": "^/v1/[!-~]+$"}),
         ParamType::Bytes => json!({"type": "string", "maxLength": SORT_KEY_BYTES_MAX}),
+        ParamType::Family => json!({"type": "string", "pattern": format!("^[a-z0-9_-]{{1,{FAMILY_BYTES_MAX}}}$")}),
         ParamType::Token => json!({"type": "string", "pattern": "^[A-Za-z0-9_-]+$"}),
         ParamType::WriteId => json!({"type": "string", "pattern": "^[0-9a-f]{32}$"}),
     }
@@ -679,8 +696,8 @@ fn path_parameters(path: &str) -> Vec<Json> {
     let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let json = names.map(|name| {
         let schema = match name {
-            "table" => json!({"type": "string", "pattern": format!("^[a-z0-9._-]{{1,{TABLE_BYTES_MAX}}}$")}),
-            "family" => json!({"type": "string", "pattern": format!("^[a-z0-9_-]{{1,{FAMILY_BYTES_MAX}}}$")}),
+            "table" => json!({"type": "string", "pattern": TABLE_NAME, "maxLength": TABLE_BYTES_MAX}),
+            "family" => param_schema(ParamType::Family),
             "key" => json!({"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX}),
             _ => json!({"type": "string", "minLength": 1, "maxLength": SORT_KEY_BYTES_MAX}),
         };

@@ -19,6 +19,7 @@
 //! Unknown parameters are rejected, because a user who writes `?timeout=50` expects it to have an effect.
 
 use percent_encoding::percent_decode_str;
+use quorate_model::scan::SCAN_LIMIT_MAX;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, REPLICAS_MAX, TTL_MAX};
 use quorate_protocol::wire::{FailureCode, RANGE_ITEMS_MAX};
 
@@ -27,9 +28,6 @@ use crate::path::find_invalid_escape;
 use crate::preconditions::{IF_MATCH, IF_NONE_MATCH};
 use crate::response::{ATTEMPT, CONTEXT, WRITE_ID};
 use crate::target::{ESCAPED, TARGET};
-
-/// The maximum number of keys per page when listing a table over HTTP. Each key costs one short range read.
-pub(crate) const KEYS_MAX: u16 = 1_000;
 
 /// The name, description and type of a query parameter or header.
 #[derive(Debug)]
@@ -54,8 +52,10 @@ pub(crate) enum ParamType {
     Quorum,
     /// `true` or `false`.
     Bool,
-    /// Bytes of a sort key, percent-encoded.
+    /// Bytes of a key or sort key, percent-encoded.
     Bytes,
+    /// The name of a column family.
+    Family,
     /// Microseconds since the Unix epoch, or an RFC 3339 timestamp.
     Time,
     /// An RFC 3339 timestamp, or `never`.
@@ -266,20 +266,68 @@ pub(crate) const VALUE_WRITE: QuerySpec = QuerySpec {
     ],
 };
 
+const KEY_PREFIX: ParamSpec = ParamSpec {
+    name: "prefix",
+    description: "Returns only keys with this prefix. Unless the table is ordered, all of its keys are still scanned.",
+    value_type: ParamType::Bytes,
+};
+const KEY_FROM: ParamSpec = ParamSpec {
+    name: "from",
+    description: "Inclusive lower bound of the keys. Needs an ordered table.",
+    value_type: ParamType::Bytes,
+};
+const KEY_UNTIL: ParamSpec = ParamSpec {
+    name: "until",
+    description: "Exclusive upper bound of the keys, which must not be below `from`. Needs an ordered table.",
+    value_type: ParamType::Bytes,
+};
+const SCAN_LIMIT: ParamSpec = ParamSpec {
+    name: "limit",
+    description: "Maximum number of keys, items or rows per page. Defaults to 100. A page ends early once it has 1 \
+        MiB.",
+    value_type: ParamType::Number(1, SCAN_LIMIT_MAX as u32),
+};
+const SCAN_AFTER: ParamSpec = ParamSpec {
+    name: "after",
+    description: "The `next` cursor from the previous page of the same scan.",
+    value_type: ParamType::Token,
+};
+
 /// The query parameters for listing the keys of a table.
 pub(crate) const KEYS: QuerySpec = QuerySpec {
     request_kind: "a key listing",
+    params: &[KEY_PREFIX, KEY_FROM, KEY_UNTIL, SCAN_LIMIT, SCAN_AFTER, TIMEOUT],
+};
+pub(crate) const SCAN: QuerySpec = QuerySpec {
+    request_kind: "a scan",
+    params: &[KEY_PREFIX, KEY_FROM, KEY_UNTIL, SCAN_LIMIT, SCAN_AFTER, R, QUORUM, TIMEOUT],
+};
+pub(crate) const ROWS: QuerySpec = QuerySpec {
+    request_kind: "a row scan",
     params: &[
+        KEY_PREFIX,
+        KEY_FROM,
+        KEY_UNTIL,
         ParamSpec {
-            name: "limit",
-            description: "Maximum number of keys per page. Defaults to 100.",
-            value_type: ParamType::Number(1, KEYS_MAX as u32),
+            name: "family",
+            description: "Returns only cells of this column family.",
+            value_type: ParamType::Family,
         },
         ParamSpec {
-            name: "after",
-            description: "The `next` cursor from the previous page of the same table.",
-            value_type: ParamType::Token,
+            name: "column",
+            description: "Returns only cells of this column of `family`.",
+            value_type: ParamType::Bytes,
         },
+        ParamSpec {
+            name: "columns",
+            description: "Instead of `column`: returns only the columns of `family` whose names have this prefix.",
+            value_type: ParamType::Bytes,
+        },
+        VERSIONS,
+        SCAN_LIMIT,
+        SCAN_AFTER,
+        R,
+        QUORUM,
         TIMEOUT,
     ],
 };

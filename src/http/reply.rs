@@ -142,11 +142,13 @@ pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
 pub(crate) struct ReplyCharges {
     memory: HttpMemoryBudget,
     total: Mutex<Option<MemoryCharge>>,
+    /// The total from which further items are not charged, because the reader has discarded earlier ones.
+    held_max: usize,
 }
 
 impl ReplyCharges {
-    pub(crate) fn new(memory: HttpMemoryBudget) -> Self {
-        Self { memory, total: Mutex::default() }
+    pub(crate) fn new(memory: HttpMemoryBudget, held_max: usize) -> Self {
+        Self { memory, total: Mutex::default(), held_max }
     }
 
     /// Takes the charge for all items so far, which the response should hold.
@@ -158,10 +160,11 @@ impl ReplyCharges {
 
 impl StoreAccounting for ReplyCharges {
     fn charge_reply(&self, client: &ClientIdentity, reply: &GetReply) -> Result<(), Failure> {
-        let charge = self.memory.charge(client, response_bytes(reply, true))?;
+        let charge = || self.memory.charge(client, response_bytes(reply, true));
         match &mut *self.total.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(total) => total.merge(charge),
-            empty => *empty = Some(charge),
+            Some(total) if total.bytes() >= self.held_max => {}
+            Some(total) => total.merge(charge()?),
+            empty => *empty = Some(charge()?),
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use quorate_protocol::wire::{ClientInterface, Failure};
 use crate::error::{ApiError, ErrorCode};
 use crate::parameters::check_unsupported_headers;
 use crate::routes::status::StatusJson;
-use crate::routes::{Route, batch, keys, kv, range, record, row, set, tables, watch};
+use crate::routes::{Route, batch, kv, range, record, row, scan, set, tables, watch};
 use crate::state::AppState;
 use crate::{access, console, openapi, response, target};
 
@@ -103,7 +103,7 @@ async fn dispatch(state: Arc<AppState>, route: Option<Route>, mut parts: Parts, 
     match route {
         Route::Items => kv::serve(state, parts, body).await,
         Route::Range => Box::pin(range::serve(state, parts)).await,
-        Route::Keys => Box::pin(keys::serve(state, parts)).await,
+        Route::Keys | Route::Scan | Route::Rows => Box::pin(scan::serve(state, route, parts)).await,
         Route::Watch => Box::pin(watch::serve(state, parts)).await,
         Route::Values => Box::pin(set::serve(state, parts, body)).await,
         Route::Record => Box::pin(record::serve(state, parts, body)).await,

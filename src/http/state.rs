@@ -22,6 +22,10 @@ use crate::origin::OriginCheck;
 use crate::reply::ReplyCharges;
 use crate::routes::watch::WatchLimits;
 
+/// The largest charge for one page of a table, in bytes. It covers the page and 16 concurrent reads of 1 MiB. A scan
+/// can read and discard far more, and charging all of that would make such a page exceed the quota on every attempt.
+const SCAN_CHARGE_MAX: usize = 48 * 1024 * 1024;
+
 /// The status, metrics and member queries of a node, which the monitoring routes and the web console show, and the
 /// changes of table settings.
 pub trait Monitor: Debug + Send + Sync {
@@ -107,7 +111,13 @@ impl AppState {
 
     /// Starts the memory accounting for a response that is built from several reads.
     pub(crate) fn reply_charges(&self) -> Arc<ReplyCharges> {
-        Arc::new(ReplyCharges::new(self.reply_memory.clone()))
+        Arc::new(ReplyCharges::new(self.reply_memory.clone(), usize::MAX))
+    }
+
+    /// Like [`Self::store`], for one page of a table. What it reads is charged to `client` until it is dropped.
+    pub(crate) fn scan_store(&self, client: &ClientIdentity, timeout: Duration) -> NodeItemStore {
+        let charges = ReplyCharges::new(self.reply_memory.clone(), SCAN_CHARGE_MAX);
+        self.store(client, timeout).with_accounting(Arc::new(charges))
     }
 
     /// Reads a request body of at most `limit` bytes within the memory quota of `client`.

@@ -18,9 +18,11 @@ use crate::wait_for;
 
 const HOSTILE: &str = "\"><img src=//example.org/x onerror=alert(1)></pre>\u{202e}\u{1b}[2J";
 /// The name and the path of each page that needs a principal, and a part of what [`fill`] makes it show.
-const DATA_PAGES: [(&str, &str, &str); 15] = [
+const DATA_PAGES: [(&str, &str, &str); 17] = [
     ("tables", "/console/tables", ">carts<"),
     ("keys", "/console/table?table=carts", ">alice<"),
+    ("values", "/console/table?table=carts&show=values", "2 siblings"),
+    ("ordered", "/console/table?table=pages~16&from=org.&until=org.z&show=values", ">GNU sed<"),
     ("siblings", "/console/item?table=carts&key=alice", "2 siblings"),
     ("record", "/console/item?table=default&key=user", ">record<"),
     ("set", "/console/item?table=default&key=tags", ">blue<"),
@@ -43,6 +45,7 @@ fn fill(cluster: &TestCluster) {
     }
     http.put(&item_path("carts", &(HOSTILE.to_owned() + &"w".repeat(900))), None, b"").expect(200);
     http.put("/v1/kv/default/hostile", None, (HOSTILE.to_owned() + &"w".repeat(900)).as_bytes()).expect(200);
+    http.put("/v1/cell/pages~16/org.gnu.www%2Fsed/anchor/sed", None, b"GNU sed").expect(200);
     for line in [
         "record put user city=Oslo",
         "set add tags blue",
@@ -131,6 +134,7 @@ fn hostile_keys_and_values_are_shown_as_text() {
     cluster.quorate().args(["object", "put", &format!("photos/{HOSTILE}"), "client.toml"]).run().expect_code(0);
     let prefix = utf8_percent_encode(HOSTILE, NON_ALPHANUMERIC);
     assert_inert(&page(&http, &format!("/console/bucket?bucket=photos&prefix={prefix}")));
+    assert_inert(&page(&http, &format!("/console/table?table=t&show=values&prefix={prefix}")));
     http.put("/v1/kv/t/large", None, &vec![b'<'; 1 << 20]).expect(200);
     assert!(page(&http, "/console/item?table=t&key=large").contains("text, truncated"));
 }
@@ -146,7 +150,8 @@ fn paged_lists_show_each_of_the_longest_keys_once() {
     }
     // A new node reports the tables of a partition only after it has built the Merkle tree.
     wait_for_text(&http, "/console/tables", &["62 tables"]);
-    for first in ["table?table=keys", &format!("item?table=sorts&key={tail}"), "tables"] {
+    let values = format!("table?table=sorts&show=values&prefix={tail}");
+    for first in ["table?table=keys", &values, &format!("item?table=sorts&key={tail}"), "tables"] {
         let next = |html: &String| Some(page(&http, &between(html, "rel=\"next\" href=\"", "\"")?));
         let pages: Vec<_> =
             std::iter::successors(Some(page(&http, &format!("/console/{first}"))), next).take(9).collect();

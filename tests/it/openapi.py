@@ -1,5 +1,7 @@
 """Schemathesis hook that applies the request constraints that OpenAPI cannot express (see openapi.rs)."""
 
+import re
+
 import schemathesis
 from schemathesis.generation import GenerationMode
 
@@ -36,6 +38,9 @@ def before_call(context, case, kwargs):
         case.path_parameters["table"] = "t.cas"
     if case.meta.generation.mode != GenerationMode.POSITIVE:
         return
+    # A generated .cas table would reject most other parameters.
+    if "table" in (case.path_parameters or {}):
+        case.path_parameters["table"] = re.sub(r"\.cas$", "", case.path_parameters["table"]) or "t"
     # Few generated times are within ten years from now. A write has at most one expiry, and a touch needs one.
     is_touch = case.path.startswith("/v1/kv/") and case.method.upper() == "PATCH"
     if is_touch or "expires_at" in query:
@@ -49,9 +54,16 @@ def before_call(context, case, kwargs):
     # An attribute cannot be both set and removed.
     if case.path.startswith("/v1/record/") and case.method.upper() == "PATCH" and "remove" in case.body:
         case.body["remove"] = [name for name in case.body["remove"] if name not in case.body.get("set", {})]
-    # A key listing scans all partitions in turn, which is slow on a busy machine.
-    if case.path.startswith("/v1/keys/"):
+    # A scan visits all partitions in turn, which is slow on a busy machine.
+    if case.path.startswith(("/v1/keys/", "/v1/scan/", "/v1/rows/")):
         query["timeout_ms"] = TIMEOUT_MS_MAX
+        # Bounds need an ordered table, and a column or a prefix of columns needs its family.
+        if "from" in query or "until" in query:
+            case.path_parameters["table"] = "t~4"
+        if "column" in query or "columns" in query:
+            query.setdefault("family", "f")
+        if "column" in query:
+            query.pop("columns", None)
         case.query = query
     # Cursors and contexts are valid only if a response issued them. range.rs and kv.rs cover them.
     query.pop("after", None)

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_model::item_store::{ItemStore as _, ItemsPage, read_page};
 use quorate_model::records::Attributes;
+use quorate_model::scan::ScanItem;
 use quorate_model::{row, set};
 use quorate_protocol::replica::inspection::{
     FALLBACKS_QUERIED, InspectedReplica, Inspection, ReplicaContents, ReplicaReport,
 };
 use quorate_protocol::ring::{KeyHash, PreferenceList, Roster, partition_of};
 use quorate_protocol::types::limits::VERSIONS_MAX;
-use quorate_protocol::types::{Address, Consistency, WallTime};
+use quorate_protocol::types::{Address, Consistency, TableName, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{Cursor, GetReply, GetRequest, InspectRequest, RangeRequest};
 use quorate_report::cell::{TableColumn, TextStyle};
@@ -34,11 +35,18 @@ use crate::{MemberQuery, path};
 pub(super) const PREVIEW_BYTES: usize = 16 * 1024;
 /// Maximum number of versions listed for each distinct copy.
 const COPY_VERSIONS_MAX: usize = 8;
+/// The number of items per page of a listing. Each has twice as many long links as a key, or shares its page.
+pub(super) const ITEM_ROWS: u16 = PAGE_ROWS / 2;
+
+/// Returns the link to the page of a key.
+pub(super) fn item_link(table: &TableName, key: &Bytes) -> Link {
+    Link::to("item").with("table", table.as_str()).with("key", key)
+}
 
 pub(super) async fn page(request: &DataRequest) -> Result<Page, ApiError> {
     let table = request.readable_table()?;
     let address = path::address(table.as_bytes().clone(), request.query.bytes("key"), request.query.bytes("sort"))?;
-    let key_link = Link::to("item").with("table", table.as_str()).with("key", address.key());
+    let key_link = item_link(&table, address.key());
     // The copies are inspected first, because reading the item can repair them.
     let inspection = inspect(request, &address).await;
     let ((reply, mut values), items) = tokio::join!(read(request, &address), key_items(request, &address, &key_link));
@@ -183,15 +191,20 @@ async fn key_items(request: &DataRequest, address: &Address, link: &Link) -> Res
     if !address.sort().is_empty() {
         return Ok(None);
     }
-    // Half a page leaves room for the values and replicas above.
-    let mut range = RangeRequest { after_first: true, limit: PAGE_ROWS / 2, ..RangeRequest::from(address.clone()) };
+    let mut range = RangeRequest { after_first: true, limit: ITEM_ROWS, ..RangeRequest::from(address.clone()) };
     if let Some(cursor) = request.query.parsed::<Cursor>("after")? {
         range = range.after(&cursor)?;
     }
     Ok(match read_page(&request.store(), range).await {
         Ok(ItemsPage { items, last_key: None }) if items.is_empty() => None,
         Ok(ItemsPage { items, last_key }) => {
-            let (title, table) = items_table(&items, link);
+            let with_address = |(sort, item)| {
+                let address = path::address(address.table().as_bytes().clone(), address.key().clone(), sort)?;
+                Ok(ScanItem { address, item })
+            };
+            let items = items.into_iter().map(with_address).collect::<Result<Vec<_>, ApiError>>()?;
+            let (title, columns, rows) = item_rows(&items);
+            let table = Element::table(&columns, rows);
             let next = last_key.map(|last| Element::NextPage(link.with("after", Cursor::after(last).to_string())));
             Some(Panel::new(title, [table].into_iter().chain(next).collect()))
         }
@@ -199,23 +212,23 @@ async fn key_items(request: &DataRequest, address: &Address, link: &Link) -> Res
     })
 }
 
-/// Returns a title and a table that shows the items as a set, as a row or by sort key.
-fn items_table(items: &[(Bytes, GetReply)], link: &Link) -> (&'static str, Element) {
-    let (column, linked) = (
-        |header| TableColumn::text(header, 0),
-        |text: &Bytes, sort: &Bytes| Cell::data(text).with_link(link.with("sort", sort)),
-    );
-    let values = items
-        .iter()
-        .map(|(sort, item)| Some(vec![linked(&set::decode_value(sort, &item.versions.first()?.value)?, sort)]));
+/// Returns a title, columns and one row per item, which show the items as a set, as a row or by sort key.
+pub(super) fn item_rows(items: &[ScanItem]) -> (&'static str, Vec<TableColumn>, Vec<Vec<Cell>>) {
+    let column = |header| TableColumn::text(header, 0);
+    let linked = |text: &Bytes, address: &Address| {
+        Cell::data(text).with_link(item_link(address.table(), address.key()).with("sort", address.sort()))
+    };
+    let values = items.iter().map(|ScanItem { address, item }| {
+        Some(vec![linked(&set::decode_value(address.sort(), &item.versions.first()?.value)?, address)])
+    });
     if let Some(rows) = values.collect::<Option<Vec<_>>>().filter(|rows| !rows.is_empty()) {
-        return ("Set", Element::table(&[column("VALUE")], rows));
+        return ("Set", vec![column("VALUE")], rows);
     }
-    let cells = items.iter().map(|(sort, item)| {
-        let cell = row::Cell::read(sort, &item.versions)?;
+    let cells = items.iter().map(|ScanItem { address, item }| {
+        let cell = row::Cell::read(address.sort(), &item.versions)?;
         Some(vec![
             Cell::new(cell.column.family),
-            linked(&cell.column.name, sort),
+            linked(&cell.column.name, address),
             Cell::data(cell.value),
             Cell::new(cell.time),
         ])
@@ -223,19 +236,18 @@ fn items_table(items: &[(Bytes, GetReply)], link: &Link) -> (&'static str, Eleme
     if let Some(rows) = cells.collect::<Option<Vec<_>>>().filter(|rows| !rows.is_empty()) {
         return (
             "Row",
-            Element::table(
-                &[column("FAMILY"), column("COLUMN"), column("VALUE"), TableColumn::number("TIME", 2)],
-                rows,
-            ),
+            vec![column("FAMILY"), column("COLUMN"), column("VALUE"), TableColumn::number("TIME", 2)],
+            rows,
         );
     }
-    let rows = items.iter().map(|(sort, item)| {
+    let rows = items.iter().map(|ScanItem { address, item }| {
         let value = match (record_json(&item.versions), item.versions.as_slice()) {
             (Some(json), _) => Cell::data(json),
             (None, [version]) => Cell::data(&version.value),
             (None, siblings) => Cell::new(format!("{} siblings", siblings.len())).with_class("badge warn"),
         };
-        vec![linked(sort, sort), value]
+        let sort = address.sort();
+        vec![if sort.is_empty() { Cell::new("") } else { linked(sort, address) }, value]
     });
-    ("Items of this key", Element::table(&[column("SORT KEY"), column("VALUE")], rows))
+    ("Items of this key", vec![column("SORT KEY"), column("VALUE")], rows.collect())
 }

@@ -145,7 +145,7 @@ async fn dispatch(
             node::page(&*snapshot::get(state).await?, &name)
         }
         "tables" => tables::list(&request(&["skip"])?).await,
-        "table" => tables::keys(&request(&["table", "after"])?).await,
+        "table" => tables::browse(&request(&["table", "prefix", "from", "until", "show", "after"])?).await,
         "item" => item::page(&request(&["table", "key", "sort", "after"])?).await,
         "buckets" => buckets::list(&request(&["skip"])?).await,
         "bucket" => buckets::objects(&request(&["bucket", "prefix", "after"])?).await,
@@ -218,6 +218,11 @@ impl DataRequest {
     /// Returns a store that does not check grants.
     fn store(&self) -> NodeItemStore {
         self.state.store(&self.client(), READ_TIMEOUT).with_accounting(self.state.reply_charges())
+    }
+
+    /// Like [`Self::store`], for a page of a table.
+    fn scan_store(&self) -> NodeItemStore {
+        self.state.scan_store(&self.client(), self.state.request_timeout)
     }
 
     /// Returns the table in the query, provided that the principal may read it.

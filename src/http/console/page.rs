@@ -111,6 +111,7 @@ pub(super) enum Element {
     NextPage(Link),
     /// The form that opens an item, with its initial table.
     Lookup(String),
+    Scan(ScanForm),
     /// The form that opens an item of a DynamoDB table, with the parameter and the label of each key attribute.
     KeyLookup(String, Vec<(&'static str, String)>),
     /// The login form, with the path to open afterward.
@@ -168,6 +169,14 @@ impl Element {
         );
         Ok(elements)
     }
+}
+
+/// The form that selects the keys of a table.
+pub(super) struct ScanForm {
+    pub(super) table: String,
+    /// The parameter, the label and the current value of each bound.
+    pub(super) fields: Vec<(&'static str, &'static str, String)>,
+    pub(super) shows_values: bool,
 }
 
 /// Text in which every second span is a command.

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate_model::scan::TableScan;
 use quorate_protocol::types::Address;
 use quorate_report::escape::escape_bytes;
 use serde::de::IgnoredAny;
@@ -83,17 +84,34 @@ fn indent_json(text: &str, limit: usize) -> Option<String> {
     Some(out)
 }
 
-/// Returns the `quorate` command line that applies `command` to an item.
+/// Returns whether `bytes` can be a shell argument in single quotes.
 ///
 /// Shells disagree about quotes and backslashes within quotes, and control characters do not survive copying. Keys with
 /// such characters are therefore passed in base64.
+fn is_quotable(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| matches!(byte, b' '..=b'~') && !b"'\\!".contains(byte))
+}
+
+fn argument(bytes: &[u8], is_plain: bool) -> String {
+    if is_plain { format!("'{}'", String::from_utf8_lossy(bytes)) } else { STANDARD.encode(bytes) }
+}
+
+/// Returns the `quorate` command line that applies `command` to the table and the bounds of `scan`.
+pub(super) fn scan_command(command: &str, scan: &TableScan) -> String {
+    let prefix = Some(&scan.prefix).filter(|prefix| !prefix.is_empty());
+    let bounds = [("prefix", prefix), ("from", scan.from.as_ref()), ("until", scan.until.as_ref())];
+    let bounds = bounds.iter().filter_map(|(name, bound)| Some((name, (*bound)?)));
+    let is_plain = bounds.clone().all(|(_, bound)| is_quotable(bound));
+    let mut words = vec![format!("quorate {command} --table={}", scan.table.as_str())];
+    words.extend(bounds.map(|(name, bound)| format!("--{name}={}", argument(bound, is_plain))));
+    words.extend((!is_plain).then(|| "--base64".to_owned()));
+    words.join(" ")
+}
+
+/// Returns the `quorate` command line that applies `command` to an item.
 pub(super) fn item_command(command: &str, address: &Address) -> String {
-    let is_quotable = |byte: &u8| matches!(byte, b' '..=b'~') && !b"'\\!".contains(byte);
-    let is_plain = address.key().iter().chain(address.sort().iter()).all(is_quotable);
-    let quote = |bytes: &[u8]| match is_plain {
-        true => format!("'{}'", String::from_utf8_lossy(bytes)),
-        false => STANDARD.encode(bytes),
-    };
+    let is_plain = is_quotable(address.key()) && is_quotable(address.sort());
+    let quote = |bytes: &[u8]| argument(bytes, is_plain);
     let sort = if address.sort().is_empty() { String::new() } else { format!(" --sort={}", quote(address.sort())) };
     let flag = match is_plain {
         false => " --base64",

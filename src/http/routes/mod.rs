@@ -2,12 +2,12 @@
 
 pub(crate) mod batch;
 pub(crate) mod bulk;
-pub(crate) mod keys;
 pub(crate) mod kv;
 pub(crate) mod range;
 pub(crate) mod record;
 pub(crate) mod register;
 pub(crate) mod row;
+pub(crate) mod scan;
 pub(crate) mod set;
 pub(crate) mod status;
 pub(crate) mod tables;
@@ -20,6 +20,8 @@ pub(crate) enum Route {
     Items,
     Range,
     Keys,
+    Scan,
+    Rows,
     Watch,
     Values,
     Record,
@@ -36,10 +38,12 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::Items,
         Self::Range,
         Self::Keys,
+        Self::Scan,
+        Self::Rows,
         Self::Watch,
         Self::Values,
         Self::Record,
@@ -61,6 +65,8 @@ impl Route {
             Self::Items => &["/v1/kv/{table}/{key}", "/v1/kv/{table}/{key}/{sort}"],
             Self::Range => &["/v1/range/{table}/{key}"],
             Self::Keys => &["/v1/keys/{table}"],
+            Self::Scan => &["/v1/scan/{table}"],
+            Self::Rows => &["/v1/rows/{table}"],
             Self::Watch => &["/v1/watch/{table}"],
             Self::Values => &["/v1/values/{table}/{key}"],
             Self::Record => &["/v1/record/{table}/{key}", "/v1/record/{table}/{key}/{sort}"],
@@ -90,6 +96,8 @@ impl Route {
             Self::Watch => "GET",
             Self::Tables
             | Self::Keys
+            | Self::Scan
+            | Self::Rows
             | Self::Status
             | Self::OpenApi
             | Self::Health

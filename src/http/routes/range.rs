@@ -47,7 +47,7 @@ pub(crate) struct PageJson {
 /// An item in a range read, with its sort key and versions.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "RangeItem")]
-struct ItemJson {
+pub(super) struct ItemJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     sort: Option<String>,
     /// The sort key in base64. Replaces `sort` if it is not valid UTF-8.
@@ -80,7 +80,7 @@ async fn read(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
     Ok(page_response(&PageJson { items: items.into_iter().map(item_json).collect(), next }, charge))
 }
 
-fn item_json((sort, reply): (Bytes, GetReply)) -> ItemJson {
+pub(super) fn item_json((sort, reply): (Bytes, GetReply)) -> ItemJson {
     let (sort, sort_base64) = match String::from_utf8(sort.to_vec()) {
         Ok(text) => (Some(text), None),
         Err(_) => (None, Some(STANDARD.encode(&sort))),

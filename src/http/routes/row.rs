@@ -217,7 +217,7 @@ impl RowParams {
     }
 }
 
-fn parse_count(name: &str, value: &str) -> Result<u16, ApiError> {
+pub(super) fn parse_count(name: &str, value: &str) -> Result<u16, ApiError> {
     match value.parse::<u16>() {
         Ok(number) if (1..=RANGE_ITEMS_MAX).contains(&number) => Ok(number),
         _ => Err(bad_input(format!("{name} = {:?} is out of range; use 1 to {RANGE_ITEMS_MAX}", truncate(value)))),

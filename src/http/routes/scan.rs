@@ -1,53 +1,65 @@
-//! `GET /v1/keys/{table}`: lists the keys of a table in hash order.
+//! `GET /v1/keys/{table}`, `/v1/scan/{table}` and `/v1/rows/{table}`: one page of a table's keys, items or rows.
 //!
 //! ```json
 //! {"keys": [{"key": "alice"}, {"key_base64": "/wA="}], "next": "AnRoZQBhbGljZQ"}
+//! {"items": [{"key": "alice", "sort": "", "context": "AQF5..", "versions": [{"value": "eA==", ..}]}], "next": null}
+//! {"rows": [{"key": "roof", "cells": [{"family": "heat", "column": "celsius", ..}]}], "next": null}
 //! ```
 //!
-//! The order is stable but otherwise meaningless. `quorate keys` uses the same order and cursors. Owners list every
-//! item that they store, including deleted ones ([`Listing`]), so a key is returned only if a range read finds a live
-//! value under it.
-//!
-//! Partitions are scanned one after another. If the timeout expires, the page ends early and its cursor resumes after
-//! the last key examined.
+//! [`quorate_model::scan`] reads the pages, so their order and their cursors are those of the command line. If the
+//! timeout expires, the page ends early.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use axum::http::Method;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures_util::future::join_all;
-use quorate_frontend::ClientIdentity;
-use quorate_model::item_store::{ItemsPage, read_page};
-use quorate_protocol::replica::{KeysCursor, Listing, ListingStep, ScanEntry};
-use quorate_protocol::types::{Address, TableName};
-use quorate_protocol::wire::{Cursor, Failure, FailureCode, RangeRequest};
+use quorate_frontend::NodeItemStore;
+use quorate_model::row::{Cell, CellSelection, Column};
+use quorate_model::scan::{SCAN_LIMIT_MAX, ScanError, ScanItem, ScanPage, ScanRow, TableScan};
+use quorate_protocol::wire::{Failure, FailureCode};
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde_json::Value;
 
 use super::Route;
+use super::range::{ItemJson, item_json};
+use super::row::parse_count;
 use crate::access::client_identity;
 use crate::error::ApiError;
-use crate::parameter_names::decode;
-use crate::parameters::{parse_limit, parse_timeout};
-use crate::response::json;
+use crate::parameter_names::{self, QuerySpec, decode};
+use crate::parameters::{RequestKind, check_table_options, parse_limit, parse_quorum, parse_strictness, parse_timeout};
+use crate::path;
+use crate::response::{JSON, encode_json, with_content_type};
 use crate::state::AppState;
-use crate::{parameter_names, path};
-
-/// The default number of keys per page.
-const KEYS_DEFAULT: u16 = 100;
-/// The maximum number of keys that are checked for live items concurrently.
-const CONCURRENT_KEYS_MAX: usize = 32;
 
 /// The JSON response with one page of a table's keys and the cursor at which to continue.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "KeysPage")]
 pub(crate) struct KeysJson {
     keys: Vec<KeyJson>,
+    /// The cursor to pass as `after` for the next page, or null on the last page.
+    next: Option<String>,
+}
+
+/// The JSON response with one page of a table's items and the cursor at which to continue.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ScanPage")]
+pub(crate) struct ItemsJson {
+    items: Vec<ScanItemJson>,
+    /// The cursor to pass as `after` for the next page, or null on the last page.
+    next: Option<String>,
+}
+
+/// The JSON response with one page of a table's rows and the cursor at which to continue.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "RowsPage")]
+pub(crate) struct RowsJson {
+    rows: Vec<RowJson>,
     /// The cursor to pass as `after` for the next page, or null on the last page.
     next: Option<String>,
 }
@@ -63,6 +75,27 @@ struct KeyJson {
     key_base64: Option<String>,
 }
 
+/// An item in a scan, with its key, sort key and versions.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ScanItem")]
+struct ScanItemJson {
+    #[serde(flatten)]
+    key: KeyJson,
+    #[serde(flatten)]
+    item: ItemJson,
+}
+
+/// A row in a scan. A row that does not fit a page continues as the first row of the next, with the same key.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ScanRow")]
+struct RowJson {
+    #[serde(flatten)]
+    key: KeyJson,
+    /// The cells, ordered by family and column, newest version first.
+    #[schemars(extend("items" = crate::openapi::schema_ref("Cell")))]
+    cells: Vec<Value>,
+}
+
 impl KeyJson {
     fn new(key: &Bytes) -> Self {
         match std::str::from_utf8(key) {
@@ -72,137 +105,114 @@ impl KeyJson {
     }
 }
 
-/// Handles HTTP requests to `/v1/keys/..`, which lists the keys of a table.
-pub(crate) async fn serve(state: Arc<AppState>, parts: Parts) -> Response {
+/// Handles HTTP requests to `route`, which is [`Route::Keys`], [`Route::Scan`] or [`Route::Rows`].
+pub(crate) async fn serve(state: Arc<AppState>, route: Route, parts: Parts) -> Response {
     let result = match parts.method {
-        Method::GET | Method::HEAD => list(&state, &parts).await,
-        _ => Err(ApiError::no_such_method(Route::Keys, "a key listing")),
+        Method::GET | Method::HEAD => read(&state, route, &parts).await,
+        _ => Err(ApiError::no_such_method(route, query_spec(route).request_kind)),
     };
     result.unwrap_or_else(|error| error.into_response(state.backend.view().as_deref()))
 }
 
-async fn list(state: &AppState, parts: &Parts) -> Result<Response, ApiError> {
-    let table = path::parse_table(Route::Keys, parts.uri.path())?;
-    let (mut limit, mut after, mut timeout) = (KEYS_DEFAULT, None, state.request_timeout);
-    for (name, value) in parameter_names::KEYS.parse(parts.uri.query())? {
-        let value = decode(value)?;
-        match name {
-            "limit" => limit = parse_limit(&value, parameter_names::KEYS_MAX)?,
-            "after" => after = Some(value.parse::<KeysCursor>().map_err(|error| bad_input(error.to_string()))?),
-            "timeout_ms" => timeout = parse_timeout(&value)?,
-            unknown => return Err(parameter_names::KEYS.unknown_param(unknown)),
+async fn read(state: &AppState, route: Route, parts: &Parts) -> Result<Response, ApiError> {
+    let client = client_identity(parts)?;
+    let params = ScanParams::parse(route, parts, state.request_timeout)?;
+    // With only the remaining time, the last request of a page could time out and fail the entire page.
+    let store = state.scan_store(client, params.timeout.max(state.request_timeout));
+    let body = params.read_page(route, store).await.map_err(|mut failure| {
+        if failure == ScanError::TimedOut.into() {
+            "no key was found before the timeout; the table may have few keys; increase timeout_ms"
+                .clone_into(&mut failure.message);
         }
-    }
-    let (keys, next) = list_keys(state, client_identity(parts)?, &table, after, limit, timeout).await?;
-    let body = KeysJson { keys: keys.iter().map(KeyJson::new).collect(), next: next.map(|next| next.to_string()) };
-    Ok(json(axum::http::StatusCode::OK, &body))
+        failure
+    })?;
+    // The store has released its charge for all that was read. A slow client holds only the body, keys included.
+    let charge = state.reply_memory.charge(client, body.len())?;
+    Ok(with_content_type(StatusCode::OK, JSON, charge.attach(body)))
 }
 
-/// Returns up to `limit` keys of `table` that have live items, and the cursor of the next page.
-pub(crate) async fn list_keys(
-    state: &AppState,
-    client: &ClientIdentity,
-    table: &TableName,
-    after: Option<KeysCursor>,
-    limit: u16,
+const fn query_spec(route: Route) -> &'static QuerySpec {
+    match route {
+        Route::Scan => &parameter_names::SCAN,
+        Route::Rows => &parameter_names::ROWS,
+        _ => &parameter_names::KEYS,
+    }
+}
+
+/// The parsed path and query parameters of a scan.
+struct ScanParams {
+    scan: TableScan,
+    selection: CellSelection,
+    versions: u16,
     timeout: Duration,
-) -> Result<(Vec<Bytes>, Option<KeysCursor>), ApiError> {
-    let view = state.backend.view().ok_or_else(Failure::uninitialized)?;
-    let mut listing = Listing::new(&view.layout, Some(table));
-    if let Some(last) = after.as_ref().map(KeysCursor::last) {
-        if last.table() != table {
-            return Err(bad_input(format!("the cursor belongs to another table ({})", last.table().as_str())));
-        }
-        listing.skip_key(last);
-    }
-    let scan = KeyScan { state, client, deadline: Instant::now() + timeout, listing };
-    scan.page(usize::from(limit)).await
 }
 
-/// The state of a scan over all partitions that lists the keys of one table.
-struct KeyScan<'a> {
-    state: &'a AppState,
-    client: &'a ClientIdentity,
-    deadline: Instant,
-    listing: Listing,
-}
-
-impl KeyScan<'_> {
-    /// Returns up to `limit` keys that have live items, and the cursor of the next page.
-    async fn page(mut self, limit: usize) -> Result<(Vec<Bytes>, Option<KeysCursor>), ApiError> {
-        let (mut keys, mut last) = (Vec::new(), None);
-        loop {
-            let (wanted, mut found) = (CONCURRENT_KEYS_MAX.min(limit - keys.len()), Vec::new());
-            let mut stopped = None;
-            while found.len() < wanted && stopped.is_none() {
-                match self.next_key().await? {
-                    NextKey::Key(first) => found.push(first),
-                    other => stopped = Some(other),
-                }
-            }
-            let has_items = join_all(found.iter().map(|first| self.has_items(first.clone()))).await;
-            for (first, has_items) in found.into_iter().zip(has_items) {
-                if has_items? {
-                    keys.push(first.key().clone());
-                }
-                last = Some(first);
-            }
-            match (stopped, &last) {
-                (Some(NextKey::End), _) => return Ok((keys, None)),
-                (Some(_), None) => {
-                    let text = "no key was found before the timeout; the table may have few keys; increase timeout_ms";
-                    return Err(ApiError::failed(FailureCode::TimedOut, text));
-                }
-                (None, _) if keys.len() < limit => {}
-                _ => return Ok((keys, last.map(KeysCursor::after))),
+impl ScanParams {
+    fn parse(route: Route, parts: &Parts, mut timeout: Duration) -> Result<Self, ApiError> {
+        let spec = query_spec(route);
+        let mut scan = TableScan::new(path::parse_table(route, parts.uri.path())?);
+        check_table_options(&scan.table, spec, parts.uri.query())?;
+        let mut family = None;
+        let mut column = None;
+        let mut columns = None;
+        let mut versions = 1;
+        for (name, value) in spec.parse(parts.uri.query())? {
+            match name {
+                "prefix" => scan.prefix = path::decode(value, "prefix")?,
+                "from" => scan.from = Some(path::decode(value, "lower bound")?),
+                "until" => scan.until = Some(path::decode(value, "upper bound")?),
+                "limit" => scan.limit = parse_limit(&decode(value)?, SCAN_LIMIT_MAX)?,
+                "after" => scan.after = Some(decode(value)?.parse()?),
+                "family" => family = Some(decode(value)?),
+                "column" => column = Some(path::decode(value, name)?),
+                "columns" => columns = Some(path::decode(value, name)?),
+                "versions" => versions = parse_count(name, &decode(value)?)?,
+                "r" => scan.consistency.required = parse_quorum(RequestKind::Read, &decode(value)?)?,
+                "quorum" => scan.consistency.strictness = parse_strictness(&decode(value)?)?,
+                "timeout_ms" => timeout = parse_timeout(&decode(value)?)?,
+                unknown => return Err(spec.unknown_param(unknown)),
             }
         }
+        scan.time_limit = Some(timeout);
+        let selection = match (family, column, columns) {
+            (None, None, None) => CellSelection::Row,
+            (Some(family), None, None) => CellSelection::Family(family),
+            (Some(family), Some(name), None) => CellSelection::Column(Column { family, name }),
+            (Some(family), None, Some(name)) => CellSelection::Columns(Column { family, name }),
+            _ => {
+                let text = "invalid selection of cells; use family alone, or with either column or columns";
+                return Err(ApiError::failed(FailureCode::BadInput, text));
+            }
+        };
+        Ok(Self { scan, selection, versions, timeout })
     }
 
-    /// Advances the table scan to the next key, and returns it as an address with an empty sort key. The scan includes
-    /// keys under which the replicas store only deleted items.
-    async fn next_key(&mut self) -> Result<NextKey, ApiError> {
-        while Instant::now() < self.deadline {
-            let request = match self.listing.take_next() {
-                ListingStep::End => return Ok(NextKey::End),
-                ListingStep::Fetch(request) => request,
-                ListingStep::Item(ScanEntry { address, .. }) => {
-                    self.listing.skip_key(&address);
-                    let (table, key) = (address.table().as_bytes().clone(), address.key().clone());
-                    return Ok(NextKey::Key(path::address(table, key, Bytes::new())?));
-                }
-            };
-            // With only the remaining time, the last scan request could time out and fail the entire page.
-            let timeout = self.state.request_timeout.max(self.deadline.saturating_duration_since(Instant::now()));
-            self.listing.add_page(self.state.shards.scan(self.client, &request, timeout).await?);
-        }
-        Ok(NextKey::TimedOut)
-    }
-
-    /// Returns whether any item under the key of `first` has a live value.
-    async fn has_items(&self, first: Address) -> Result<bool, ApiError> {
-        let store = self.state.store(self.client, self.state.request_timeout);
-        let mut request = RangeRequest { limit: 1, without_values: true, ..RangeRequest::from(first) };
-        loop {
-            let ItemsPage { items, last_key } = read_page(&store, request.clone()).await?;
-            match last_key {
-                _ if !items.is_empty() => return Ok(true),
-                None => return Ok(false),
-                Some(last_key) => request = request.after(&Cursor::after(last_key))?,
+    /// Reads the page that `route` returns, and encodes it as JSON.
+    async fn read_page(&self, route: Route, store: NodeItemStore) -> Result<Bytes, Failure> {
+        Ok(match route {
+            Route::Scan => {
+                let (items, next) = convert(self.scan.items(&store).await?, |ScanItem { address, item }| {
+                    ScanItemJson { key: KeyJson::new(address.key()), item: item_json((address.sort().clone(), item)) }
+                });
+                encode_json(&ItemsJson { items, next })
             }
-        }
+            Route::Rows => {
+                let page = self.scan.rows(&store, &self.selection, self.versions).await?;
+                let (rows, next) = convert(page, |ScanRow { key, cells }| RowJson {
+                    key: KeyJson::new(&key),
+                    cells: cells.iter().map(Cell::to_json).collect(),
+                });
+                encode_json(&RowsJson { rows, next })
+            }
+            _ => {
+                let (keys, next) = convert(self.scan.keys(&store).await?, |key| KeyJson::new(&key));
+                encode_json(&KeysJson { keys, next })
+            }
+        })
     }
 }
 
-/// The result of advancing a key scan: a key, the end of the table, or a timeout.
-enum NextKey {
-    Key(Address),
-    /// The table has no more keys.
-    End,
-    /// The deadline passed; more keys may exist.
-    TimedOut,
-}
-
-fn bad_input(message: String) -> ApiError {
-    ApiError::failed(FailureCode::BadInput, message)
+/// Returns the entries and the cursor of a page in their JSON forms.
+fn convert<T, J>(page: ScanPage<T>, to_json: impl Fn(T) -> J) -> (Vec<J>, Option<String>) {
+    (page.entries.into_iter().map(to_json).collect(), page.next.map(|next| next.to_string()))
 }
