@@ -208,7 +208,7 @@ fn restore_keeps_write_times_and_table_settings() {
         let item = cluster.http(1).request("GET", "/v1/kv/default/other", &[("accept", "application/json")], &[]);
         let written_at = item.expect(200).json()["versions"][0]["written_at"].clone();
         // The sizes in the last columns change with the version metadata.
-        let settings = |line: &str| line.split_whitespace().take(4).collect::<Vec<_>>().join(" ");
+        let settings = |line: &str| line.split_whitespace().take(5).collect::<Vec<_>>().join(" ");
         let tables: Vec<_> = run("table list").text().lines().map(settings).collect();
         (["row get row", "record get ann"].map(|line| run(line).text()), tables, written_at)
     };

@@ -15,6 +15,7 @@
 //! | `cas` | Linearizable tables through the command line, the HTTP API and the Rust client |
 //! | `batch` | Batch requests while some nodes are down |
 //! | `range` | Paginated reads of the items of one key |
+//! | `scans` | Scans of keys, items and rows in each interface, and a table of web pages as in Bigtable |
 //! | `sets` | Iteration over a large set while nodes restart |
 //! | `records_rows` | Records and rows |
 //! | `objects` | Buckets and objects while nodes crash |
@@ -148,6 +149,7 @@ mod release_artifacts;
 mod release_fixtures;
 mod revocation;
 mod s3;
+mod scans;
 mod sd_notify;
 mod sets;
 mod settings;
