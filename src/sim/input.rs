@@ -77,6 +77,8 @@ pub(crate) enum ShardInput {
     Verification(Verification),
     /// The operator accepts the majority losses that the shard has detected.
     AcceptLoss,
+    /// The node has handed over all data, and its departure can no longer be canceled.
+    CloseFeed,
     Purge(Option<PurgeState>),
     /// Storage for a partition has been created.
     Created(PartitionId),

@@ -94,7 +94,11 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
             receipt_window: sim.options.receipt_window(),
-            feed: FeedConfig { retention: Duration::from_hours(24), bytes_max: 1 << 30, is_new_disk },
+            feed: FeedConfig {
+                retention: Duration::from_millis(sim.options.feed.retention_ms),
+                bytes_max: if node.is_feed_log_off { 0 } else { sim.options.feed.bytes_max },
+                is_new_disk,
+            },
         };
         let mut reads = Vec::new();
         let bug = sim.options.bug.filter(|bug| *bug == SimBug::UseStaleTree);
@@ -273,6 +277,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
                 shard.handle_reachability(now, PeerIndex::new(peer), reachable, &mut shard_disk);
             }
             ShardInput::Verification(verification) => shard.set_verification(now, verification),
+            ShardInput::CloseFeed => shard.close_feed(now, &mut shard_disk),
             ShardInput::AcceptLoss => shard.accept_majority_loss(),
             ShardInput::Purge(state) => shard.set_purge_state(now, state, &mut shard_disk),
             ShardInput::Created(partition) => {

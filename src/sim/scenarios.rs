@@ -108,6 +108,14 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         ) => transaction_scenario(options, bug),
         SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
         SimBug::Feed(bug) => feed_scenario(options, bug),
+        // A watch starts after the first attempt of a write has reached all owners, and before its retry is acknowledged.
+        SimBug::Shard(InjectedBug::OnlyChangesLogged) => {
+            with_watchers(options, 3, 3);
+            options.feed.start_ms_max = 3_000;
+            options.load.response_loss = 300_000;
+            options.load.attempts_max = 4;
+            options.load.operations = 60;
+        }
         SimBug::Shard(shard_bug) => shard_scenario(options, shard_bug),
         _ => {}
     }

@@ -171,7 +171,7 @@ impl Mirror {
         let previous = self.run.insert(item, reply.clone());
         let mut seen = VersionVector::new();
         let goes_back = if address.table().is_linearizable() {
-            let is_proposed = |version: &Version| sim.proposals.has_value(item, reply.revision(), &version.value);
+            let is_proposed = |version: &Version| sim.proposals.has_version(item, version);
             if registers::is_within_tolerance(sim) && !reply.versions.iter().all(is_proposed) {
                 return Err(format!("delivers {} of {address:?}, which no node has proposed", describe(&reply)));
             }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_protocol::register::{CallerReceipt, CallerReceipts, Change, Outcome, ProposalId, Revision};
 use quorate_protocol::replica::{Mutation, decode_verified};
 use quorate_protocol::types::{Hlc, WriteId};
-use quorate_protocol::version::{Dot, Siblings};
+use quorate_protocol::version::{Dot, Siblings, Version};
 use quorate_protocol::wire::{Decision, Frame, Kind, PrepareRequest, UpdateRequest};
 
 use super::deletes::is_fenced;
@@ -54,10 +54,16 @@ impl ProposalOracle {
         self.proposed_at.get(&write_id).copied().unwrap_or_default()
     }
 
-    /// Returns whether a node has committed a proposal of an item with this revision and value.
-    pub(crate) fn has_value(&self, item: usize, revision: Option<Revision>, value: &Bytes) -> bool {
+    /// Returns whether a committed proposal of an item has `version`. A read in the middle of a proposal's batch of
+    /// writes returns a version that leaves only its receipt.
+    pub(crate) fn has_version(&self, item: usize, version: &Version) -> bool {
+        let is_receipt =
+            |it: &CallerReceipt| it.write_id == version.write_id && it.revision.as_u64() == version.hlc.to_bits();
         let mut records = self.items.get(&item).into_iter().flat_map(|item| item.records.values());
-        records.any(|it| Some(Revision::new(it.hlc().to_bits())) == revision && it.versions()[0].value == *value)
+        records.any(|record| match record.hlc() == version.hlc {
+            true => record.versions()[0].value == version.value,
+            false => receipts(record).entries().iter().any(is_receipt),
+        })
     }
 
     /// Records the attempts in a committed record, unless it is a copy of an earlier proposal.

@@ -660,8 +660,9 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     // The change feed.
     (SimBug::Feed(FeedBug::OneReadPerEntry), &[Checker::Feed], 1, 60),
     (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),
-    (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 0, 100),
+    (SimBug::Feed(FeedBug::LossForgottenEarly), &[Checker::Feed], 3, 100),
     (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
+    (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 3, 60),
     // The data models.
     (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),

@@ -9,7 +9,7 @@
 //! In some runs, members are decommissioned, or destroyed and removed as dead: H11 (removal needs a drain or consent).
 //! They never return.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode, MemberRegistry, Removal, RemovedBy, TableSettings};
@@ -20,7 +20,7 @@ use super::sessions::{LWW_TABLE, TABLES};
 use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
 use crate::event::{MS, SimEvent};
-use crate::input::ShardInput;
+use crate::input::{ShardInput, SimShardId};
 use crate::network::LinkId;
 use crate::node::{SimShard, node_id, owners_of};
 use crate::options::SimOptions;
@@ -29,6 +29,8 @@ use crate::{addresses, degraded, gossip, links, process, upgrades};
 
 /// The maximum delay before a member receives a change of the cluster metadata.
 pub(crate) const PROPAGATION_MS_MAX: u64 = 3_000;
+/// The longest time for which a leaving node serves its closed feed logs. The server waits for a minute.
+const FEED_DRAIN_NS: u64 = 3_000 * MS;
 
 /// The state of the simulated administrators, who change layouts, members and table settings.
 #[derive(Debug)]
@@ -41,6 +43,8 @@ pub(crate) struct AdminWorkload {
     removal_rng: Option<SimRng>,
     /// The members that have been decommissioned or removed as dead.
     removed: BTreeSet<u16>,
+    /// The incarnation in which each leaving node has closed its feed logs, and the time until which it serves them.
+    closed_feeds: BTreeMap<u16, (u32, u64)>,
     /// The layout before the last change.
     previous_layout: Option<Layout>,
 }
@@ -57,6 +61,7 @@ impl AdminWorkload {
                     || SimRng::new(seed, "partly").chance(500_000)
             }),
             removed: BTreeSet::new(),
+            closed_feeds: BTreeMap::new(),
             previous_layout: None,
         }
     }
@@ -128,12 +133,25 @@ impl AdminWorkload {
         Some((node, is_dead))
     }
 
-    /// Stops a leaving node and broadcasts its removal, if it has finished draining.
+    /// Stops a leaving node and broadcasts its removal, if it has finished draining. It first lets the watchers
+    /// read its feed logs to their end.
     pub(crate) fn finish_decommission(&mut self, sim: &mut SimCluster, node_idx: u16) {
         let node = &sim.nodes[usize::from(node_idx)];
         let has_left = |sim_shard: &SimShard| sim_shard.shard.as_ref().is_some_and(Shard::has_left);
-        if !node.view.is_leaving() || sim.cloned_node.is_some() || !node.shards.iter().all(has_left) {
+        let closed = self.closed_feeds.get(&node_idx).copied();
+        let is_drained = node.view.is_leaving() && node.shards.iter().all(has_left);
+        if !is_drained && closed.is_none() || sim.cloned_node.is_some() {
             return;
+        }
+        let (incarnation, until) = closed.unwrap_or((node.incarnation, sim.now + FEED_DRAIN_NS));
+        let has_readers =
+            node.shards.iter().flat_map(|it| &it.shard).any(|it| it.has_feed_readers(node.clocks(sim.now)));
+        if has_readers && is_drained && incarnation == node.incarnation && sim.now < until {
+            if self.closed_feeds.insert(node_idx, (incarnation, until)).is_none() {
+                sim.log(|| format!("n{} closes its feed logs", node_idx + 1));
+                sim.push_input_all(node_idx, || ShardInput::CloseFeed);
+            }
+            return sim.schedule_turn(SimShardId { node: node_idx, shard: 0 }, until);
         }
         let removal =
             MemberRegistry::default().with_removal(node.view.me, Removal { by: RemovedBy::Itself, accept_loss: false });

@@ -15,7 +15,7 @@ const D: u16 = 3;
 
 /// The duration of a step of [`FeedScript::UnseenMember`], which is long enough for a move.
 const STEP_NS: u64 = 8_000 * MS;
-/// The time at which a script begins, unless it does so at once. Its watchers have their first checkpoint by then.
+/// The time by which a script begins. The nodes have verified each other by then.
 const BEGIN_NS: u64 = 1_000 * MS;
 
 fn restart(sim: &mut SimCluster, node_idx: u16, reason: &str) {
@@ -61,6 +61,7 @@ pub(super) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload, script: Fee
             process::stop(sim, node_idx, "killed");
             return None;
         }
+        (FeedScript::LateQuorum | FeedScript::UnseenMember, 0) => return Some(BEGIN_NS),
         // A write at A is logged there at once, completes at B much later, and does not reach C.
         (FeedScript::LateQuorum, _) => {
             turn_log_off(sim, B);
@@ -69,7 +70,6 @@ pub(super) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload, script: Fee
             links::cut(sim, C, A, true);
             return None;
         }
-        (FeedScript::UnseenMember, 0) => return Some(BEGIN_NS),
         (FeedScript::UnseenMember, 1) => {
             turn_log_off(sim, A);
             admins.assign_to(sim, &[A, D]);

@@ -10,7 +10,7 @@ pub(crate) mod options;
 pub(crate) mod requests;
 mod watcher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_protocol::replica::ScanOrder;
@@ -55,8 +55,12 @@ pub(super) fn send_lock_poll(sim: &mut SimCluster, session: usize, store: SimIte
 #[derive(Debug)]
 struct Audit {
     deadline: u64,
-    /// The last result for each item, or `None` while a read is in flight.
-    items: BTreeMap<usize, Option<GetReply>>,
+    /// The earliest time of the next reads.
+    read_at: u64,
+    /// The last result for each item.
+    items: BTreeMap<usize, GetReply>,
+    /// The items that have a read in flight.
+    reading: BTreeSet<usize>,
 }
 
 /// The simulated users of the change feed.
@@ -115,10 +119,12 @@ impl FeedWorkload {
                     watcher.handle_response(sim, run, id, &request, response);
                 }
             }
-            (Sender::Audit(item), Some(audit)) => match response {
-                ItemResponse::Get(reply) => drop(audit.items.insert(item, Some(reply))),
-                _ => drop(audit.items.remove(&item)),
-            },
+            (Sender::Audit(item), Some(audit)) => {
+                audit.reading.remove(&item);
+                if let ItemResponse::Get(reply) = response {
+                    audit.items.insert(item, reply);
+                }
+            }
             (Sender::Audit(_), None) => {}
             (Sender::LockWaiter { session, store, id }, _) => {
                 let has_entries = matches!(&response, ItemResponse::Changes(reply) if !reply.entries.is_empty());
@@ -158,7 +164,8 @@ impl FeedWorkload {
     }
 
     fn start_audit(&mut self, sim: &mut SimCluster, duration: u64) {
-        self.audit = Some(Audit { deadline: sim.now + duration, items: BTreeMap::new() });
+        self.audit =
+            Some(Audit { deadline: sim.now + duration, read_at: 0, items: BTreeMap::new(), reading: BTreeSet::new() });
         self.watchers.iter_mut().for_each(|watcher| watcher.start_audit(sim));
     }
 
@@ -167,8 +174,11 @@ impl FeedWorkload {
         let Some(audit) = &mut self.audit else { return true };
         let unfinished = self.watchers.iter().find(|watcher| !watcher.has_all_items());
         let mut problem = unfinished.map(|watcher| format!("{watcher:?} has not started or finished its snapshot"));
-        let mut differing = None;
         let mut compared = 0;
+        let may_read = sim.now >= audit.read_at;
+        if may_read && unfinished.is_none() {
+            audit.read_at = sim.now + 4 * AUDIT_INTERVAL_NS;
+        }
         for item in (0..sim.oracle.items.len()).filter(|_| unfinished.is_none()) {
             let address = sim.oracle.items[item].address.clone();
             let mut watchers = self.watchers.iter().filter(|watcher| watcher.covers(&address)).peekable();
@@ -177,23 +187,21 @@ impl FeedWorkload {
             }
             compared += 1;
             match audit.items.get(&item) {
-                Some(Some(current)) => match watchers.try_for_each(|watcher| watcher.compare(sim, item, current)) {
+                Some(current) => match watchers.try_for_each(|watcher| watcher.compare(sim, item, current)) {
                     Ok(()) => continue,
-                    Err(difference) => differing = Some(difference),
+                    Err(difference) => problem = Some(difference),
                 },
-                Some(None) => {
-                    problem = Some(format!("{address:?} cannot be read"));
-                    continue;
-                }
                 None => problem = Some(format!("{address:?} cannot be read")),
             }
-            audit.items.insert(item, None);
+            if !may_read || !audit.reading.insert(item) {
+                continue;
+            }
             let running: Vec<u16> = (0..sim.options.nodes).filter(|at| sim.nodes[usize::from(*at)].running).collect();
             let node = sim.workload.rng.pick(&running);
             let consistency = Consistency::strict(feed_cluster(sim, node).read_quorum);
             requests::send(sim, Sender::Audit(item), ItemRequest::Get(GetRequest { address, consistency }), node);
         }
-        match differing.or(problem) {
+        match problem {
             Some(problem) if sim.now >= audit.deadline => sim.report_violation(Checker::Feed, problem),
             Some(_) => return false,
             None => {

@@ -52,8 +52,8 @@ pub(super) struct Watcher {
     table: TableName,
     prefix: Bytes,
     starts_with_snapshot: bool,
-    /// The mirror and the text of its last saved checkpoint, once the watch has one.
     mirror: Mirror,
+    /// The text of the last checkpoint.
     cursor: Option<String>,
     run: Option<WatchRun>,
     runs: u64,
@@ -252,6 +252,9 @@ impl Watcher {
         store.state().write_time_max = write_time_max(&sim.options);
         let watch = Watch::new(store.clone(), self.table.clone(), self.prefix.clone(), start);
         let mut watch = watch.expect("the arguments are valid");
+        if self.rng.chance(500_000) {
+            watch = watch.verifying_cursor();
+        }
         if let Some(SimBug::Feed(bug)) = sim.options.bug {
             watch.inject_bug(bug);
         }
@@ -272,6 +275,10 @@ impl Watcher {
         run.has_all_items = Some(!cursor.is_in_snapshot());
         self.cursor = Some(cursor.to_string());
         self.mirror.save();
+        // A front end does this when its memory is short.
+        if self.rng.chance(100_000) {
+            run.watch.forget_delivered();
+        }
     }
 
     /// Handles the end of a watch by starting over with a snapshot.
