@@ -28,6 +28,7 @@ mod feed;
 mod grpc;
 mod http;
 mod load;
+mod ordered;
 mod repair;
 mod requests;
 mod slow_node;
@@ -88,6 +89,8 @@ enum Scenario {
     Http,
     /// Listing a small table next to a large one, and reverse ranges.
     Listing,
+    /// The cost of a page of an ordered table with 16 stripes, with 10,000 and a million keys.
+    Ordered,
     /// A queue whose consumer keeps its cursor.
     Queue,
     /// CPU time of requests to a .cas table, relative to an ordinary table.
@@ -152,6 +155,7 @@ async fn run(options: &Options) -> Result<()> {
             Scenario::HotKey => requests::hot_key(options).await,
             Scenario::Http => requests::http_get(options).await,
             Scenario::Listing => requests::listing_and_reverse_range(options).await,
+            Scenario::Ordered => ordered::page_cost(options).await,
             Scenario::Queue => requests::queue(options).await,
             Scenario::CasCost => cas::cpu_cost(options).await,
             Scenario::CasFailover => failover::recovery_time(options).await,
