@@ -33,7 +33,10 @@ use crate::env::{Correlation, Output, ShardEnv, Source, deadline_of, decode_fail
 use crate::local::{FeedLog, ShardContext};
 
 /// Maximum number of waiting polls per shard, and separately of forwarded ones. Each takes at most about 2 KiB.
-pub(crate) const POLLS_MAX: usize = 8_192;
+///
+/// A shard does not know the senders, so a lower limit than that of the node's admission control would let one client
+/// take all slots.
+pub const POLLS_MAX: usize = 131_072;
 /// Maximum number of concurrent disk reads, which leaves the read threads to the requests for items.
 pub(crate) const READS_MAX: usize = 2;
 /// The size of the rows that one disk read examines.

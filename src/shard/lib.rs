@@ -69,7 +69,7 @@ mod transfer;
 pub use env::{
     CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId, deadline_of,
 };
-pub use feed_polls::FeedStats;
+pub use feed_polls::{FeedStats, POLLS_MAX as FEED_POLLS_MAX};
 pub use local::{DiskLevel, DiskSpace, FeedConfig, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
 pub use rebalance::MoveStatus;

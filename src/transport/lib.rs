@@ -75,7 +75,7 @@ pub use client_session::{ClientSession, SessionSenders};
 pub use close_code::{CloseCode, describe_close};
 pub use dial::{ATTEMPT_STAGGER, LOOKUP_TIMEOUT, first_success, resolve, try_each};
 pub use endpoint::{BindError, NodeSecret, bind};
-pub use frame_stream::{FrameSender, SendError, StreamClass};
+pub use frame_stream::{FrameSender, SEND_QUEUE_BYTES_MAX, SendError, StreamClass};
 pub use handshake::{AuthPolicy, accept, connect};
 pub use link::{ConnectOptions, Link, LinkOptions, LinkOwner, LinkStatus};
 pub use memory_budget::MemoryBudget;

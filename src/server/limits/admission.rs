@@ -37,7 +37,8 @@ pub(crate) const NODE_REQUEST_BYTES_MAX: usize = 128 * 1024 * 1024;
 const MEMBER_LIMIT_FACTOR: usize = 2;
 /// Maximum number of polls of feed logs that a node holds for clients. The same limit applies to those that members
 /// forward. One client's share is enough for 200 watches of a cluster of 160 shards.
-pub(crate) const NODE_POLLS_MAX: usize = 65_536;
+const NODE_POLLS_MAX: usize = 65_536;
+const _: () = assert!(2 * NODE_POLLS_MAX <= quorate_shard::FEED_POLLS_MAX, "one shard may receive all polls");
 /// An upper bound on the size of a valid poll, most of which is its prefix.
 const POLL_BYTES_MAX: usize = KEY_BYTES_MAX + 256;
 /// The retry delay suggested for a rejected poll. Polls end much more slowly than other requests.

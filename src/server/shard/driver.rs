@@ -24,7 +24,7 @@ use quorate_protocol::wire::{
 };
 use quorate_shard::{Now, Output, Shard, Source, SourceId, VoteState};
 use quorate_storage::{CommitError, ReadCompletion, ShardStorage};
-use quorate_transport::{FrameSender, SendError, StreamClass, failure_frame};
+use quorate_transport::{FrameSender, SEND_QUEUE_BYTES_MAX, SendError, StreamClass, failure_frame};
 use slab::Slab;
 use tokio::time::{Instant as TokioInstant, Sleep};
 
@@ -453,10 +453,12 @@ impl<'db> ShardDriver<'db> {
 /// Queues a reply on the requester's stream. If it does not fit, tries to send a short error instead.
 pub(crate) fn send_reply(sender: &FrameSender, bytes: Bytes) {
     let correlation = bytes.get(CORRELATION_RANGE).and_then(|field| field.try_into().ok()).map(u64::from_be_bytes);
-    let kind = bytes.get(KIND_OFFSET).copied();
-    if let (Err(SendError::Full { .. }), Some(correlation)) = (sender.try_send(bytes), correlation) {
+    let kind = bytes.get(KIND_OFFSET).copied().and_then(Kind::from_u8);
+    let is_dropped = kind == Some(Kind::ChangesReply) && sender.queued_bytes() > POLL_BACKLOG_BYTES_MAX
+        || matches!(sender.try_send(bytes), Err(SendError::Full { .. }));
+    if let Some(correlation) = correlation.filter(|_| is_dropped) {
         // If even the error does not fit, the requester is not reading and will time out.
-        let failure = dropped_reply_failure(kind.and_then(Kind::from_u8));
+        let failure = dropped_reply_failure(kind);
         sender.try_send(failure_frame(correlation, &failure)).unwrap_or_default();
     }
 }
@@ -500,6 +502,9 @@ fn class_of(bytes: usize) -> StreamClass {
 const KIND_OFFSET: usize = 5;
 /// The byte range of the correlation ID in an encoded frame.
 const CORRELATION_RANGE: std::ops::Range<usize> = 8..16;
+/// The backlog of a stream above which it takes no pages of feed logs. One write can end hundreds of polls at once, and
+/// their pages must leave room for other replies. Their watches retry.
+const POLL_BACKLOG_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX / 4;
 /// The retry delay suggested when replies back up because of slow readers or a slow network.
 const REPLY_BACKLOG_RETRY_AFTER: Duration = Duration::from_millis(500);
 
