@@ -17,7 +17,7 @@ use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    ClientCertificate, ExpiringCredentials, Failure, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves,
+    ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves,
     NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
 };
 use quorate_report::findings::expiring_credentials;
@@ -522,10 +522,22 @@ impl NodeShared {
             dynamodb_certificate_expires_in: dynamodb.and_then(|it| it.not_after).map(until),
             dynamodb_plain_http: self.config.dynamodb.as_ref().is_some_and(|it| it.tls.exposes_plain_http(it.listen)),
             client_certificates: self.client_certificates(reader),
-            feed: None,
+            feed: self.feed_usage(),
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
+    }
+
+    fn feed_usage(&self) -> Option<FeedUsage> {
+        self.view().filter(|view| view.formats.enabled() >= FormatLevel::V2)?;
+        let now = self.clock.instant();
+        let logs = || self.cached_reports().map(|(_, report)| report).filter(|report| report.feed.bytes > 0);
+        Some(FeedUsage {
+            bytes: logs().map(|report| report.feed.bytes).sum(),
+            bytes_max: self.config.feed.bytes_max.as_bytes(),
+            retained: logs().map(|report| report.feed.retained + now.since(report.at)).min().unwrap_or_default(),
+            retention: self.config.feed.retention,
+        })
     }
 
     /// Returns the latest report that each shard has published, without waiting for any shard.

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 
 use crate::cluster::membership::Gossip;
 use crate::cluster::rpc::ControlCommand;
-use crate::metrics::{NodeStats, render};
+use crate::metrics::{NodeStats, WatchStats, render};
 use crate::state::{NodeShared, role_name};
 
 /// The sources and caches of a node's status and metrics.
@@ -140,6 +140,12 @@ impl NodeMonitor {
             disk_epoch_updates: u64::from(self.shared.disk_epoch_updates.load(Ordering::Relaxed)),
             quic: QuicStats { round_trips: self.shared.round_trips(view.as_deref()), ..self.stats.snapshot() },
             http: self.shared.http.stats(),
+            watches: WatchStats {
+                active: self.shared.http.watches_active.load(Ordering::Relaxed),
+                changes: self.shared.http.watch_changes.load(Ordering::Relaxed),
+                cursors_expired: self.shared.http.watch_cursors_expired.load(Ordering::Relaxed),
+                polls_rejected: self.shared.admission.rejected_polls(),
+            },
             objects: self.s3.stats(),
             dynamodb: self.dynamodb.stats(),
             process: self.shared.process.stats(),

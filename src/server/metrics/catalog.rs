@@ -279,6 +279,30 @@ const METRICS: &[Metric] = &[
             out.push(&["redirected"], n.sum_counter(|c| c.hints_redirected) as f64);
         },
     ),
+    // The change feed.
+    optional_gauge("quorate_feed_log_bytes", "Size of the feed logs before compression.", |n| {
+        Some(n.status.health.feed?.bytes as f64)
+    }),
+    optional_gauge("quorate_feed_log_limit_bytes", "The feed.bytes_max setting: 0 if the feed logs are off.", |n| {
+        Some(n.status.health.feed?.bytes_max as f64)
+    }),
+    optional_gauge("quorate_feed_log_age_seconds", "Time that the shortest feed log reaches back.", |n| {
+        Some(n.status.health.feed?.retained.as_secs_f64())
+    }),
+    optional_gauge("quorate_feed_retention_seconds", "The feed.retention setting: the normal age of a log.", |n| {
+        Some(n.status.health.feed?.retention.as_secs_f64())
+    }),
+    gauge("quorate_feed_polls_waiting", "Number of polls that wait for this node's feed logs.", |n| {
+        n.sum(|s| s.waiting_polls) as f64
+    }),
+    counter("quorate_feed_polls_rejected_total", "Number of polls rejected because their sender has too many.", |n| {
+        n.watches.polls_rejected
+    }),
+    gauge("quorate_http_watches", "Number of open watches over HTTP.", |n| n.watches.active as f64),
+    counter("quorate_http_watch_changes_total", "Number of changes sent by watches over HTTP.", |n| n.watches.changes),
+    counter("quorate_http_watch_cursors_expired_total", "Number of watches over HTTP whose cursor had expired.", |n| {
+        n.watches.cursors_expired
+    }),
     // Members and the layout.
     family(
         "quorate_members",

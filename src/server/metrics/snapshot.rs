@@ -51,6 +51,8 @@ pub struct NodeStats {
     pub quic: QuicStats,
     /// Request statistics of the HTTP API.
     pub http: HttpStats,
+    /// Statistics of watches, other than those of the feed logs.
+    pub watches: WatchStats,
     /// Statistics of S3 traffic and object garbage collection.
     pub objects: ObjectStats,
     /// Statistics of the DynamoDB API.
@@ -113,6 +115,7 @@ pub struct ShardStats {
     pub hints: u64,
     pub hint_bytes: u64,
     pub key_hints: u64,
+    pub waiting_polls: u64,
     pub partitions_without_vote: u64,
     /// The age of the oldest pending hint, counted from when this process stored or loaded it.
     pub oldest_hint: Duration,
@@ -120,6 +123,15 @@ pub struct ShardStats {
     pub oldest_scrub: Duration,
     /// The time since each partition last matched all its other replicas, or `None` if unknown.
     pub in_sync_ages: Vec<(PartitionId, Option<Duration>)>,
+}
+
+/// The counters of watches over HTTP, and of rejected polls.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WatchStats {
+    pub active: u64,
+    pub changes: u64,
+    pub cursors_expired: u64,
+    pub polls_rejected: u64,
 }
 
 /// Histograms of the duration and batch sizes of a shard's event loop iterations.

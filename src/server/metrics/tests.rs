@@ -112,6 +112,7 @@ fn node_stats() -> NodeStats {
             "/metrics",
             RouteStats { responses: [0, 5, 0, 0, 0], ..Default::default() },
         )])),
+        watches: WatchStats { active: 11, changes: 12, cursors_expired: 13, polls_rejected: 14 },
         objects: ObjectStats { gc_chunks: 7, ..ObjectStats::default() },
         dynamodb: DynamoDbStats {
             operations: [("GetItem", OperationStats { outcomes: [("ok", 3)].into(), ..Default::default() })].into(),
@@ -206,6 +207,10 @@ fn rendered_metrics_sum_all_shards() {
         "quorate_object_gc_chunks_total 7",
         "quorate_dynamodb_transactions_total{outcome=\"conflict\"} 0",
         "quorate_dynamodb_stream_lag_seconds_count 0",
+        "quorate_http_watches 11",
+        "quorate_http_watch_changes_total 12",
+        "quorate_http_watch_cursors_expired_total 13",
+        "quorate_feed_polls_rejected_total 14",
         "quorate_boot_generation 3",
         "quorate_requests_expired_total{operation=\"merge\"} 6",
         "quorate_requests_rejected_total 9",

@@ -251,6 +251,7 @@ impl<'db> ShardDriver<'db> {
             oldest_scrub: self.shard.oldest_scrub_age(now),
             moves: self.shard.moves(),
             has_left: self.shard.has_left(),
+            feed: self.shard.feed_stats(now),
             has_feed_readers: self.shard.has_feed_readers(now),
         }
     }

@@ -10,7 +10,7 @@ use quorate_protocol::purge::ShardProgress;
 use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{OperationCounts, RequestCounts, ShardStatsReply, buckets_of};
-use quorate_shard::{Counters, MoveStatus, RequestStats, VerbStats};
+use quorate_shard::{Counters, FeedStats, MoveStatus, RequestStats, VerbStats};
 use quorate_storage::ItemCacheStats;
 
 use crate::metrics::{ShardStats, TurnStats};
@@ -65,6 +65,8 @@ pub(crate) struct ShardReport {
     pub(crate) moves: Vec<MoveStatus>,
     /// Whether the node is leaving the cluster and this shard has handed over all its data.
     pub(crate) has_left: bool,
+    /// The state of the feed log when the report was created.
+    pub(crate) feed: FeedStats,
     /// Whether a watch is reading the feed log, and has not been told that it is closed.
     pub(crate) has_feed_readers: bool,
 }
@@ -88,6 +90,7 @@ impl ShardReport {
             hints,
             hint_bytes,
             key_hints: self.key_hints,
+            waiting_polls: self.feed.waiting_polls as u64,
             partitions_without_vote: self.partitions_without_vote as u64,
             oldest_hint: self.oldest_hint + elapsed,
             oldest_scrub: self.oldest_scrub,

@@ -161,15 +161,15 @@ counters! {
     /// Number of peer responses ignored because they were late, duplicated or unexpected.
     responses_ignored: u64 => "quorate_responses_ignored_total",
     /// Number of entries appended to the feed logs.
-    feed_entries_logged: u64,
+    feed_entries_logged: u64 => "quorate_feed_entries_logged_total",
     /// Number of feed log entries sent to watches.
-    feed_entries_served: u64,
+    feed_entries_served: u64 => "quorate_feed_entries_served_total",
     /// Number of polls of this node's feed logs.
-    feed_polls: u64,
+    feed_polls: u64 => "quorate_feed_polls_total",
     /// Number of polls whose position was no longer in the feed log.
-    feed_polls_lost: u64,
+    feed_polls_lost: u64 => "quorate_feed_polls_lost_total",
     /// Number of feed log rows trimmed before their retention ended, for the size limit or a nearly full disk.
-    feed_rows_trimmed_early: u64,
+    feed_rows_trimmed_early: u64 => "quorate_feed_rows_trimmed_early_total",
     /// Number of requests rejected because their deadline passed before the shard started them, by request kind.
     expired: BTreeMap<&'static str, u64>,
     /// Number of errors returned to clients and peers, by error code.

@@ -93,6 +93,7 @@ fn report(shard: u16, shards: u16) -> ShardReport {
         oldest_hint: Duration::from_secs(9),
         moves: Vec::new(),
         has_left: false,
+        feed: quorate_shard::FeedStats::default(),
         has_feed_readers: false,
     }
 }
