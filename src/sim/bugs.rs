@@ -127,11 +127,13 @@ pub enum SimBug {
     EnableBeforeAllPrepared,
     /// Violates I22 (new formats reach only prepared nodes): a handshake ignores the format levels.
     SkipFormatGate,
+    /// Violates I34 (ordered scans are sorted): a scan omits the items on which the replicas differ.
+    ScanOmitsDisputed,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 46] = [
+    const HARNESS_BUGS: [Self; 47] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -178,6 +180,7 @@ impl SimBug {
         Self::WriteNewFormatEarly,
         Self::EnableBeforeAllPrepared,
         Self::SkipFormatGate,
+        Self::ScanOmitsDisputed,
     ];
 
     /// Returns all bugs that can be injected.

@@ -36,7 +36,7 @@ use crate::rng::SimRng;
 use crate::upgrades::Upgrade;
 use crate::workload::feed::requests::FeedRequests;
 use crate::workload::registers::attempts::RegisterRequests;
-use crate::workload::sessions::{TABLES, Workload};
+use crate::workload::sessions::Workload;
 
 /// The maximum drift of a wall clock, in microseconds per second. It adds to the clock's offset.
 const DRIFT_US: u64 = 200;
@@ -381,7 +381,7 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
         Roster::new((0..options.initial_nodes).map(member).collect()).expect("a subset of a valid roster is valid");
     let layout = Layout::initial(&initial_nodes, parameters).expect("the generated ring parameters are valid");
     let lww_table = TableRecord {
-        name: TABLES[crate::workload::sessions::LWW_TABLE].to_owned(),
+        name: options.tables()[crate::workload::sessions::LWW_TABLE].to_owned(),
         policy: ConflictPolicy::LastWriterWins,
     };
     let spec = ClusterSpec {

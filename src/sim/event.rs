@@ -52,6 +52,8 @@ pub(crate) enum SimEvent {
     WatcherStep { watcher: usize },
     /// The next step of a `FeedScript` is due.
     FeedScriptStep,
+    /// The client that scans ordered tables continues.
+    OrderedScanStep,
     /// A client's request arrives.
     Request { node: u16, operation: u64, attempt: u32, bytes: Bytes },
     /// A response arrives at a client.
@@ -119,6 +121,7 @@ impl SimEvent {
             Self::DynamoDbStep => (26, 0, 0, &[]),
             Self::WatcherStep { watcher } => (27, *watcher as u64, 0, &[]),
             Self::FeedScriptStep => (28, 0, 0, &[]),
+            Self::OrderedScanStep => (29, 0, 0, &[]),
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),

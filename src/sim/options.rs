@@ -128,6 +128,8 @@ pub struct LoadOptions {
     /// The number of simulated clients that read ranges. If there are any, many items share a key and differ in their
     /// sort keys.
     pub range_readers: u16,
+    /// Whether the ordinary tables are ordered, and a client scans them.
+    pub ordered_tables: bool,
     /// The number of simulated clients that put, get and delete S3-style objects while object GC runs.
     pub object_clients: u16,
     /// The number of keys per table.
@@ -552,6 +554,7 @@ impl SimOptions {
         dynamodb::options::adjust_options(&mut options, overrides);
         crate::lost_votes::adjust_options(&mut options, overrides);
         feed::options::adjust_options(&mut options, overrides);
+        crate::workload::ordered::adjust_options(&mut options, overrides);
         if overrides.no_faults {
             options.disable_faults();
         }
@@ -647,6 +650,12 @@ impl SimOptions {
         self.nemesis.kinds.contains(&Fault::ChangeAddress)
     }
 
+    /// Returns the names of the ordinary tables. The first keeps siblings and is used by all writers. The second keeps
+    /// siblings and is updated only by read-modify-write clients. The third uses last-writer-wins.
+    pub(crate) const fn tables(&self) -> [&'static str; 3] {
+        if self.load.ordered_tables { ["items~4", "carts~1", "latest~8"] } else { ["items", "carts", "latest"] }
+    }
+
     /// Returns whether the run starts at the previous format level.
     pub(crate) fn has_upgrade(&self) -> bool {
         self.nemesis.kinds.contains(&Fault::RollBack)
@@ -720,6 +729,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         deleters,
         scanners,
         range_readers: SimRng::new(seed, "ranges").pick(&[0, 0, 1, 3]),
+        ordered_tables: false,
         object_clients: random_object_clients(&mut SimRng::new(seed, "objects")),
         keys: rng.pick(&[3, 10, 40, 200]),
         hot: rng.pick(&[0, 100_000, 500_000]),

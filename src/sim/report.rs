@@ -75,6 +75,8 @@ pub struct SimStats {
     pub scans: u64,
     /// The number of successful range reads.
     pub ranges: u64,
+    /// The number of pages of ordered scans that the black-box checker has seen.
+    pub ordered_pages: u64,
     /// The number of client batches with more than one request.
     pub batches: u64,
     /// The number of client requests that received an error response.
@@ -267,6 +269,7 @@ impl SimStats {
         self.liveness_probes += run.liveness_probes;
         self.scans += run.scans;
         self.ranges += run.ranges;
+        self.ordered_pages += run.ordered_pages;
         self.failures += run.failures;
         self.timeouts += run.timeouts;
         self.virtual_ms += run.virtual_ms;

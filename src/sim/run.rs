@@ -27,6 +27,7 @@ use crate::workload::layout_changes::{AdminWorkload, PROPAGATION_MS_MAX};
 use crate::workload::liveness::{self, LivenessProbes};
 use crate::workload::models::ModelWorkload;
 use crate::workload::objects::ObjectWorkload;
+use crate::workload::ordered::OrderedScanner;
 use crate::workload::registers::RegisterWorkload;
 use crate::workload::registers::attempts::{self, Sender};
 use crate::workload::{layout_changes, objects, requests, responses};
@@ -55,6 +56,7 @@ pub(crate) struct Simulation {
     model_workload: ModelWorkload,
     dynamodb_workload: DynamoDbWorkload,
     feed_workload: FeedWorkload,
+    ordered_scanner: OrderedScanner,
     probes: LivenessProbes,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
@@ -73,6 +75,7 @@ impl Simulation {
             model_workload: ModelWorkload::new(options.seed),
             dynamodb_workload: DynamoDbWorkload::new(options.seed, &options.load.dynamodb),
             feed_workload: FeedWorkload::default(),
+            ordered_scanner: OrderedScanner::new(options.seed),
             probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
@@ -95,6 +98,9 @@ impl Simulation {
         self.model_workload.start(&mut self.sim);
         self.dynamodb_workload.start(&mut self.sim);
         self.feed_workload.start(&mut self.sim);
+        if self.sim.options.load.ordered_tables {
+            self.sim.events.push(50 * MS, SimEvent::OrderedScanStep);
+        }
         self.sim.events.push(100 * MS, SimEvent::InjectFault);
         self.sim.events.push(100 * MS, SimEvent::NextPhase);
         self.sim.events.push(100 * MS, SimEvent::PurgeTick);
@@ -178,6 +184,7 @@ impl Simulation {
             SimEvent::DynamoDbStep => self.dynamodb_workload.step(sim),
             SimEvent::WatcherStep { watcher } => self.feed_workload.step_watcher(sim, watcher),
             SimEvent::FeedScriptStep => self.feed_workload.step_script(sim, &mut self.admins),
+            SimEvent::OrderedScanStep => self.ordered_scanner.step(sim),
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
             SimEvent::Response { operation: id @ liveness::FIRST_ID.., attempt, bytes } => {
                 self.probes.handle_response(sim, id, attempt, &bytes);

@@ -56,6 +56,10 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
             (options.load.overwrite, options.load.operations) = (0, 1_000);
             options.load.http.iter_mut().for_each(|http| http.bursts = 2);
         }
+        SimBug::ScanOmitsDisputed => {
+            with_faults(options, &[Fault::Partition], options.durability);
+            options.load.ordered_tables = true;
+        }
         SimBug::PatchAsOverwrite => with_model(options, Model::Record),
         SimBug::KeepRemovedValue => with_model(options, Model::Set),
         SimBug::KeepDeletedCell => with_model(options, Model::Row),

@@ -5,6 +5,7 @@
 //! microseconds.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use bytes::Bytes;
 use quorate_history::{Anomaly, Context, ItemHistory, Policy, Quorum, Read, Write, WriteHandle};
@@ -20,7 +21,7 @@ use crate::options::SimOptions;
 use crate::workload::models::MODEL_TABLE;
 use crate::workload::range::is_skipped;
 use crate::workload::requests::with_sort_key;
-use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind, TABLES};
+use crate::workload::sessions::{LWW_TABLE, Operation, OperationKind};
 
 /// Returns whether the simulation has so far met all the conditions that the strict-quorum guarantees require:
 ///
@@ -49,7 +50,7 @@ pub(crate) fn lists_majority(options: &SimOptions, reply: &PutReply) -> bool {
 /// Returns the conflict policy against which an item's client-visible history is checked. Returns `None` for the items
 /// of the data models, whose checkers see whole calls instead of the requests of single attempts.
 fn item_policy(options: &SimOptions, address: &Address) -> Option<Policy> {
-    match TABLES.iter().position(|table| *table == address.table().as_str()) {
+    match options.tables().iter().position(|table| *table == address.table().as_str()) {
         Some(0 | LWW_TABLE) if options.has_table_changes() => Some(Policy::Changing),
         Some(LWW_TABLE) => Some(Policy::LastWriterWins),
         _ => (address.table().as_str() != MODEL_TABLE).then_some(Policy::Siblings),
@@ -218,27 +219,39 @@ fn check_read(sim: &mut SimCluster, id: u64, address: &Address, reply: Option<&G
     let operation = &sim.workload.operations[&id];
     let began = operation.started_at / 1_000;
     let wall_clocks = operation.clock_range.earliest.as_millis()..=sim.clock_range().latest.as_millis();
+    let read = Read { began, quorum: quorum(&sim.options, operation), values: Vec::new(), wall_clocks };
+    check_item(sim, &format_args!("operation {id}"), address, reply, read, Some(operation.session));
+}
+
+/// Checks `read` with the values of `reply`, and remembers its context if it goes to a session.
+pub(crate) fn check_item(
+    sim: &mut SimCluster,
+    reader: &dyn Display,
+    address: &Address,
+    reply: Option<&GetReply>,
+    read: Read,
+    session: Option<usize>,
+) {
+    let Read { began, quorum, .. } = read;
     let mut history = std::mem::take(&mut sim.client_history);
-    let session = operation.session;
-    let quorum = quorum(&sim.options, operation);
     if let Some(item) = history.item(&sim.options, address) {
         // Operations are numbered from one, so zero is reported as a value that was never written.
         let writer = |version: &Version| {
             item.operations.get(&checksum(address, version.write_id, false, &version.value)).copied().unwrap_or(0)
         };
         let values = reply.iter().flat_map(|reply| &reply.versions).map(writer).collect();
-        let read = Read { began, quorum, values, wall_clocks };
+        let read = Read { values, ..read };
         sim.stats.black_box_reads += u64::from(quorum == Quorum::Strict);
         match item.check_read(sim, &read) {
             Ok((context, excuse)) => {
                 if let Some(excuse) = excuse {
                     sim.stats.excuses[excuse as usize] += 1;
                 }
-                item.contexts.extend(reply.map(|reply| ((session, reply.token.clone()), context)));
+                item.contexts
+                    .extend(session.zip(reply).map(|(session, reply)| ((session, reply.token.clone()), context)));
             }
             Err(anomaly) => {
-                let message =
-                    format!("operation {id} (began at {began}) read {:?} from {address:?}: {anomaly}", read.values);
+                let message = format!("{reader} (began at {began}) read {:?} from {address:?}: {anomaly}", read.values);
                 sim.report_violation(Checker::BlackBox, message);
             }
         }

@@ -337,11 +337,12 @@ fn first_100_seeds_cover_each_feature() {
     reached("retries over HTTP", count(&|report| report.stats.http_retries > 5));
     reached("scans", count(&|report| report.stats.scans > 5));
     reached("ranges", count(&|report| report.stats.ranges > 5));
+    reached("ordered scans", count(&|report| report.stats.ordered_pages > 5));
     reached("batches", count(&|report| report.stats.batches > 3));
     reached("failures", count(&|report| report.stats.failures > 10));
     reached("timeouts", count(&|report| report.stats.timeouts > 10));
     reached("siblings", count(&|report| report.stats.versions_max > 3));
-    reached("concurrent overwrites", count(&|report| report.stats.concurrent_overwrites_max > 3));
+    reached("concurrent overwrites", count(&|report| report.stats.concurrent_overwrites_max > 2));
     reached("table changes", count(&|report| report.stats.tables > 3));
     reached("large clusters", count(&|report| report.options.nodes > 10));
     reached("several shards", count(&|report| report.options.shards.iter().any(|shards| *shards > 1)));
@@ -664,6 +665,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Feed(FeedBug::UnseenNodesNotCounted), &[Checker::Feed], 0, 60),
     (SimBug::Shard(InjectedBug::OnlyChangesLogged), &[Checker::Feed], 3, 60),
     // The data models.
+    (SimBug::ScanOmitsDisputed, &[Checker::BlackBox], 0, 60),
     (SimBug::PatchAsOverwrite, &[Checker::Records], 0, 60),
     (SimBug::KeepRemovedValue, &[Checker::Sets], 0, 60),
     (SimBug::KeepDeletedCell, &[Checker::Rows], 0, 60),

@@ -17,6 +17,7 @@ use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::records::RecordError;
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
 use quorate_model::row::CellError;
+use quorate_model::scan::ScanError;
 use quorate_protocol::purge::PurgeEpoch;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, Expiry, ExpiryError, Instant, Strictness, WallTime, WriteId};
@@ -62,11 +63,11 @@ macro_rules! impossible_errors {
     )*};
 }
 
-impossible_errors!(CellError, CursorError, ExpiryError);
+impossible_errors!(CellError, CursorError, ExpiryError, ScanError);
 
 /// A request from a task to the simulated cluster.
 #[derive(Debug)]
-pub(super) enum ItemRequest {
+pub(crate) enum ItemRequest {
     Changes(ChangesRequest),
     Get(GetRequest),
     Put(PutRequest, Attempt),

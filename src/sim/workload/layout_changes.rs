@@ -16,7 +16,7 @@ use quorate_protocol::ring::{ClusterMetadata, Layout, LayoutNode, MemberRegistry
 use quorate_protocol::types::{Durability, NodeId, TableName};
 use quorate_shard::{InjectedBug, Shard};
 
-use super::sessions::{LWW_TABLE, TABLES};
+use super::sessions::LWW_TABLE;
 use crate::bugs::SimBug;
 use crate::cluster::SimCluster;
 use crate::event::{MS, SimEvent};
@@ -261,7 +261,8 @@ impl AdminWorkload {
     /// Switches a table's conflict policy, starting from the settings that the given node knows. Sometimes drops the
     /// table's settings instead, which resets it to keeping siblings.
     pub(crate) fn change_table(&mut self, sim: &mut SimCluster, node_idx: u16) {
-        let name = self.table_rng.pick(&[TABLES[0], TABLES[LWW_TABLE]]);
+        let tables = sim.options.tables();
+        let name = self.table_rng.pick(&[tables[0], tables[LWW_TABLE]]);
         let node = &sim.nodes[usize::from(node_idx)];
         let (view, table) = (node.view.clone(), TableName::new(name.into()).expect("the table name is valid"));
         let settings = TableSettings { conflicts: view.policy(&table).other(), ..TableSettings::default() };

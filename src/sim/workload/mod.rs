@@ -13,6 +13,7 @@
 //! | `objects` | Object operations and garbage collection, using the production code |
 //! | `dynamodb` | Clients of the DynamoDB API, and the production code that serves them |
 //! | `feed` | Watchers of the change feed, and faults of the feed logs |
+//! | `ordered` | Scans of ordered tables, using the production code |
 //! | `liveness` | Probes of a healthy majority next to an impaired minority |
 //! | `layout_changes` | Layout changes that administrators submit at any node and at any time |
 
@@ -24,6 +25,7 @@ pub(crate) mod layout_changes;
 pub(crate) mod liveness;
 pub(crate) mod models;
 pub(crate) mod objects;
+pub(crate) mod ordered;
 pub(crate) mod range;
 pub(crate) mod registers;
 pub(crate) mod requests;

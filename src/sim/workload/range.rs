@@ -12,7 +12,7 @@ use quorate_protocol::wire::{RangeReply, RangeRequest, ScanReply};
 
 use super::item_store::ItemResponse;
 use super::requests;
-use super::sessions::{ExpectedItem, LWW_TABLE, OperationKind, TABLES};
+use super::sessions::{ExpectedItem, LWW_TABLE, OperationKind};
 use crate::checkers::history::ClockRange;
 use crate::checkers::violation::Checker;
 use crate::cloned_node;
@@ -34,7 +34,7 @@ pub(crate) fn handle_range_reply(sim: &mut SimCluster, id: u64, reply: RangeRepl
     if reply.items.iter().any(|(sort, _)| is_skipped(grouping.as_ref(), &reply, sort)) {
         sim.report_violation(Checker::Siblings, format!("{reader} returned several items of one group"));
     }
-    let is_lww = first.table().as_str() == TABLES[LWW_TABLE];
+    let is_lww = first.table().as_str() == sim.options.tables()[LWW_TABLE];
     let policy = if is_lww { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
     let clock_range = ClockRange { latest: sim.clock_range().latest, ..operation.clock_range };
     for (sort, item_reply) in &reply.items {

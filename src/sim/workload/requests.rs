@@ -12,9 +12,7 @@ use quorate_protocol::version::{CausalContext, ConflictPolicy, VersionVector, ch
 use quorate_protocol::wire::{Body, Frame, GetRequest, Header, Kind, PutRequest, RangeRequest, ScanRequest, WriteMode};
 
 use super::http::{BURST_WRITES, FOLLOW_UP_CHANCE};
-use super::sessions::{
-    ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, TABLES, WRITES_PER_KEY_MAX,
-};
+use super::sessions::{ExpectedItem, LWW_TABLE, Operation, OperationKind, RMW_TABLE, SessionKind, WRITES_PER_KEY_MAX};
 use crate::bugs::SimBug;
 use crate::checkers::black_box;
 use crate::checkers::history::ItemHistory;
@@ -176,7 +174,8 @@ fn choose_item(sim: &mut SimCluster, session_kind: SessionKind) -> usize {
         true => (format!("shelf-{}", key_idx % 2), name),
         false => (name, String::new()),
     };
-    let address = Address::new(bytes(TABLES[table]), bytes(&key), bytes(&sort)).expect("the generated key is valid");
+    let address = Address::new(bytes(sim.options.tables()[table]), bytes(&key), bytes(&sort))
+        .expect("the generated key is valid");
     let policy = if table == LWW_TABLE { ConflictPolicy::LastWriterWins } else { ConflictPolicy::Siblings };
     let layout = &sim.nodes[0].view.layout;
     let item = sim.oracle.get_or_insert_item(&address, layout, policy);

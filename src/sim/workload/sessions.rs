@@ -183,12 +183,9 @@ pub(crate) struct Workload {
     pub(crate) rng: SimRng,
 }
 
-/// The names of the simulated workload's tables. The first keeps siblings and is used by all writers. The second keeps
-/// siblings and is updated only by read-modify-write clients. The third uses last-writer-wins.
-pub(crate) const TABLES: [&str; 3] = ["items", "carts", "latest"];
-/// The index in [`TABLES`] of the table that only simulated read-modify-write clients update.
+/// The index in `SimOptions::tables` of the table that only simulated read-modify-write clients update.
 pub(crate) const RMW_TABLE: usize = 1;
-/// The index in [`TABLES`] of the last-writer-wins table.
+/// The index in `SimOptions::tables` of the last-writer-wins table.
 pub(crate) const LWW_TABLE: usize = 2;
 /// The number of writes to one key after which the simulated workload switches to a new key. This keeps the checks
 /// fast, because their cost is linear in the number of writes to an item.

@@ -22,7 +22,7 @@ use self::watcher::{Watcher, feed_cluster, has_feed_formats};
 use super::item_store::{ItemRequest, ItemResponse, SimItemStore};
 use super::layout_changes::AdminWorkload;
 use super::registers;
-use super::sessions::TABLES;
+use crate::bugs::SimBug;
 use crate::checkers::feed::is_within_tolerance;
 use crate::checkers::violation::Checker;
 use crate::cluster::SimCluster;
@@ -77,7 +77,7 @@ impl FeedWorkload {
     pub(crate) fn start(&mut self, sim: &mut SimCluster) {
         let mut tables = Vec::new();
         if sim.options.load.operations > 0 {
-            tables.extend(TABLES);
+            tables.extend(sim.options.tables());
         }
         if sim.options.load.registers.clients > 0 {
             tables.extend([registers::TABLE; 2]);
@@ -126,6 +126,15 @@ impl FeedWorkload {
                 }
             }
             (Sender::Audit(_), None) => {}
+            (Sender::OrderedScan { store, id }, _) => {
+                let mut response = response;
+                if let (Some(SimBug::ScanOmitsDisputed), ItemResponse::Range(reply)) = (sim.options.bug, &mut response)
+                {
+                    reply.items.retain(|(_, item)| item.is_some());
+                }
+                store.complete(id, response);
+                sim.events.push(sim.now, SimEvent::OrderedScanStep);
+            }
             (Sender::LockWaiter { session, store, id }, _) => {
                 let has_entries = matches!(&response, ItemResponse::Changes(reply) if !reply.entries.is_empty());
                 sim.stats.feed.lock_wakeups += u64::from(has_entries);

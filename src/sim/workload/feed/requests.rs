@@ -1,11 +1,12 @@
-//! Sends the requests of watchers and audits, and the polls of lock waiters. Each has one attempt, because its sender
-//! repeats it.
+//! Sends the requests of watchers, audits and ordered scans, and the polls of lock waiters. Each has one attempt,
+//! because its sender repeats it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::wire::{
-    Body, ChangesReply, Failure, FailureCode, FeedMembers, Frame, GetReply, Header, Kind, ScanReply, decode_control,
+    Body, ChangesReply, Failure, FailureCode, FeedMembers, Frame, GetReply, Header, Kind, RangeReply, ScanReply,
+    decode_control,
 };
 
 use crate::cluster::{RunPhase, SimCluster};
@@ -21,13 +22,15 @@ const HEALED_BUDGET_MS: u32 = 2_000;
 
 /// The receiver of a response.
 #[derive(Debug, Clone)]
-pub(super) enum Sender {
+pub(crate) enum Sender {
     /// A run of a watcher, with the ID that its store gave the request.
     Watcher { index: usize, run: u64, id: u64 },
     /// The audit of this item.
     Audit(usize),
     /// The waiter of a lock, with the ID that its store gave the request.
     LockWaiter { session: usize, store: SimItemStore, id: u64 },
+    /// A page of an ordered scan, with the ID that its store gave the request.
+    OrderedScan { store: SimItemStore, id: u64 },
 }
 
 /// A request in flight.
@@ -66,7 +69,7 @@ pub(super) fn visible_members(sim: &SimCluster, node: u16) -> FeedMembers {
 }
 
 /// Sends `request` to `node`.
-pub(super) fn send(sim: &mut SimCluster, sender: Sender, request: ItemRequest, node: u16) {
+pub(crate) fn send(sim: &mut SimCluster, sender: Sender, request: ItemRequest, node: u16) {
     let id = FIRST_ID + sim.feed_requests.started;
     sim.trace(|| Some(format!("operation {id} of {sender:?} at n{} is {request:?}", node + 1)));
     let mut budget_ms = match sim.phase {
@@ -76,6 +79,7 @@ pub(super) fn send(sim: &mut SimCluster, sender: Sender, request: ItemRequest, n
     let mut log = None;
     let (kind, body) = match request {
         ItemRequest::Get(get) => (Kind::Get, get.to_body()),
+        ItemRequest::Range(range) => (Kind::Range, range.to_body()),
         ItemRequest::Scan(scan) => (Kind::Scan, scan.to_body()),
         ItemRequest::Changes(mut changes) => {
             let member = sim.index_of(changes.node);
@@ -106,6 +110,7 @@ pub(super) fn finish(sim: &mut SimCluster, id: u64, bytes: Option<&Bytes>) -> Op
     };
     let response = match frame.kind() {
         Some(Kind::GetReply) => GetReply::decode(frame.body).map(ItemResponse::Get),
+        Some(Kind::RangeReply) => RangeReply::decode(frame.body).map(ItemResponse::Range),
         Some(Kind::ScanReply) => ScanReply::decode(frame.body).map(ItemResponse::Scan),
         Some(Kind::ChangesReply) => ChangesReply::decode(frame.body).map(|mut reply| {
             if let Some(members) = &mut reply.members {
