@@ -12,7 +12,7 @@ use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::ring::{ClusterMetadata, Member, RingParameters, Roster};
 use quorate_protocol::types::{Address, DYNAMODB_CATALOG_TABLE, PartitionId, WriteId};
 use quorate_protocol::wire::{
-    Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, UpdateRequest, decode_control,
+    Body as _, ClusterSpec, Frame, Hello, Kind, NodeStatus, ScanRequest, UpdateRequest, UsageRequest, decode_control,
 };
 use serde_json::json;
 
@@ -181,6 +181,43 @@ fn dynamodb_tables_need_level_2_and_the_command_names_who_needs_the_new_grant() 
         control.expect_failure(&frame(Kind::Metadata, 1, Bytes::new())).await
     });
     assert!(failure.message.contains("too old to read the access policy"), "{failure:?}");
+}
+
+#[test]
+fn ordered_tables_need_level_2_and_are_hidden_from_old_clients() {
+    let cluster = start_at_level_1(1);
+    let lines = [
+        "put k v --table a~2",
+        "add k 1 --table a~2.cas",
+        "keys --table a~2",
+        "table create a~2 --conflicts lww",
+        "access grant app read table:a~*",
+    ];
+    for line in lines {
+        admin(&cluster, line).run().expect_code(1).expect_stderr(&["needs format level 2"]);
+    }
+    admin(&cluster, "cluster enable-formats").run().expect_code(0);
+    for line in &lines[..4] {
+        admin(&cluster, line).run().expect_code(0);
+    }
+    let [control, shard] = ports(&cluster);
+    let usage = |partition| UsageRequest { partition: PartitionId::new(partition) }.to_body();
+    let requests = [
+        (control, Kind::Tables, Bytes::new(), Kind::TablesReply),
+        (control, Kind::Metadata, Bytes::new(), Kind::MetadataReply),
+        // The key `k` is in stripe 1.
+        (shard, Kind::Usage, usage(1), Kind::UsageReply),
+    ];
+    for (port, kind, body, reply_kind) in requests {
+        for version in [7, 8] {
+            let reply = runtime().block_on(async {
+                let mut connection = connect(&cluster, "ops", port, version).await.unwrap();
+                request(&mut connection, frame(kind, 1, body.clone())).await.unwrap()
+            });
+            let has_name = reply.body.windows(3).any(|window| window == b"a~2");
+            assert_eq!((reply.kind(), has_name), (Some(reply_kind), version == 8), "version {version}");
+        }
+    }
 }
 
 #[test]

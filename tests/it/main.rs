@@ -132,6 +132,7 @@ mod lock_command;
 mod merkle_restart;
 mod objects;
 mod openapi;
+mod ordered;
 mod overload;
 mod port_mapping;
 mod production;
