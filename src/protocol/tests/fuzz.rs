@@ -24,7 +24,7 @@ use quorate_protocol::purge::{PurgeBlocker, PurgeGossip, PurgeReport, PurgeState
 use quorate_protocol::register::{
     Ballot, Change, Condition, Outcome, ProposalId, RegisterClock, RegisterState, Revision,
 };
-use quorate_protocol::replica::{DueIndex, ItemKey, RecentWrites};
+use quorate_protocol::replica::{DueIndex, FeedRow, FeedRowHeader, FeedRowId, FeedState, ItemKey, RecentWrites};
 use quorate_protocol::ring::{
     ClusterMetadata, KeyHash, Layout, LayoutId, Member, RingParameters, Roster, TableSettings,
 };
@@ -361,6 +361,56 @@ fn ranges() {
         drop(RangeDigestRequest::decode(bytes.clone()));
         drop(RangeDigestReply::decode(bytes.clone()));
         drop(String::from_utf8_lossy(bytes).parse::<Cursor>());
+    });
+}
+
+#[test]
+fn change_feed() {
+    use wire::{ChangesReply, ChangesRequest, FeedMembers, LogPosition, LogStart, LogStatus, LogTime};
+    let position = LogPosition { boot: 1, sequence: 2 };
+    let time = LogTime::from_millis(3);
+    let key = ItemKey::new(&address(), KeyHash::from_bits(5));
+    let mut entries = Vec::new();
+    for state in [FeedState::Unknown, FeedState::Versions(item().versions()), FeedState::Revision(Revision::new(6))] {
+        state.encode_entry(&key, &mut entries);
+    }
+    let header = FeedRowHeader { position, time, offset: 4, shards: 5, is_beginning: true };
+    let row = FeedRow::new(header, &entries);
+    let id = FeedRowId { shard: 7, sequence: position.sequence };
+    let request = ChangesRequest {
+        table: address().table().clone(),
+        prefix: Bytes::from_static(b"ke"),
+        node: NodeId::new(8),
+        shard: 7,
+        start: LogStart::After(position),
+        wait_ms: 9,
+        members_digest: 10,
+    };
+    let members = FeedMembers { active: [NodeId::new(8)].into(), removed: [NodeId::new(11)].into() };
+    let digest = members.digest().to_be_bytes().to_vec();
+    let reply = ChangesReply {
+        status: LogStatus::Closed,
+        shards: 5,
+        position,
+        complete_until: time,
+        now: LogTime::from_millis(12),
+        entries: row.entries().map(|entry| entry.to_log_entry(time)).collect(),
+        members: Some(members),
+    };
+    assert_eq!(ChangesRequest::decode(request.to_body()).as_ref(), Ok(&request));
+    assert_eq!(ChangesReply::decode(reply.to_body()).as_ref(), Ok(&reply));
+    assert_eq!(FeedRow::decode((id, row.record().clone())).as_ref(), Some(&row));
+    assert_eq!(FeedRow::decode((FeedRowId { sequence: 3, ..id }, row.record().clone())), None);
+    let corpus = [body!(request), body!(reply), digest, id.to_key().into(), row.record().to_vec(), entries];
+    fuzz("change_feed", &corpus, |bytes| {
+        drop(ChangesRequest::decode(bytes.clone()));
+        drop(ChangesReply::decode(bytes.clone()));
+        assert!(FeedRowId::from_key(bytes).is_none_or(|id| id.to_key() == **bytes));
+        // The second row has mutated entries under a valid checksum.
+        let records = [bytes.clone(), FeedRow::new(header, bytes).record().clone()];
+        for row in records.into_iter().filter_map(|record| FeedRow::decode((id, record))) {
+            row.entries().for_each(|entry| drop(entry.to_log_entry(time)));
+        }
     });
 }
 

@@ -7,6 +7,7 @@ mod dead_owners;
 mod disk;
 mod duplicate_dots;
 mod expiry_clock;
+mod feed;
 mod headers;
 mod hinted_handoff;
 mod hot_keys;

@@ -5,6 +5,7 @@ mod boot;
 mod compaction;
 mod corruption;
 mod durable;
+mod feed;
 mod item_cache;
 mod log_trim;
 mod model;

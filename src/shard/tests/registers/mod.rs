@@ -1,6 +1,7 @@
 //! Scripted scenarios for linearizable items. Most run once as they are, and once with each bug that they must detect.
 
 mod dynamodb_tables;
+mod feed;
 mod lost_votes;
 mod recovery;
 mod retries;

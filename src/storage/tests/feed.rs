@@ -1,0 +1,133 @@
+//! Tests of the `feed` column family: its creation, reads, trimming and corruption.
+
+use std::ops::Range;
+
+use quorate_protocol::formats::FormatLevel;
+use quorate_protocol::replica::{FeedRange, FeedRowId, FeedSeek, FeedWrites, ReadId, Storage, StoredFeedRow};
+
+use super::*;
+use crate::CommitError;
+use crate::column_family::CfName;
+use crate::compactor::Compactor;
+use crate::space::SpaceUsage;
+
+const ROW_BYTES: usize = 1_000;
+
+fn id(shard: u16, sequence: u64) -> FeedRowId {
+    FeedRowId { shard, sequence }
+}
+
+fn rows(shard: u16, sequences: Range<u64>) -> Vec<StoredFeedRow> {
+    sequences.map(|sequence| (id(shard, sequence), random_bytes(sequence, ROW_BYTES).into())).collect()
+}
+
+fn open_prepared(path: &Path) -> Store {
+    let store = open(path, Durability::Os);
+    store.meta_writer().raise_format(FormatLevel::V2).unwrap();
+    store
+}
+
+fn commit(store: &Store, feed: FeedWrites) -> Result<u64, CommitError> {
+    store.shard_handle(callbacks().0).storage().commit(&Batch { feed, ..Batch::default() })
+}
+
+fn append(store: &Store, rows: Vec<StoredFeedRow>) {
+    commit(store, FeedWrites { rows, ..FeedWrites::default() }).unwrap();
+}
+
+fn find(store: &Store, seek: FeedSeek) -> Option<FeedRowId> {
+    store.shard_handle(callbacks().0).storage().load_feed_row(seek).unwrap().map(|(id, _)| id)
+}
+
+fn read(store: &Store, rows: Range<FeedRowId>, bytes: usize) -> Vec<StoredFeedRow> {
+    let (callbacks, events) = callbacks();
+    store.shard_handle(callbacks).storage().read_feed(ReadId::new(1), FeedRange { rows, bytes });
+    match next_event(&events) {
+        Event::Completed(ReadCompletion::Feed { result, .. }) => result.unwrap(),
+        other => unreachable!("expected a page of a feed log, got {other:?}"),
+    }
+}
+
+fn flushed_bytes(store: &Store) -> u64 {
+    let family = store.database.family(CfName::Feed).unwrap();
+    crate::flusher::flush(&store.database, &family, true);
+    SpaceUsage::measure(&store.database, &family).files()
+}
+
+#[test]
+fn column_family_exists_only_from_format_level_2_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), Durability::Os);
+    store.meta_writer().raise_format(FormatLevel::V1).unwrap();
+    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 0))), None);
+    let shard_handle = store.shard_handle(callbacks().0);
+    let mut storage = shard_handle.storage();
+    let batch = Batch { feed: FeedWrites { rows: rows(0, 0..1), ..FeedWrites::default() }, ..Batch::default() };
+    assert_eq!(storage.commit(&batch), Err(CommitError::FeedMissing));
+    store.meta_writer().raise_format(FormatLevel::V2).unwrap();
+    let family = store.database.family(CfName::Feed).unwrap();
+    family.clear_dirty();
+    storage.commit(&batch).unwrap();
+    assert!(family.unflushed_since().is_some(), "the row must not pin the write-ahead log");
+}
+
+#[test]
+fn rows_are_found_and_paged_after_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_prepared(dir.path());
+    append(&store, [rows(1, 0..10), rows(2, 0..10)].concat());
+    // A reset adds its row within the range that it deletes.
+    commit(&store, FeedWrites { deleted: vec![id(2, 0)..id(3, 0)], deleted_bytes: 0, rows: rows(2, 3..4) }).unwrap();
+    drop(store);
+    let store = open(dir.path(), Durability::Os);
+    assert_eq!(find(&store, FeedSeek::AtOrBefore(id(0, u64::MAX))), None, "the format record is no row");
+    assert_eq!(find(&store, FeedSeek::AtOrBefore(id(1, u64::MAX))), Some(id(1, 9)));
+    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(2, 0))), Some(id(2, 3)));
+    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(2, 4))), None);
+    assert_eq!(read(&store, id(1, 2)..id(1, 8), usize::MAX), rows(1, 2..8));
+    assert_eq!(read(&store, id(1, 2)..id(1, 8), 3 * ROW_BYTES), rows(1, 2..5));
+    assert_eq!(read(&store, id(1, 2)..id(1, 8), 0), rows(1, 2..4));
+}
+
+#[test]
+fn compactor_frees_the_space_of_trimmed_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_prepared(dir.path());
+    append(&store, [rows(0, 0..1_000), rows(1, 0..10)].concat());
+    let before = flushed_bytes(&store);
+    let deleted_bytes = 990 * ROW_BYTES as u64;
+    commit(&store, FeedWrites { deleted: vec![id(0, 0)..id(0, 990)], deleted_bytes, rows: Vec::new() }).unwrap();
+    Compactor::new(Arc::clone(&store.database), Arc::default(), || u64::MAX).automatic_pass();
+    assert!(flushed_bytes(&store) < before / 10);
+    assert_eq!(read(&store, id(0, 0)..id(2, 0), usize::MAX), [rows(0, 990..1_000), rows(1, 0..10)].concat());
+}
+
+#[test]
+fn corrupt_column_family_stops_growing_and_is_replaced_by_an_empty_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_prepared(dir.path());
+    append(&store, rows(0, 0..200));
+    flushed_bytes(&store);
+    let files = store.database.db().live_files().unwrap();
+    let file = files.iter().find(|file| file.column_family_name == "feed").unwrap();
+    let file = store.database.db().path().join(file.name.trim_start_matches('/'));
+    store.close().unwrap();
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[100 * ROW_BYTES] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+
+    let store = open(dir.path(), Durability::Os);
+    let page = read(&store, id(0, 0)..id(0, 200), usize::MAX);
+    assert!((50..100).contains(&page.len()) && rows(0, 0..200).starts_with(&page));
+    wait_for("the corruption to be recorded", || store.database.is_feed_discarded());
+    append(&store, rows(0, 200..201));
+    assert_eq!(find(&store, FeedSeek::AtOrAfter(id(0, 200))), None);
+    drop(store);
+
+    for expected in [None, Some(id(0, 0))] {
+        let store = open(dir.path(), Durability::Os);
+        assert_eq!(find(&store, FeedSeek::AtOrBefore(id(0, u64::MAX))), expected);
+        assert_eq!(store.rebuild_reports().unwrap(), [], "no item is lost");
+        append(&store, rows(0, 0..1));
+    }
+}
