@@ -230,8 +230,14 @@ impl Logs {
 
     /// Schedules the retry of a failed poll.
     pub(super) fn handle_failure(&mut self, now: Instant, poll: PollId) {
-        if let Some(log) = self.finish_poll(poll) {
-            log.poll_at = log.failures.record(now);
+        let Some(log) = self.finish_poll(poll) else { return };
+        let poll_at = log.failures.record(now);
+        log.poll_at = poll_at;
+        // The node may have restarted without this shard, which only the reply of another shard can tell.
+        if self.is_starting
+            && let Some(first) = self.log_mut(LogId { shard: 0, ..poll.log }).filter(|log| log.has_position())
+        {
+            *first = Log { poll_at, ..Log::from(LogStart::End) };
         }
     }
 

@@ -252,6 +252,17 @@ impl Fixture {
 }
 
 #[test]
+fn watch_starts_although_a_node_loses_a_shard_between_two_polls() {
+    let mut fixture = Fixture::new(WatchStart::Now);
+    fixture.node(1).is_up = false;
+    // These polls go to the first shards of nodes 1 and 2.
+    assert!(fixture.step().unwrap() && fixture.step().unwrap());
+    fixture.node(2).shards = 1;
+    fixture.run(3 * SECOND).unwrap();
+    assert!(fixture.cursor.is_some());
+}
+
+#[test]
 fn write_in_three_logs_costs_one_read_and_one_change() {
     let mut fixture = Fixture::started();
     fixture.write(&[1, 2], 7, 1);
