@@ -68,6 +68,31 @@ fn lock_passes_on_the_token_input_signals_and_exit_code() {
 }
 
 #[test]
+fn waiter_follows_one_feed_log_and_survives_the_kill_of_its_node() {
+    let mut cluster = TestCluster::start(ClusterOptions::MULTI_SHARD);
+    let mut holder = start(&cluster, &["job", "--lease", "1h"], "trap 'exit 0' TERM; echo started; sleep 600 & wait");
+    holder.wait_for_log("started");
+    let mut waiter = start(&cluster, &["job", "--lease", "59m"], "true");
+    let followed_node = |cluster: &TestCluster, killed: Option<usize>| {
+        wait_for("one node has a poll", || {
+            let running = (0..3).filter(|node| Some(*node) != killed);
+            let polled = running.filter(|node| cluster.http(*node).metric("quorate_feed_polls_waiting") > 0.0);
+            match polled.collect::<Vec<_>>()[..] {
+                [node] => Ok(node),
+                ref nodes => Err(format!("{nodes:?}")),
+            }
+        })
+    };
+    let killed = followed_node(&cluster, None);
+    cluster.nodes[killed].kill();
+    let followed = followed_node(&cluster, Some(killed));
+    holder.signal(Signal::TERM);
+    assert_eq!((holder.wait().code(), waiter.wait().code()), (Some(0), Some(0)));
+    // The poll was at the shard that has the item.
+    assert!(cluster.http(followed).metric("quorate_feed_entries_served_total") > 0.0);
+}
+
+#[test]
 fn command_and_its_descendants_stop_before_the_takeover() {
     let mut cluster = TestCluster::start(ClusterOptions::SMALL);
     // Both the command and its detached grandchild survive SIGTERM.
