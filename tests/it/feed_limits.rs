@@ -158,8 +158,7 @@ fn many_watches_displace_no_other_request() {
     runtime.block_on(client.put(address.clone(), vec![0; 200_000]).send()).unwrap();
     let get = frame(Kind::Get, 2, GetRequest { address, consistency: Consistency::strict(2) }.to_body());
     runtime.block_on(async {
-        let node = node_id(&client, 0);
-        let (mut connection, poll) = connect(&cluster, cluster.address(0), node, 0).await;
+        let (mut connection, poll) = connect(&cluster, cluster.address(0), node_id(&client, 0), 0).await;
         for batch in 0..3 {
             write_batch(&client, batch).await;
         }
@@ -220,7 +219,7 @@ fn logs_stay_within_their_limit_and_refuse_no_write() {
 
     // A reserve that no disk has makes that of n2 count as full.
     cluster.nodes[1].kill();
-    cluster.nodes[1].set_env("QUORATE_STORAGE_DISK_RESERVE", "1 TiB");
+    cluster.nodes[1].set_env("QUORATE_STORAGE_DISK_RESERVE", "1024 GiB");
     cluster.start_node(1);
     cluster.wait_connected(&[0, 1, 2]);
     wait_for("the full node shrinks its log", || {
