@@ -236,9 +236,8 @@ impl PendingItems {
         let state = ItemState::of(&change.item);
         // A state that ends no entry is older than all of them. A snapshot does not report absent items.
         let mut is_wanted = false;
-        // An item that was absent, written and deleted again looks unchanged, but a cache may have read the value.
-        let previous = self.delivered.states.get(address).filter(|_| change.item.versions.is_empty());
-        let mut is_deleted_again = false;
+        // A write that was undone leaves the values unchanged, but a cache may have read it in between.
+        let mut has_write = false;
         let mut has_new_entry = false;
         let mut index = 0;
         item.entries.retain(|entry| {
@@ -248,8 +247,7 @@ impl PendingItems {
             if is_done {
                 is_wanted |= matches!(entry.page, PageId::Log(..)) || !change.item.versions.is_empty();
                 self.open_bytes -= entry.bytes(address);
-                is_deleted_again |=
-                    entry.state != LoggedState::Unknown && previous.is_some_and(|it| !it.covers(&entry.state));
+                has_write |= entry.state != LoggedState::Unknown;
                 finish(entry.page, entry.bytes(address));
             }
             has_new_entry |= !is_done && !is_older;
@@ -262,6 +260,6 @@ impl PendingItems {
             item.failures = Failures::default();
             self.enqueue(at, address.clone(), item);
         }
-        (is_wanted && (self.delivered.replace(address, state) || is_deleted_again)).then_some(change)
+        (is_wanted && (self.delivered.replace(address, state) || has_write)).then_some(change)
     }
 }
