@@ -7,11 +7,12 @@ use quorate_client::{AdminClient, Client, ClientOptions};
 use quorate_protocol::access::{AccessLevel, AccessPolicy};
 use quorate_protocol::register::{Change, Condition, ReceiptKey};
 use quorate_protocol::replica::ItemKey;
-use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, PartitionId, WallTime, WriteId};
+use quorate_protocol::types::{Address, Consistency, Expiry, Hlc, NodeId, PartitionId, WallTime, WriteId};
 use quorate_protocol::version::checksum;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanReply,
-    ScanRequest, TableAdminCheck, TableChange, UpdateRequest, UsageRequest, WriteMode, decode_control, encode_control,
+    Body, ChangesRequest, Failure, FailureCode, Frame, GetRequest, InspectRequest, Kind, LogStart, PutRequest,
+    RangeRequest, ScanReply, ScanRequest, TableAdminCheck, TableChange, UpdateRequest, UsageRequest, WriteMode,
+    decode_control, encode_control,
 };
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
@@ -131,6 +132,18 @@ fn table_request(kind: Kind) -> Option<(Bytes, AccessLevel)> {
         Kind::Range => (RangeRequest::from(address("payroll")).to_body(), AccessLevel::Read),
         Kind::Inspect => (InspectRequest { address: address("payroll") }.to_body(), AccessLevel::Read),
         Kind::Scan => (scan(PartitionId::new(0), "payroll", Bytes::new(), false).body, AccessLevel::Read),
+        Kind::Changes => {
+            let request = ChangesRequest {
+                table: address("payroll").table().clone(),
+                prefix: Bytes::new(),
+                node: NodeId::new(1),
+                shard: 0,
+                start: LogStart::End,
+                wait_ms: 0,
+                members_digest: 0,
+            };
+            (request.to_body(), AccessLevel::Read)
+        }
         Kind::Put => (put("payroll", None).body, AccessLevel::Write),
         Kind::Update => {
             // The reply to a failed condition contains the current value.
