@@ -87,8 +87,11 @@ fn assert_reader_response(name: &str, method: &str, resource: &str, response: &H
         _ => "write",
     };
     if level == "read" && resource.ends_with(":readable") {
+        let is_refused_watch = name.starts_with("/v1/watch/") && response.status == 400;
         assert!(
-            [200, 404].contains(&response.status) || text(response).contains("x-amz-object-attributes"),
+            [200, 404].contains(&response.status)
+                || is_refused_watch
+                || text(response).contains("x-amz-object-attributes"),
             "{method} {name}: {response}"
         );
     } else {
@@ -104,7 +107,9 @@ pub(crate) fn assert_every_route_needs_a_grant(cluster: &TestCluster) {
     let document = anonymous.get("/v1/openapi.json").json();
     for (path, methods) in document["paths"].as_object().expect("expected an object") {
         for method in methods.as_object().expect("expected an object").keys().map(|method| method.to_uppercase()) {
-            let target = |table| path.replace("{table}", table).replace(['{', '}'], "");
+            // An accepted watch never ends, so it is refused after the access check.
+            let query = if path.starts_with("/v1/watch/") { "?cursor=invalid" } else { "" };
+            let target = |table| path.replace("{table}", table).replace(['{', '}'], "") + query;
             let is_open = OPEN_ROUTES.contains(&path.as_str());
             anonymous.request(&method, &target("readable"), &[], &[]).expect(if is_open { 200 } else { 401 });
             // `each_batch_element_is_checked` covers the operations of a batch.
