@@ -190,6 +190,16 @@ impl Store {
         self.meta().apply(&[(meta::REBUILT, None)])
     }
 
+    /// Deletes the feed logs of a node that has left its cluster, because they list keys.
+    ///
+    /// # Panics
+    /// Panics if a [`ShardHandle`] exists. Its next write to a log would stop all writes.
+    pub fn drop_feed(&self) -> Result<(), MetaError> {
+        assert!(self.running_shards().is_none(), "the shards must have stopped");
+        let dropped = self.database.drop_family(CfName::Feed);
+        dropped.map_err(|DiskFailure(message)| MetaError::Failed { record: "feed logs", message })
+    }
+
     /// Returns the number of column families in which reads have found a corrupt block. The next open rebuilds them.
     #[must_use]
     pub fn corrupt_family_count(&self) -> usize {

@@ -444,6 +444,9 @@ impl ControlPlane {
             }
         }
         if let Some(store) = self.store.take() {
+            if self.leave_acknowledged {
+                store.drop_feed()?;
+            }
             store.close()?;
         }
         Ok(persisted?)

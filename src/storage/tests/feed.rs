@@ -55,7 +55,7 @@ fn flushed_bytes(store: &Store) -> u64 {
 }
 
 #[test]
-fn column_family_exists_only_from_format_level_2_on() {
+fn column_family_exists_from_format_level_2_until_the_node_leaves() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), Durability::Os);
     store.meta_writer().raise_format(FormatLevel::V1).unwrap();
@@ -69,6 +69,11 @@ fn column_family_exists_only_from_format_level_2_on() {
     family.clear_dirty();
     storage.commit(&batch).unwrap();
     assert!(family.unflushed_since().is_some(), "the row must not pin the write-ahead log");
+    drop(storage);
+    drop(shard_handle);
+    store.drop_feed().unwrap();
+    store.close().unwrap();
+    assert!(open(dir.path(), Durability::Os).database.family(CfName::Feed).is_none());
 }
 
 #[test]
