@@ -95,6 +95,11 @@ impl WatchCursor {
     pub fn is_in_snapshot(&self) -> bool {
         self.0.snapshot != SnapshotCursor::Finished
     }
+
+    /// Returns the members and the removed nodes that the cursor names.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.0.logs.members.keys().chain(&self.0.logs.removed).copied()
+    }
 }
 
 impl fmt::Display for WatchCursor {

@@ -231,8 +231,8 @@ impl<S: FeedStore> Watch<S> {
         self
     }
 
-    /// Returns the memory of the open entries and the delivered states. It omits the replies that wait for
-    /// [`Watch::next`].
+    /// Returns the memory of the open entries, the delivered states and the current page of a snapshot. It omits the
+    /// replies that wait for [`Watch::next`].
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.reader.memory_bytes()

@@ -126,7 +126,7 @@ impl Reader {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.items.memory_bytes()
+        self.items.memory_bytes() + self.snapshot.as_ref().map_or(0, Snapshot::page_bytes)
     }
 
     pub(super) fn forget_delivered(&mut self) {

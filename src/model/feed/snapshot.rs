@@ -25,6 +25,8 @@ pub(super) struct Snapshot {
     listing: Listing,
     progress: Progress<SnapshotCursor>,
     entries: u64,
+    /// The size of the last page, which the listing holds until the next one arrives.
+    page_bytes: usize,
     /// The earliest time of the next request, or `None` while one is in flight.
     scan_at: Option<Instant>,
     failures: Failures,
@@ -43,6 +45,7 @@ impl Snapshot {
             listing: Listing::with_prefix(scope.order, &scope.table, scope.prefix.clone(), after.as_ref()),
             progress: Progress::new(cursor),
             entries: 0,
+            page_bytes: 0,
             scan_at: Some(Instant::default()),
             failures: Failures::default(),
         })
@@ -50,6 +53,10 @@ impl Snapshot {
 
     pub(super) fn cursor(&self) -> &SnapshotCursor {
         self.progress.done()
+    }
+
+    pub(super) const fn page_bytes(&self) -> usize {
+        self.page_bytes
     }
 
     /// Returns the time at which the scan continues, unless it has ended or is waiting for a reply.
@@ -82,6 +89,7 @@ impl Snapshot {
     }
 
     pub(super) fn handle_page(&mut self, now: Instant, page: ScanReply) {
+        self.page_bytes = page.items.iter().map(|item| size_of_val(item) + item.key.len()).sum();
         self.listing.add_page(page);
         self.scan_at = Some(now);
         self.failures = Failures::default();

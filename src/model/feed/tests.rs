@@ -520,3 +520,20 @@ proptest! {
         prop_assert_eq!(text[..at].parse::<WatchCursor>(), Err(WatchCursorError::Malformed));
     }
 }
+
+#[test]
+fn page_of_a_snapshot_counts_as_memory() {
+    let mut fixture = Fixture::new(WatchStart::Snapshot);
+    fixture.items.extend((0..100).map(|key| (key, 1)));
+    let scan = loop {
+        fixture.reader.poll_checkpoint(fixture.now).unwrap();
+        match fixture.reader.poll_request(fixture.now).unwrap() {
+            request @ Request::Scan(_) => break request,
+            Request::Changes(_, ChangesRequest { start: LogStart::After(_), .. }) => {}
+            request => fixture.serve(request).unwrap(),
+        }
+    };
+    assert_eq!(fixture.reader.memory_bytes(), 0);
+    fixture.serve(scan).unwrap();
+    assert_ne!(fixture.reader.memory_bytes(), 0);
+}
