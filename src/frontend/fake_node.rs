@@ -75,6 +75,8 @@ struct State {
     minted: u64,
     queued: usize,
     is_revoked: bool,
+    /// The number of requests that the rate quota still admits, if there is one.
+    quota: Option<u32>,
     audit_events: Vec<AuditEvent>,
     time: Option<WallTime>,
     /// The written items, in order. It serves as the only feed log of every member.
@@ -107,7 +109,7 @@ pub fn node(number: u128) -> NodeId {
     NodeId::new(number)
 }
 
-fn view() -> View {
+fn view(members: u16) -> View {
     let member = |number: u16| Member {
         id: node(u128::from(number)),
         name: format!("n{number}"),
@@ -115,7 +117,7 @@ fn view() -> View {
         weight: 1,
         address: ([127, 0, 0, 1], 7400 + number).into(),
     };
-    let roster = Roster::new((1..=3).map(member).collect()).unwrap();
+    let roster = Roster::new((1..=members).map(member).collect()).unwrap();
     let parameters = RingParameters { partitions: 8, replicas: 3, hash_seed: 7 };
     let creation = ClusterSpec::initial(ClusterId::new(9), roster, parameters, [5; 16]).unwrap();
     View::from_spec(node(1), &creation, 2, 2).unwrap()
@@ -123,7 +125,7 @@ fn view() -> View {
 
 impl FakeBackend {
     pub fn new() -> Self {
-        Self { view: Some(Arc::new(view())), ..Self::uninitialized() }
+        Self { view: Some(Arc::new(view(3))), ..Self::uninitialized() }
     }
 
     pub fn uninitialized() -> Self {
@@ -138,7 +140,12 @@ impl FakeBackend {
 
     /// Returns a node whose cluster has enabled `level`.
     pub fn at_level(level: FormatLevel) -> Self {
-        let mut view = view();
+        Self::with_members(level, 3)
+    }
+
+    /// Like [`Self::at_level`], for a node that knows this many members.
+    pub fn with_members(level: FormatLevel, members: u16) -> Self {
+        let mut view = view(members);
         view.formats = ClusterFormats::at(level);
         Self { view: Some(Arc::new(view)), ..Self::uninitialized() }
     }
@@ -186,6 +193,11 @@ impl FakeBackend {
 
     pub fn revoke_grants(&self) {
         self.state.lock().unwrap().is_revoked = true;
+    }
+
+    /// Makes the rate quota of all principals admit only this many more requests.
+    pub fn set_quota(&self, requests: u32) {
+        self.state.lock().unwrap().quota = Some(requests);
     }
 
     /// Trims all rows of the feed logs, which expires the cursors that have not passed them.
@@ -472,6 +484,10 @@ impl Backend for FakeBackend {
     }
 
     fn admit_request(&self, _: &Role) -> Result<(), Failure> {
+        if let Some(quota) = &mut self.state.lock().unwrap().quota {
+            *quota =
+                quota.checked_sub(1).ok_or_else(|| Failure::overloaded("rate quota", Duration::from_millis(10)))?;
+        }
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_model::feed::{FeedCluster, FeedStore};
 use quorate_model::item_store::{Attempt, ItemStore, ScanStore, TimedItemStore};
 use quorate_model::registers::{RegisterSession, RegisterStore, SpawningStore, WriteError};
@@ -15,8 +16,8 @@ use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::replica::{ScanOrder, overlapping_read_quorum};
 use quorate_protocol::types::{Address, Instant, TableName, WallTime};
 use quorate_protocol::wire::{
-    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, PutReply, PutRequest, RangeReply,
-    RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
+    ChangesReply, ChangesRequest, Failure, FailureCode, GetReply, GetRequest, LogStart, PutReply, PutRequest,
+    RangeReply, RangeRequest, ScanReply, ScanRequest, UpdateReply, UpdateRequest,
 };
 
 use crate::system::random;
@@ -24,6 +25,11 @@ use crate::{ClientIdentity, MemoryCharge, ShardClient, is_malformed_reply};
 
 /// The memory budgets and counters of a front end, as far as a [`NodeItemStore`] updates them.
 pub trait StoreAccounting: Debug + Send + Sync {
+    /// Returns a future that ends when `client` may make another read, if reads are limited. An error fails the read.
+    fn admit_read<'a>(&'a self, _client: &'a ClientIdentity) -> Option<BoxFuture<'a, Result<(), Failure>>> {
+        None
+    }
+
     /// Charges an item that was read to the memory quota of `client`. An error fails the read.
     fn charge_reply(&self, _client: &ClientIdentity, _reply: &GetReply) -> Result<(), Failure> {
         Ok(())
@@ -106,6 +112,13 @@ impl NodeItemStore {
         remaining.into_iter().chain(earned).fold(self.timeout, Duration::min)
     }
 
+    async fn admit_read(&self) -> Result<(), Failure> {
+        match self.accounting.as_ref().and_then(|accounting| accounting.admit_read(&self.client)) {
+            Some(admission) => admission.await,
+            None => Ok(()),
+        }
+    }
+
     fn charge_reply(&self, reply: &GetReply) -> Result<(), Failure> {
         self.accounting.as_ref().map_or(Ok(()), |accounting| accounting.charge_reply(&self.client, reply))
     }
@@ -127,6 +140,7 @@ impl ItemStore for NodeItemStore {
     const HAS_NODE_CLOCK: bool = true;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, Failure> {
+        self.admit_read().await?;
         let mut reply =
             self.shards.get(&self.client, &request, self.next_timeout(request.address.table().as_bytes())).await?;
         self.charge_reply(&reply)?;
@@ -180,6 +194,7 @@ impl ScanStore for NodeItemStore {
     }
 
     async fn scan(&self, request: ScanRequest) -> Result<ScanReply, Failure> {
+        self.admit_read().await?;
         self.shards.scan(&self.client, &request, self.next_timeout(&request.table)).await
     }
 }
@@ -200,7 +215,12 @@ impl FeedStore for NodeItemStore {
     }
 
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, Failure> {
+        let idle_at = self.instant().after(request.wait() / 2);
         let mut reply = self.shards.changes(&self.client, &request, self.timeout).await?;
+        // An idle poll costs nothing, and entries lead to reads. This poll has searched a part of the log in vain.
+        if request.start != LogStart::End && reply.entries.is_empty() && self.instant() < idle_at {
+            self.admit_read().await?;
+        }
         let bytes = reply.entries.iter().map(|entry| size_of_val(entry) + entry.key.len() + entry.sort.len()).sum();
         if let Some(entry) = reply.entries.last_mut() {
             self.attach_charge(&mut entry.key, bytes)?;

@@ -346,6 +346,11 @@ pub(crate) const WATCH: QuerySpec = QuerySpec {
             description: "Resumes from a checkpoint of a watch with the same table and prefix.",
             value_type: ParamType::Token,
         },
+        ParamSpec {
+            name: "low_priority",
+            description: "If true, the watch is refused at half the usual number. For a client that can poll instead.",
+            value_type: ParamType::Bool,
+        },
         ParamSpec { description: "Time limit for the first checkpoint, in milliseconds.", ..TIMEOUT },
     ],
 };

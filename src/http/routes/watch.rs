@@ -19,7 +19,12 @@
 //! events, the replies that wait in its [`Watch`], and that one's tables. Watches have a budget of their own, so that
 //! they cannot starve other requests. As a principal's share of it fills up, its watches first drop the states with
 //! which they suppress duplicates, then postpone reads, and finally end.
+//!
+//! # Rate quota
+//!
+//! Each read of a watch waits until the principal's rate quota admits it. Checkpoints continue meanwhile.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,14 +38,17 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, stream};
-use quorate_frontend::{ClientIdentity, HttpMemoryBudget, HttpPeer, MemoryCharge, NodeItemStore, StoreAccounting};
+use quorate_frontend::{
+    Backend, ClientIdentity, HttpMemoryBudget, HttpPeer, MemoryCharge, NodeItemStore, StoreAccounting,
+};
 use quorate_model::feed::{FeedError, ItemChange, Watch, WatchCursor, WatchError, WatchEvent, WatchStart};
 use quorate_protocol::wire::{Failure, FailureCode};
 use schemars::JsonSchema;
 use serde::Serialize;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{sleep, timeout};
 
 use super::Route;
 use crate::error::{ApiError, ErrorBody, ErrorCode};
@@ -54,6 +62,8 @@ pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
 /// The maximum number of watches on a node: half of a listener's connections. One principal can have half of them.
 pub(crate) const WATCHES_MAX: usize = 512;
+/// The limit for a watch of low priority. It leaves at least half of a principal's share to its other watches.
+const LOW_PRIORITY_WATCHES_MAX: usize = WATCHES_MAX / 2;
 /// The memory budget of all watches on a node, in bytes. One principal's share fits several items of maximum size.
 pub(crate) const WATCH_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
 /// The size from which no further event joins a write.
@@ -124,10 +134,11 @@ impl WatchLimits {
         Self { slots, memory: HttpMemoryBudget::new(bytes_max, rejected), bytes_max }
     }
 
-    fn admit(&self, client: &ClientIdentity) -> Result<MemoryCharge, Failure> {
-        self.slots.try_charge_within(client, 1, WATCHES_MAX).ok_or_else(|| {
+    /// Admits a watch of `client` as if the node served at most `limit` of them.
+    fn admit(&self, client: &ClientIdentity, limit: usize) -> Result<MemoryCharge, Failure> {
+        self.slots.try_charge_within(client, 1, limit).ok_or_else(|| {
             let text = format!(
-                "too many watches: this node serves {} of at most {WATCHES_MAX}, and {client} may have only as many \
+                "too many watches: this node serves {} of at most {limit}, and {client} may have only as many \
                  as remain free; close some, or use another node",
                 self.slots.used()
             );
@@ -149,9 +160,31 @@ impl WatchLimits {
     }
 }
 
-impl StoreAccounting for WatchLimits {
+/// The accounting of the requests of one watch.
+#[derive(Debug)]
+struct WatchAccounting {
+    backend: Arc<dyn Backend>,
+    limits: Arc<WatchLimits>,
+    /// The queue of reads. Only the first one competes with the principal's other requests for the rate quota.
+    queue: Mutex<()>,
+}
+
+impl StoreAccounting for WatchAccounting {
+    fn admit_read<'a>(&'a self, client: &'a ClientIdentity) -> Option<BoxFuture<'a, Result<(), Failure>>> {
+        let ClientIdentity::Principal(principal) = client else { return None };
+        Some(Box::pin(async move {
+            let _first = self.queue.lock().await;
+            // Without any memory left, the reply would only be discarded.
+            self.charge_until_dropped(client, 1)?;
+            while let Err(refusal) = self.backend.admit_request(principal) {
+                sleep(Duration::from_millis(refusal.retry_after_ms.into())).await;
+            }
+            Ok(())
+        }))
+    }
+
     fn charge_until_dropped(&self, client: &ClientIdentity, bytes: usize) -> Result<Option<MemoryCharge>, Failure> {
-        self.charge(client, bytes, self.bytes_max / 4 * 3).map(Some)
+        self.limits.charge(client, bytes, self.limits.bytes_max / 4 * 3).map(Some)
     }
 }
 
@@ -168,9 +201,15 @@ async fn open(state: Arc<AppState>, parts: Parts) -> Result<Response, ApiError> 
     let table = path::parse_table(Route::Watch, parts.uri.path())?;
     let query = WatchQuery::parse(&parts, state.request_timeout)?;
     let client = access::client_identity(&parts)?.clone();
-    let store = state.store(&client, state.request_timeout).with_accounting(state.watches.clone());
+    let accounting =
+        WatchAccounting { backend: state.backend.clone(), limits: state.watches.clone(), queue: Mutex::new(()) };
+    let store = state.store(&client, state.request_timeout).with_accounting(Arc::new(accounting));
+    // A cursor of another cluster also has unknown nodes, but `Watch::new` has the better error for it.
+    let nodes_known = check_nodes(&state, &query.start);
     let watch = Watch::new(store, table, query.prefix, query.start).map_err(watch_error)?.verifying_cursor();
-    let mut events = EventStream::new(state, parts, client, watch)?;
+    nodes_known?;
+    let slot = state.watches.admit(&client, query.watches_max)?;
+    let mut events = EventStream::new(state, parts, client, watch, slot)?;
     let first = timeout(query.timeout, events.next_batch()).await.map_err(|_| {
         let text = "too few members replied in time to start the watch; retry, or increase timeout_ms";
         ApiError::failed(FailureCode::TimedOut, text)
@@ -194,10 +233,21 @@ async fn open(state: Arc<AppState>, parts: Parts) -> Result<Response, ApiError> 
     Ok(response)
 }
 
+/// Refuses a cursor that names an unknown node. A forged one could otherwise make this node poll a thousand of them.
+fn check_nodes(state: &AppState, start: &WatchStart) -> Result<(), ApiError> {
+    let (WatchStart::Cursor(cursor), Some(view)) = (start, state.backend.view()) else { return Ok(()) };
+    let known: BTreeSet<_> = view.registry.all_members().map(|member| member.id).collect();
+    let Some(node) = cursor.nodes().find(|node| !known.contains(node)) else { return Ok(()) };
+    let text = format!("the cursor names node {node}, which this node does not know yet; retry on another node");
+    Err(ApiError::failed(FailureCode::Unreadable, text))
+}
+
 /// The arguments of a watch.
 struct WatchQuery {
     prefix: Bytes,
     start: WatchStart,
+    /// The limit on the node's watches that applies to this one's priority.
+    watches_max: usize,
     /// The time limit for the first checkpoint.
     timeout: Duration,
 }
@@ -206,12 +256,14 @@ impl WatchQuery {
     fn parse(parts: &Parts, mut timeout: Duration) -> Result<Self, ApiError> {
         let mut prefix = Bytes::new();
         let mut is_snapshot = false;
+        let mut is_low_priority = false;
         let mut cursor = None;
         for (name, value) in WATCH.parse(parts.uri.query())? {
             match name {
                 "prefix" => prefix = path::decode(value, "prefix")?,
                 "snapshot" => is_snapshot = parse_bool(name, &decode(value)?)?,
                 "cursor" => cursor = Some(decode(value)?),
+                "low_priority" => is_low_priority = parse_bool(name, &decode(value)?)?,
                 "timeout_ms" => timeout = parse_timeout(&decode(value)?)?,
                 unknown => return Err(WATCH.unknown_param(unknown)),
             }
@@ -226,7 +278,8 @@ impl WatchQuery {
             None if is_snapshot => WatchStart::Snapshot,
             None => WatchStart::Now,
         };
-        Ok(Self { prefix, start, timeout })
+        let watches_max = if is_low_priority { LOW_PRIORITY_WATCHES_MAX } else { WATCHES_MAX };
+        Ok(Self { prefix, start, watches_max, timeout })
     }
 }
 
@@ -248,8 +301,8 @@ impl EventStream {
         parts: Parts,
         client: ClientIdentity,
         watch: Watch<NodeItemStore>,
+        slot: MemoryCharge,
     ) -> Result<Self, ApiError> {
-        let slot = state.watches.admit(&client)?;
         let tables = state.watches.charge(&client, TABLE_BYTES_STEP, state.watches.bytes_max)?;
         state.backend.counters().watches_active.fetch_add(1, Ordering::Relaxed);
         Ok(Self { state, parts, client, watch, tables, has_progressed: false, _slot: slot })

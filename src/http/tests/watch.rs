@@ -219,13 +219,45 @@ fn draining_node_ends_its_streams_and_starts_none() {
 #[test]
 fn principal_gets_at_most_half_of_the_watches() {
     let server = TestServer::with_feed(&open_config());
-    let mut open: Vec<_> = (0..WATCHES_MAX / 2).map(|_| server.watch(&get(WATCH))).collect();
+    let low_priority = get(format!("{WATCH}?low_priority=true"));
+    let mut open: Vec<_> = (0..WATCHES_MAX / 4).map(|_| server.watch(&low_priority)).collect();
+    server.send(&low_priority).assert_error(429, "overloaded", &["too many watches", "256"]);
+    open.extend((0..WATCHES_MAX / 4).map(|_| server.watch(&get(WATCH))));
     server.send(&get(WATCH)).assert_error(429, "overloaded", &["too many watches", "512"]);
     server.write("k", "x");
     let _other = server.watch(&as_shop(get(WATCH)));
     open.truncate(1);
     wait_for("the end of the closed watches", || server.watches() == 2);
     server.watch(&get(WATCH));
+}
+
+#[test]
+fn reads_of_a_snapshot_wait_for_the_rate_quota() {
+    const ITEMS: u32 = 100;
+    const QUOTA: u32 = 20;
+    let server = TestServer::with_feed(&open_config());
+    (0..ITEMS).for_each(|key| server.write(&key.to_string(), "x"));
+    server.backend.set_quota(QUOTA);
+    let mut events = server.watch(&get(format!("{WATCH}?snapshot=true")));
+    events.cursor();
+    let mut changes = 0;
+    let checkpoint = loop {
+        match events.next().unwrap() {
+            (name, _) if name == "change" => changes += 1,
+            (_, data) => break data,
+        }
+    };
+    assert!(checkpoint["snapshot"] == true && changes < QUOTA, "{changes} changes before {checkpoint}");
+    server.backend.set_quota(u32::MAX);
+    (changes..ITEMS).for_each(|_| drop(events.expect("change")));
+}
+
+#[test]
+fn cursor_with_an_unknown_node_is_refused_as_retryable() {
+    let server = TestServer::with_backend(FakeBackend::with_members(FormatLevel::V2, 4), &open_config());
+    let cursor = server.watch(&get(WATCH)).cursor();
+    let outdated = TestServer::with_feed(&open_config());
+    outdated.send(&get(WATCH).header("Last-Event-ID", cursor)).assert_error(503, "unreadable", &["does not know"]);
 }
 
 /// The table is eight times as large as the budget, and the client reads none of it.
