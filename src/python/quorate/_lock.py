@@ -28,6 +28,7 @@ from ._errors import ConditionFailed, Error, Indeterminate, LockBusy, LockLost, 
 from ._runtime import RANDOM
 from ._values import Duration, Item, to_seconds
 from ._wakeups import Wakeups
+from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
     from ._table import AsyncTable
@@ -44,6 +45,8 @@ LEAVE_TIMEOUT = 5
 SETBACKS_MAX = 32
 # The seconds for which a queue must stand still before a waiter opens a watch, which costs a request to every shard.
 WATCH_DELAY = 0.1
+# The first and the longest delay, in seconds, before a waiter replaces a watch that has failed.
+WATCH_RETRY_MIN, WATCH_RETRY_MAX = 1.0, 60.0
 # Overrides the table's default TTL, which must not end a lease.
 QUEUE_TTL = timedelta(days=3650)
 
@@ -183,6 +186,7 @@ class Contender:
         self._context = ""
         self._revision = 0
         self._wakeups: Wakeups | None = None
+        self._watch_retry = WATCH_RETRY_MIN
         self._token: int | None = None
         self._renewed_at = -math.inf
         self._has_written = False
@@ -282,10 +286,14 @@ class Contender:
         interval = min(standstill / 8, POLL_MAX)
         pause = max(interval * intervals, POLL_MIN / 2 * ahead)
         read_at = min(now + max(interval, POLL_MIN, pause), end)
+        if self._wakeups is not None and now >= self._wakeups.ended_at + self._watch_retry:
+            self._watch_retry = min(2 * self._watch_retry, WATCH_RETRY_MAX)
+            await self._close_wakeups()
         if sum(3 / it.entry.lease for it in self._queue.values()) * POLL_MAX * intervals >= 1:
             await self._close_wakeups()
         elif self._wakeups is None and standstill >= WATCH_DELAY:
-            self._wakeups = Wakeups(self._runtime, self._table.watch(prefix=self._key), self._key)
+            watch = AsyncWatch(self._table._endpoint, self._key, None, snapshot=False, low_priority=True)
+            self._wakeups = Wakeups(self._runtime, watch, self._key)
         may_have_changed = True
         if self._wakeups is not None:
             may_have_changed = await self._wakeups.wait(self._revision, read_at, end)

@@ -20,13 +20,14 @@ OTHER_CHANGES_MAX = 32
 
 
 class Wakeups:
-    """A watch that a thread or task reads for one waiter. After an error, the waiter polls for the rest of its wait."""
+    """A watch that a thread or task reads for one waiter. Once it has ended, the waiter polls."""
 
     def __init__(self, runtime: Runtime, watch: AsyncWatch, key: bytes) -> None:
         self._runtime = runtime
         self._watch = watch
         self._key = key
-        # The background task sets these two, and then the event.
+        # The background task sets these three, and then the event.
+        self.ended_at = math.inf
         self._reported = 0
         self._live_until: float | None = None
         self._event = runtime.event()
@@ -74,6 +75,7 @@ class Wakeups:
         except Error as error:
             LOG.debug("failed to watch the lock %r, so its waiter polls: %s", self._key, error)
         finally:
+            self.ended_at = time.monotonic()
             self._live_until = -math.inf
             self._event.set()
             await self._watch.close()

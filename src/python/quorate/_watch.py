@@ -124,10 +124,12 @@ class AsyncWatch:
 
     _reader: EventReader | None = None
 
-    def __init__(self, endpoint: Endpoint, prefix: bytes, cursor: str | None, *, snapshot: bool) -> None:
+    def __init__(
+        self, endpoint: Endpoint, prefix: bytes, cursor: str | None, *, snapshot: bool, low_priority: bool = False
+    ) -> None:
         self._endpoint = endpoint
         self._path = endpoint.path("watch")
-        self._prefix = prefix
+        self._query: Fields = {"prefix": prefix or None, "low_priority": low_priority or None}
         self._cursor = cursor
         self._snapshot = snapshot
         self._first: Change | Checkpoint | None = None
@@ -193,7 +195,7 @@ class AsyncWatch:
     async def _connect(self) -> EventReader:
         transport = self._endpoint.transport
         await transport.runtime.sleep(self._backoff * RANDOM.uniform(0.5, 1))
-        request = Request("GET", self._path, {"prefix": self._prefix or None}, is_stream=True)
+        request = Request("GET", self._path, dict(self._query), is_stream=True)
         if self._cursor is None:
             request.query["snapshot"] = self._snapshot or None
         else:

@@ -110,6 +110,26 @@ def test_waiter_gets_the_lock_although_its_watch_fails(monkeypatch, cas, waiter,
         granted.result(DEADLINE)
 
 
+def test_waiter_replaces_a_failed_watch(monkeypatch, cas, waiter):
+    _, wakeups = waiter
+    connect, watches = quorate.AsyncWatch._connect, []
+
+    async def fail_once(self):
+        watches.append(self)
+        if len(watches) == 1:
+            raise quorate.Unavailable("injected")
+        return await connect(self)
+
+    monkeypatch.setattr(quorate.AsyncWatch, "_connect", fail_once)
+    monkeypatch.setattr(_lock, "WATCH_RETRY_MIN", _lock.POLL_MIN)
+    with ThreadPoolExecutor(1) as pool:
+        with cas.lock("k", lease=600):
+            granted = pool.submit(acquire, cas, lease=600, wait=2 * DEADLINE)
+            wait_for(lambda: wakeups() and wakeups()._live_until > 0)
+        granted.result(DEADLINE)
+    assert watches[-1]._query["low_priority"]
+
+
 def test_lease_is_renewed_and_ends_before_a_takeover(cluster, proxy, cas):
     cluster.run(f"table create {cas.name} --ttl 1s --admin ops")
     proxy.faults += [proxy.default, lose_reply(), proxy.default, lose_reply()]
