@@ -43,7 +43,7 @@ ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
-	or test(/^watch::delete_is_delivered_/) \
+	or test(/^(watch::delete_is_delivered_|python::recipes_survive_)/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
 	or test(/^(bench_run::(stall_|open_loop_)|full_disk::full_cluster_|image::pods_|s3::restic_)/))
 

@@ -27,27 +27,27 @@ fn install_package() -> TempDir {
     dir
 }
 
-/// Runs the test cases whose names match a pytest expression.
-fn run_cases(expression: &str) {
+/// Runs the test cases that the pytest options in `selection` select.
+fn run_cases(selection: &str) {
     let dir = install_package();
     let ports = PortBlock::reserve().expect("failed to reserve ports");
     let options = format!("-p no:cacheprovider --basetemp=tmp --program='{PROGRAM}' --base-port={}", ports.first());
-    run(&format!("python-client -B -m pytest '{ROOT}/src/python/tests' -k '{expression}' {options}"), dir.path());
+    run(&format!("python-client -B -m pytest '{ROOT}/src/python/tests' {selection} {options}"), dir.path());
 }
 
 #[test]
 fn synchronous_client_passes_its_tests() {
-    run_cases("not asyncio and not test_recipes");
+    run_cases("-m 'not soak' -k 'not asyncio'");
 }
 
 #[test]
 fn asyncio_client_passes_its_tests() {
-    run_cases("asyncio");
+    run_cases("-m 'not soak' -k asyncio");
 }
 
 #[test]
 fn recipes_survive_killed_workers_and_nodes() {
-    run_cases("test_recipes");
+    run_cases("-m soak");
 }
 
 #[test]

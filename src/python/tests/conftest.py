@@ -14,6 +14,10 @@ def pytest_addoption(parser):
     parser.addoption("--base-port", required=True, type=int, help="the first of 100 free ports")
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "soak: too slow for the system tier; `make soak-system` runs it")
+
+
 @pytest.fixture(scope="session")
 def cluster(pytestconfig, tmp_path_factory):
     options = pytestconfig.option

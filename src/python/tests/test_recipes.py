@@ -81,11 +81,13 @@ class JobQueue:
         return claimers()[0]
 
 
-def test_workers_complete_each_job_once_with_few_conflicts(cluster, start, cas):
+@pytest.mark.parametrize("fault", [None, pytest.param("kill", marks=pytest.mark.soak)])
+def test_workers_complete_each_job_once_with_few_conflicts(cluster, start, cas, fault):
     queue, jobs = JobQueue(start, cas, workers=4, lease=60), {f"job{it}": 0.01 for it in range(100)}
     queue.submit(jobs)
-    wait_for(lambda: len(queue.keys("done")) >= len(jobs) / 2)
-    cluster.kill(0)
+    if fault:
+        wait_for(lambda: len(queue.keys("done")) >= len(jobs) / 2)
+        cluster.kill(0)
     wait_for(lambda: len(queue.keys("done")) == len(jobs))
     queue.submit({"job0": 0, "invalid": "text"})
     wait_for(lambda: queue.keys("failed"))
@@ -95,6 +97,7 @@ def test_workers_complete_each_job_once_with_few_conflicts(cluster, start, cas):
     assert queue.keys("conflict").total() < len(jobs)
 
 
+@pytest.mark.soak
 def test_jobs_of_killed_and_paused_workers_are_taken_over(start, cas):
     queue = JobQueue(start, cas, workers=3, lease=2)
     queue.submit({"long": 3})
@@ -168,7 +171,8 @@ def test_cache_honors_expiry_and_is_flushed_by_an_expired_cursor(table):
         assert fill(cache, b"k") == b"new"
 
 
-def test_mirror_equals_its_table_after_kills_and_an_expired_cursor(cluster, db, start, table, tmp_path):
+@pytest.mark.parametrize("faults", ["mirror", pytest.param("mirror and nodes", marks=pytest.mark.soak)])
+def test_mirror_equals_its_table_after_kills_and_an_expired_cursor(cluster, db, start, table, tmp_path, faults):
     file, expected = tmp_path / "mirror.db", {}
 
     def write(value, *, put, delete=()):
@@ -196,6 +200,8 @@ def test_mirror_equals_its_table_after_kills_and_an_expired_cursor(cluster, db, 
     write(b"3", put=range(50), delete=range(120, 140))
     mirror = start("sqlite_mirror.py", table.name, file)
     wait_until_equal()
+    if faults == "mirror":
+        return
 
     cluster.kill(0)
     write(b"4", put=range(25, 75), delete=range(140, 160))
