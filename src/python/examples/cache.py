@@ -94,8 +94,8 @@ def main() -> None:
     arguments = parser.parse_args()
     with quorate.Client.from_profile(arguments.profile) as db:
         cache = Cache(db.table(arguments.table, strict=True))
-        for line in sys.stdin:
-            print(cache.get(line.strip().encode()), f"({cache.hits} hits)", flush=True)
+        for key in filter(None, map(str.strip, sys.stdin)):
+            print(cache.get(key.encode()), f"({cache.hits} hits)", flush=True)
         cache.close()
 
 

@@ -12,6 +12,7 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -45,6 +46,15 @@ class Job:
     spread_part: float
 
 
+def parse_unfinished(item: quorate.Item) -> dict[str, Any] | None:
+    """Returns the fields of an unfinished job. Ignores any other item, which would otherwise crash every worker."""
+    with suppress(ValueError):
+        match fields := json.loads(item.value or "{}"):
+            case {"state": "ready" | "running", "payload": str(), "attempts": int()}:
+                return dict(fields)
+    return None
+
+
 class Backlog:
     """The unfinished jobs. One thread updates it, and another takes jobs from it."""
 
@@ -54,9 +64,8 @@ class Backlog:
         self._spread = SPREAD_MIN
 
     def update(self, key: bytes, item: quorate.Item) -> None:
-        fields = json.loads(item.value or "{}")
         with self._changed:
-            if fields.get("state") in ("ready", "running"):
+            if fields := parse_unfinished(item):
                 # Each renewal of a running job is a change, which postpones its takeover by another lease.
                 free_at = time.monotonic() + fields.get("lease", 0)
                 self._jobs[key] = Job(key, item.revision, fields, free_at, random.random())
@@ -173,8 +182,8 @@ def main() -> None:
         if arguments.command == "work":
             work(table, arguments.lease)
         else:
-            for line in sys.stdin:
-                key, _, payload = line.strip().partition(" ")
+            for line in filter(None, map(str.strip, sys.stdin)):
+                key, _, payload = line.partition(" ")
                 submit(table, key, payload)
 
 

@@ -67,7 +67,7 @@ class JobQueue:
 
     def submit(self, jobs):
         process = self.run("submit")
-        process.communicate("".join(f"{key} {payload}\n" for key, payload in jobs.items()).encode(), DEADLINE)
+        process.communicate("".join(f"{key} {payload}\n\n" for key, payload in jobs.items()).encode(), DEADLINE)
         assert process.returncode == 0
 
     def keys(self, outcome):
@@ -84,6 +84,7 @@ class JobQueue:
 @pytest.mark.parametrize("fault", [None, pytest.param("kill", marks=pytest.mark.soak)])
 def test_workers_complete_each_job_once_with_few_conflicts(cluster, start, cas, fault):
     queue, jobs = JobQueue(start, cas, workers=4, lease=60), {f"job{it}": 0.01 for it in range(100)}
+    cas.put("note", "not a job")
     queue.submit(jobs)
     if fault:
         wait_for(lambda: len(queue.keys("done")) >= len(jobs) / 2)
@@ -122,7 +123,7 @@ def fill(cache, key):
 
 def test_cache_program_serves_hits_and_sees_changes(start, table):
     def shows(pattern):
-        process.stdin.write(b"k\n")
+        process.stdin.write(b"\nk\n")
         process.stdin.flush()
         return re.search(pattern, process.output())
 
