@@ -388,6 +388,7 @@ fn changes(state: &State, view: &View, request: &ChangesRequest, now: Instant) -
     };
     ChangesReply {
         status: if rows.is_some() { LogStatus::Open } else { LogStatus::Lost },
+        is_sole_owner: false,
         shards: 1,
         position: LogPosition { boot: 1, sequence: state.feed_log.len() as u64 },
         complete_until: now,

@@ -417,6 +417,7 @@ impl FeedPolls {
         let complete = last.filter(|_| !may_be_reset(cx.env()));
         let reply = ChangesReply {
             status: if is_closed { LogStatus::Closed } else { status },
+            is_sole_owner: cx.env().is_sole_owner(),
             shards: cx.env().config.shards,
             position: last.map(|last| last.position).unwrap_or_default(),
             complete_until: complete.map_or_else(LogTime::default, |last| log.complete_until(now, &last)),

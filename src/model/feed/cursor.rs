@@ -79,6 +79,8 @@ pub(super) struct LogCursor {
     pub(super) is_closed: bool,
     /// The time up to which the log must be read before the loss of another one is forgotten.
     pub(super) covers_loss_at: Option<LogTime>,
+    /// The time up to which the log may have entries that no other log has, until those are done.
+    pub(super) sole_until: Option<LogTime>,
 }
 
 /// The progress of a snapshot.

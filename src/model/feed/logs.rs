@@ -2,7 +2,8 @@
 //!
 //! A node's logs are *lost* if they may lack an entry that the watch has not read: the node was removed, its disk was
 //! replaced, a log was trimmed or is turned off, or the node was down when the watch began. Each write that this hides
-//! is also in another node's log, where it was logged no later than `write_time_max` after the loss.
+//! is also in another node's log, where it was logged no later than `write_time_max` after the loss. The
+//! exception is a write to a partition with a single owner, so the loss of such an entry expires the cursor at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +21,8 @@ const OPEN_BYTES_MAX: usize = 4 * 1024 * 1024;
 const LOG_OPEN_BYTES_MIN: usize = 16 * 1024;
 /// The interval at which a log that is closed or turned off is polled. Such a log replies at once.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The `sole_until` of a log whose shard still owns a partition alone.
+const FOREVER: LogTime = LogTime::from_millis(u64::MAX);
 
 /// A point in a feed log.
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +36,7 @@ struct LogMark {
 struct Log {
     progress: Progress<LogMark>,
     covers_loss_at: Option<LogTime>,
+    sole_until: Option<LogTime>,
     /// The number of the poll in flight.
     poll: Option<u64>,
     poll_at: Instant,
@@ -43,10 +47,11 @@ struct Log {
 }
 
 impl Log {
-    fn new(LogCursor { start, is_closed, covers_loss_at }: LogCursor) -> Self {
+    fn new(LogCursor { start, is_closed, covers_loss_at, sole_until }: LogCursor) -> Self {
         Self {
             progress: Progress::new(LogMark { start, complete_until: LogTime::default(), is_closed }),
             covers_loss_at,
+            sole_until,
             poll: None,
             poll_at: Instant::default(),
             failures: Failures::default(),
@@ -56,7 +61,7 @@ impl Log {
     }
 
     fn from(start: LogStart) -> Self {
-        Self::new(LogCursor { start, is_closed: false, covers_loss_at: None })
+        Self::new(LogCursor { start, is_closed: false, covers_loss_at: None, sole_until: None })
     }
 
     fn has_position(&self) -> bool {
@@ -137,10 +142,10 @@ impl Logs {
             let is_read = logs.is_some_and(|logs| logs.iter().all(|log| log.progress.read().is_closed));
             let is_ignored = self.is_starting || logs.is_none() && self.bugs.has(FeedBug::UnseenNodesNotCounted);
             if self.removed.insert(*node) && !is_read {
-                self.members.remove(node);
                 if !is_ignored {
                     self.record_loss(*node)?;
                 }
+                self.members.remove(node);
             }
         }
         let active = self.members.keys().filter(|node| !self.removed.contains(node)).copied().collect();
@@ -159,6 +164,7 @@ impl Logs {
     /// Returns whether the logs of other nodes have the writes that `node` has acknowledged.
     fn is_redundant(&self, node: NodeId) -> bool {
         self.replicas > 1
+            && self.members.get(&node).into_iter().flatten().all(|log| log.sole_until.is_none())
             && self.members.iter().any(|(other, logs)| *other != node && logs.iter().any(Log::has_position))
     }
 
@@ -271,19 +277,23 @@ impl Logs {
         log.poll_at = if is_closed || log.is_off { now.after(IDLE_POLL_INTERVAL) } else { now };
         // A restart can set the log's clock back, so a later reply may give an earlier time.
         log.covers_loss_at = covers_loss_at.map(|time| log.covers_loss_at.map_or(time, |earlier| earlier.min(time)));
+        let sole_until = log.sole_until.map(|time| time.min(reply.now));
+        log.sole_until = if reply.is_sole_owner { Some(FOREVER) } else { sole_until };
         let is_lost = start == LogStart::End || matches!(reply.status, LogStatus::Lost | LogStatus::Off);
         match (log.is_off, is_lost) {
             (true, _) => log.progress = Progress::new(LogMark { start: LogStart::End, ..end }),
             (false, true) => log.progress = Progress::new(end),
             (false, false) => log.progress.add_page(poll.number, end, open_bytes),
         }
+        let has_dropped_logs = self.members[&poll.log.node].len() > usize::from(reply.shards);
+        if (is_lost || has_dropped_logs) && !self.is_starting {
+            self.record_loss(poll.log.node)?;
+        }
         // The first reply of a member tells its number of shards. That changes later only together with a loss.
         let other_shards = if is_lost { LogStart::End } else { LogStart::Beginning };
         let logs = self.members.get_mut(&poll.log.node).expect("the poll's log exists");
-        let has_dropped_logs = logs.len() > usize::from(reply.shards);
         logs.resize_with(usize::from(reply.shards).min(LOGS_MAX + 1), || Log::from(other_shards));
-        self.check_count()?;
-        if (is_lost || has_dropped_logs) && !self.is_starting { self.record_loss(poll.log.node) } else { Ok(()) }
+        self.check_count()
     }
 
     /// Records that an entry from the reply to a poll is done.
@@ -303,9 +313,13 @@ impl Logs {
         if self.members.iter().all(is_covered) || self.bugs.has(FeedBug::LossForgottenEarly) {
             self.lost = None;
         }
+        for log in self.members.values_mut().flatten() {
+            log.sole_until = log.sole_until.filter(|time| log.progress.done().complete_until <= *time);
+        }
         let cursor_of = |log: &Log| {
             let LogMark { start, is_closed, .. } = *log.progress.done();
-            LogCursor { start, is_closed, covers_loss_at: log.covers_loss_at.filter(|_| self.lost.is_some()) }
+            let covers_loss_at = log.covers_loss_at.filter(|_| self.lost.is_some());
+            LogCursor { start, is_closed, covers_loss_at, sole_until: log.sole_until }
         };
         LogsCursor {
             members: self.members.iter().map(|(node, logs)| (*node, logs.iter().map(cursor_of).collect())).collect(),

@@ -390,6 +390,7 @@ fn change_feed() {
     let digest = members.digest().to_be_bytes().to_vec();
     let reply = ChangesReply {
         status: LogStatus::Closed,
+        is_sole_owner: false,
         shards: 5,
         position,
         complete_until: time,

@@ -5,8 +5,9 @@
 //!   Changes       table len u8 | table | prefix len u16 | prefix | node u128 | shard u16
 //!                 | start u8 (0 beginning, 1 end, 2 after) | position, only for "after" | wait ms u32
 //!                 | digest of the members u64
-//!   ChangesReply  status u8 (0 open, 1 closed, 2 lost, 3 off) | shards u16 | position | complete until u64 | now u64
-//!                 | count u32 | entry* | optional: count u16 | (node u128 | is removed u8)*
+//!   ChangesReply  status u8 (0 open, 1 closed, 2 lost, 3 off; plus 128 from a sole owner) | shards u16 | position
+//!                 | complete until u64 | now u64 | count u32 | entry*
+//!                 | optional: count u16 | (node u128 | is removed u8)*
 //!   entry         key len u16 | key | sort len u16 | sort | time u64
 //!                 | state u8 (0 unknown, 1 dots, 2 revision) | count u16 and dot u128*, or revision u64
 //! ```
@@ -28,6 +29,8 @@ use crate::version::Dot;
 
 /// The longest time for which a shard holds a [`ChangesRequest`].
 pub const CHANGES_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The bit of the status byte that encodes [`ChangesReply::is_sole_owner`].
+const SOLE_OWNER_BIT: u8 = 0x80;
 
 /// A row of a feed log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -178,6 +181,8 @@ impl FeedMembers {
 pub struct ChangesReply {
     /// The condition of the log.
     pub status: LogStatus,
+    /// Whether a partition of the shard has no other owner, so that no other log gets its writes.
+    pub is_sole_owner: bool,
     /// The node's number of shards, at least 1. All of its logs are lost when that changes.
     pub shards: u16,
     /// The last row that the reply covers, whether or not it matched.
@@ -298,12 +303,13 @@ impl LogEntry {
 
 impl Body for ChangesReply {
     fn encode(&self, out: &mut impl Sink) {
-        out.put_u8(match self.status {
+        let status = match self.status {
             LogStatus::Open => 0,
             LogStatus::Closed => 1,
             LogStatus::Lost => 2,
             LogStatus::Off => 3,
-        });
+        };
+        out.put_u8(if self.is_sole_owner { status | SOLE_OWNER_BIT } else { status });
         out.put_u16(self.shards);
         put_position(out, self.position);
         out.put_u64(self.complete_until.0);
@@ -326,8 +332,10 @@ impl ChangesReply {
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);
+        let status = reader.u8("status")?;
         let mut out = Self {
-            status: match reader.u8("status")? {
+            is_sole_owner: status & SOLE_OWNER_BIT != 0,
+            status: match status & !SOLE_OWNER_BIT {
                 0 => LogStatus::Open,
                 1 => LogStatus::Closed,
                 2 => LogStatus::Lost,

@@ -345,6 +345,11 @@ impl ShardEnv {
         self.owners(partition).slot_of(self.view.my_index()).is_some()
     }
 
+    /// Returns whether this node is the only owner of any partition of this shard.
+    pub(crate) const fn is_sole_owner(&self) -> bool {
+        self.partition_table.is_sole_owner()
+    }
+
     /// Returns the peer index of a hint's target, or `None` if the target does not own `partition`.
     pub(crate) fn hint_target(&self, target: NodeId, partition: PartitionId) -> Option<PeerIndex> {
         self.view.peer_of(target).filter(|target| self.owners(partition).slot_of(*target).is_some())

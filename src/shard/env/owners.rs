@@ -130,6 +130,8 @@ struct PartitionEntry {
     role: ReplicaRole,
     /// The fallbacks in preference-list order, computed on first use.
     fallbacks: Option<Arc<[u16]>>,
+    /// Whether this node is the only owner.
+    is_owned_alone: bool,
 }
 
 impl PartitionEntry {
@@ -137,7 +139,7 @@ impl PartitionEntry {
         let (config_id, owners) = (config.id(), Owners::new(&config, view));
         let owns = owners.slot_of(view.my_index()).is_some();
         let role = if owns { ReplicaRole::Owner } else { ReplicaRole::NotOwner };
-        Self { config, config_id, owners, role, fallbacks: None }
+        Self { config, config_id, owners, role, fallbacks: None, is_owned_alone: owns && owners.count() == 1 }
     }
 }
 
@@ -148,6 +150,8 @@ pub(crate) struct PartitionTable {
     shards: u16,
     /// One entry per partition of this shard, indexed by `partition / shards`.
     entries: Vec<PartitionEntry>,
+    /// The number of partitions that this node owns alone.
+    owned_alone: usize,
 }
 
 impl PartitionTable {
@@ -166,7 +170,13 @@ impl PartitionTable {
             let unknown = || ReplicaConfig::unknown(&view.layout, partition, view.me);
             PartitionEntry::new(stored.remove(&partition).unwrap_or_else(unknown), view)
         };
-        Self { shard, shards, entries: shard_partitions.map(entry).collect() }
+        let entries: Vec<_> = shard_partitions.map(entry).collect();
+        let owned_alone = entries.iter().filter(|entry| entry.is_owned_alone).count();
+        Self { shard, shards, entries, owned_alone }
+    }
+
+    pub(super) const fn is_sole_owner(&self) -> bool {
+        self.owned_alone > 0
     }
 
     /// Returns the partitions that map to this shard.
@@ -185,7 +195,9 @@ impl PartitionTable {
     /// Replaces the replica configuration of `partition`. The caller must have persisted it.
     pub(super) fn set_replica_config(&mut self, partition: PartitionId, config: ReplicaConfig, view: &View) {
         let index = self.index_of(partition);
+        self.owned_alone -= usize::from(self.entries[index].is_owned_alone);
         self.entries[index] = PartitionEntry::new(config, view);
+        self.owned_alone += usize::from(self.entries[index].is_owned_alone);
     }
 
     /// Returns this node's role in `partition`.

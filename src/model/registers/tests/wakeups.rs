@@ -72,6 +72,7 @@ impl FeedStore for TestStore {
         let rows = log[start.unwrap_or(length)..].iter().filter(|_| is_logging());
         let mut reply = ChangesReply {
             status: LogStatus::Open,
+            is_sole_owner: false,
             shards: SHARDS,
             position: LogPosition { boot: 1, sequence: log.len() as u64 },
             complete_until: LogTime::default(),

@@ -11,8 +11,22 @@ use crate::feed_polls::{POLLS_MAX, READS_MAX};
 use crate::tests::anti_entropy::shard;
 use crate::tests::cluster::table_address;
 use crate::tests::node_removal::mark_removed;
+use crate::tests::rebalance::{change_layout, finish_rebalance};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn single_node_is_sole_owner_until_its_partitions_have_other_owners() {
+    let mut cluster = three_nodes();
+    let sole_owners = |cluster: &mut TestCluster| [0, 1].map(|at| poll(cluster, at, LogStart::End).is_sole_owner);
+    assert_eq!(sole_owners(&mut cluster), [false, false]);
+    change_layout(&mut cluster, &[0]);
+    finish_rebalance(&mut cluster);
+    change_layout(&mut cluster, &[0, 1]);
+    assert_eq!(sole_owners(&mut cluster), [true, false]);
+    finish_rebalance(&mut cluster);
+    assert_eq!(sole_owners(&mut cluster), [false, false]);
+}
 
 #[test]
 fn filtered_feed_advances() {
