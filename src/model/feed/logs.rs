@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::types::{Instant, NodeId};
-use quorate_protocol::wire::{ChangesReply, FeedMembers, LogStart, LogStatus, LogTime};
+use quorate_protocol::wire::{CHANGES_WAIT_MAX, ChangesReply, FeedMembers, LogStart, LogStatus, LogTime};
 
 use super::cursor::{LogCursor, LogsCursor};
 use super::progress::{Failures, LogId, Progress};
@@ -91,8 +91,6 @@ pub(super) struct Logs {
     lost: Option<NodeId>,
     /// Whether the watch is still collecting its first positions. Until then it has promised nothing.
     is_starting: bool,
-    /// Whether a resumed watch is waiting for the first response of each log.
-    pub(super) is_verifying: bool,
     replicas: u8,
     write_time_max: Duration,
     polls: u64,
@@ -111,7 +109,6 @@ impl Logs {
             members_digest: 0,
             lost,
             is_starting,
-            is_verifying: false,
             replicas,
             write_time_max,
             polls: 0,
@@ -121,10 +118,6 @@ impl Logs {
 
     pub(super) const fn is_starting(&self) -> bool {
         self.is_starting
-    }
-
-    pub(super) fn have_all_responded(&self) -> bool {
-        self.members.values().flatten().all(|log| log.has_responded)
     }
 
     pub(super) const fn members_digest(&self) -> u64 {
@@ -178,8 +171,12 @@ impl Logs {
         Ok(())
     }
 
-    /// Ends the start once all members have given their positions, or all but one that has failed or `is_late`.
-    pub(super) fn try_start(&mut self, is_late: bool) -> Result<(), FeedError> {
+    /// Returns whether the first checkpoint can be taken. A new watch needs the positions of all members, or of all but
+    /// one that has failed or `is_late`. A resumed one waits for a response of each log, unless that `is_late`.
+    pub(super) fn try_start(&mut self, is_late: bool) -> Result<bool, FeedError> {
+        if !self.is_starting {
+            return Ok(is_late || self.members.values().flatten().all(|log| log.has_responded));
+        }
         let missing: Vec<_> = self.members.iter().filter(|(_, logs)| !logs.iter().all(Log::has_position)).collect();
         let off = missing.iter().filter(|(_, logs)| logs.iter().any(|log| log.is_off)).count();
         if off > usize::from(self.replicas > 1 && self.members.len() > 1) {
@@ -194,7 +191,7 @@ impl Logs {
             }
             _ => {}
         }
-        Ok(())
+        Ok(!self.is_starting)
     }
 
     /// Returns the logs that may be polled, with the earliest time for that.
@@ -204,7 +201,6 @@ impl Logs {
         let logs =
             active.flat_map(|(node, logs)| (0..).zip(logs).map(|(shard, log)| (LogId { node: *node, shard }, log)));
         logs.filter(move |(_, log)| log.poll.is_none() && log.progress.open_bytes() < open_bytes_max)
-            .filter(|(_, log)| !(self.is_starting && log.has_position() || self.is_verifying && log.has_responded))
             .map(|(id, log)| (id, log.poll_at))
     }
 
@@ -212,14 +208,17 @@ impl Logs {
         self.pollable().map(|(_, at)| at).min()
     }
 
-    /// Returns a log that is to be polled now, and the point from which to read it.
-    pub(super) fn poll(&mut self, now: Instant) -> Option<(PollId, LogStart)> {
+    /// Returns a log that is to be polled now, the point from which to read it, and the time to wait for an entry.
+    pub(super) fn poll(&mut self, now: Instant) -> Option<(PollId, LogStart, Duration)> {
         let (id, _) = self.pollable().find(|(_, at)| *at <= now)?;
         self.polls += 1;
         let number = self.polls;
+        let wait = CHANGES_WAIT_MAX.min(self.write_time_max);
         let log = self.log_mut(id)?;
         log.poll = Some(number);
-        Some((PollId { log: id, number }, log.progress.read().start))
+        // The first poll does not wait, so that a resumed watch learns of losses and new members at once.
+        let wait = if log.has_responded { wait } else { Duration::ZERO };
+        Some((PollId { log: id, number }, log.progress.read().start, wait))
     }
 
     fn log_mut(&mut self, id: LogId) -> Option<&mut Log> {
@@ -236,14 +235,8 @@ impl Logs {
 
     /// Schedules the retry of a failed poll.
     pub(super) fn handle_failure(&mut self, now: Instant, poll: PollId) {
-        let Some(log) = self.finish_poll(poll) else { return };
-        let poll_at = log.failures.record(now);
-        log.poll_at = poll_at;
-        // The node may have restarted without this shard, which only the reply of another shard can tell.
-        if self.is_starting
-            && let Some(first) = self.log_mut(LogId { shard: 0, ..poll.log }).filter(|log| log.has_position())
-        {
-            *first = Log { poll_at, ..Log::from(LogStart::End) };
+        if let Some(log) = self.finish_poll(poll) {
+            log.poll_at = log.failures.record(now);
         }
     }
 

@@ -101,7 +101,7 @@ pub enum WatchEvent {
     /// The current state of an item that may have changed.
     Change(ItemChange),
     /// A cursor that covers no more than the changes before this event. It is the first event of a watch, follows the
-    /// end of a snapshot, and recurs every second.
+    /// end of a snapshot, and recurs a second after the caller has returned from the previous one.
     Checkpoint(WatchCursor),
 }
 
@@ -226,8 +226,8 @@ impl<S: FeedStore> Watch<S> {
     /// Delays the first checkpoint after a cursor until all logs have replied, or for a second. A cursor that has
     /// already expired then usually fails before the first event.
     #[must_use]
-    pub fn verifying_cursor(mut self) -> Self {
-        self.reader.verify_cursor(self.store.instant());
+    pub const fn verifying_cursor(mut self) -> Self {
+        self.reader.verify_cursor();
         self
     }
 

@@ -5,9 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::replica::ScanOrder;
 use quorate_protocol::types::{Address, ClusterId, Instant, NodeId, TableName};
-use quorate_protocol::wire::{
-    CHANGES_WAIT_MAX, ChangesReply, ChangesRequest, FeedMembers, GetReply, LogEntry, ScanReply, ScanRequest,
-};
+use quorate_protocol::wire::{ChangesReply, ChangesRequest, FeedMembers, GetReply, LogEntry, ScanReply, ScanRequest};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cursor::{CursorState, SnapshotCursor};
@@ -83,7 +81,10 @@ pub(super) struct Reader {
     items: PendingItems,
     /// The snapshot, until a checkpoint has reported its end.
     snapshot: Option<Snapshot>,
-    checkpoint_at: Instant,
+    /// Whether the first checkpoint has been taken. Until then the watch only polls.
+    is_running: bool,
+    /// The time of the next checkpoint. Its interval begins when the caller returns, however long that takes.
+    checkpoint_at: Option<Instant>,
     /// The time for which the request that failed last has been failing.
     failing_for: Duration,
     stall_reported_at: Instant,
@@ -103,7 +104,8 @@ impl Reader {
         };
         let snapshot = Some(snapshot).filter(|cursor| *cursor != SnapshotCursor::Finished);
         Ok(Self {
-            checkpoint_at: if logs.is_some() { now } else { now.after(CHECKPOINT_INTERVAL) },
+            is_running: false,
+            checkpoint_at: logs.is_some().then_some(now),
             logs: Logs::new(logs, scope.replicas, scope.write_time_max),
             items: PendingItems::default(),
             snapshot: snapshot.map(|cursor| Snapshot::new(&scope, cursor)).transpose()?,
@@ -119,10 +121,9 @@ impl Reader {
         self.logs.bugs = bugs;
     }
 
-    /// Makes a resumed watch poll each log once, without a wait, before it does anything else.
-    pub(super) fn verify_cursor(&mut self, now: Instant) {
-        self.logs.is_verifying = !self.logs.is_starting();
-        self.checkpoint_at = now.after(CHECKPOINT_INTERVAL);
+    /// Makes the first checkpoint of a resumed watch wait for the logs, like that of a new one.
+    pub(super) const fn verify_cursor(&mut self) {
+        self.checkpoint_at = None;
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -142,21 +143,17 @@ impl Reader {
     /// Returns the cursor if a checkpoint is due. The caller must have delivered all changes so far.
     pub(super) fn poll_checkpoint(&mut self, now: Instant) -> Result<Option<WatchCursor>, FeedError> {
         self.error.clone().map_or(Ok(()), Err)?;
-        let is_due = now >= self.checkpoint_at;
-        if self.logs.is_starting() {
-            self.logs.try_start(is_due)?;
-            if self.logs.is_starting() {
-                return Ok(None);
-            }
-        } else if self.logs.is_verifying {
-            self.logs.is_verifying = !is_due && !self.logs.have_all_responded();
-            if self.logs.is_verifying {
-                return Ok(None);
-            }
-        } else if self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_none() && !is_due {
+        let is_due = now >= *self.checkpoint_at.get_or_insert(now.after(CHECKPOINT_INTERVAL));
+        let is_ready = if self.is_running {
+            self.snapshot.take_if(|it| *it.cursor() == SnapshotCursor::Finished).is_some() || is_due
+        } else {
+            self.logs.try_start(is_due)?
+        };
+        if !is_ready {
             return Ok(None);
         }
-        self.checkpoint_at = now.after(CHECKPOINT_INTERVAL);
+        self.is_running = true;
+        self.checkpoint_at = None;
         Ok(Some(WatchCursor(Box::new(CursorState {
             cluster: self.scope.cluster,
             seed_hash: self.scope.seed_hash(),
@@ -169,40 +166,36 @@ impl Reader {
 
     /// Returns a request that is due.
     pub(super) fn poll_request(&mut self, now: Instant) -> Option<Request> {
-        if let Some((poll, start)) = self.logs.poll(now) {
-            let wait = if self.logs.is_verifying { Duration::ZERO } else { CHANGES_WAIT_MAX };
+        if let Some((poll, start, wait)) = self.logs.poll(now) {
             let request = ChangesRequest {
                 table: self.scope.table.clone(),
                 prefix: self.scope.prefix.clone(),
                 node: poll.log.node,
                 shard: poll.log.shard,
                 start,
-                wait_ms: u32::try_from(wait.min(self.scope.write_time_max).as_millis()).ok()?,
+                wait_ms: u32::try_from(wait.as_millis()).ok()?,
                 members_digest: self.logs.members_digest(),
             };
             return Some(Request::Changes(poll, request));
         }
-        if self.logs.is_verifying {
+        if !self.is_running {
             return None;
         }
-        let snapshot = self.snapshot.as_mut().filter(|_| !self.logs.is_starting());
-        let scan = snapshot.and_then(|snapshot| snapshot.poll(now, &mut self.items));
+        let scan = self.snapshot.as_mut().and_then(|snapshot| snapshot.poll(now, &mut self.items));
         scan.map(Request::Scan).or_else(|| self.items.poll_read(now).map(Request::Get))
     }
 
     /// Returns the time at which a checkpoint or a request is due, unless a response arrives first.
     pub(super) fn next_wake(&self, now: Instant) -> Instant {
-        if self.logs.is_verifying {
-            return self.checkpoint_at;
-        }
-        let snapshot = self.snapshot.as_ref().filter(|_| !self.logs.is_starting());
+        let snapshot = self.snapshot.as_ref();
         if snapshot.is_some_and(|snapshot| *snapshot.cursor() == SnapshotCursor::Finished) {
             return now;
         }
         // A watch that has not started by the time of its first checkpoint waits for responses.
-        let checkpoint_at = if self.checkpoint_at > now { self.checkpoint_at } else { now.after(CHECKPOINT_INTERVAL) };
-        let requests = [self.logs.next_poll_at(), self.items.next_read_at(), snapshot.and_then(Snapshot::next_scan_at)];
-        requests.into_iter().flatten().fold(checkpoint_at, Instant::min)
+        let checkpoint_at = self.checkpoint_at.filter(|at| *at > now).unwrap_or(now.after(CHECKPOINT_INTERVAL));
+        let reads = [self.items.next_read_at(), snapshot.and_then(Snapshot::next_scan_at)];
+        let reads = reads.into_iter().flatten().filter(|_| self.is_running);
+        reads.chain(self.logs.next_poll_at()).fold(checkpoint_at, Instant::min)
     }
 
     /// Handles a response, and returns the change that it has found.
@@ -233,6 +226,9 @@ impl Reader {
     }
 
     fn handle_changes(&mut self, now: Instant, poll: PollId, mut reply: ChangesReply) -> Result<(), FeedError> {
+        if self.logs.is_starting() {
+            reply.entries.clear();
+        }
         let mut open_bytes = 0;
         for LogEntry { key, sort, time, state } in std::mem::take(&mut reply.entries) {
             // The copies keep a delivered state from holding on to the buffer of the whole reply.

@@ -165,7 +165,7 @@ impl Fixture {
             return Ok(true);
         }
         match self.reader.poll_request(self.now) {
-            Some(request @ Request::Changes(_, ChangesRequest { start: LogStart::After(_), .. })) => {
+            Some(request @ Request::Changes(_, ChangesRequest { start: LogStart::After(_), wait_ms: 1.., .. })) => {
                 self.waiting.push(request);
             }
             Some(request) => self.serve(request)?,
@@ -264,6 +264,19 @@ fn watch_starts_although_a_node_loses_a_shard_between_two_polls() {
     fixture.node(2).shards = 1;
     fixture.run(3 * SECOND).unwrap();
     assert!(fixture.cursor.is_some());
+}
+
+#[test]
+fn caller_that_takes_seconds_for_each_checkpoint_receives_changes() {
+    let mut fixture = Fixture::started();
+    fixture.write(&[1, 2], 7, 1);
+    fixture.resume();
+    for _ in 0..2 {
+        fixture.cursor = None;
+        while fixture.cursor.is_none() && fixture.step().unwrap() {}
+        fixture.now = fixture.now.after(2 * SECOND);
+    }
+    assert_eq!(fixture.changes, [(7, Some(1))]);
 }
 
 #[test]
