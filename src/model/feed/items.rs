@@ -17,6 +17,8 @@ use super::{Bugs, FeedBug, ItemChange};
 
 /// Maximum number of reads in flight, including replies that wait for the caller.
 const READS_MAX: usize = 32;
+/// Maximum number of those that repeat a failed read. They may take until their timeout, and must not delay the others.
+const RETRIES_MAX: usize = 8;
 /// The first and the longest delay before an item is read again, because the last read came too early.
 const REREAD_DELAY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(30));
 /// The memory for delivered states, about 20,000 of them. An entry that comes later causes a duplicate change.
@@ -122,7 +124,7 @@ impl DeliveredStates {
 /// The next or current read of an item.
 #[derive(Debug, Clone, Copy)]
 enum ItemRead {
-    /// The read has this key in `PendingItems::queue`.
+    /// The read has this key in a [`ReadQueue`].
     Queued(Instant, u64),
     /// The read started at this time, when the item had this many entries.
     InFlight(Instant, usize),
@@ -137,14 +139,27 @@ struct PendingItem {
     failures: Failures,
 }
 
+/// Items to read, by time and then in the order of arrival, and the number of their reads in flight.
+#[derive(Debug, Default)]
+struct ReadQueue {
+    items: BTreeMap<(Instant, u64), Address>,
+    in_flight: usize,
+}
+
+impl ReadQueue {
+    fn first_at(&self) -> Option<Instant> {
+        self.items.keys().next().map(|(at, _)| *at)
+    }
+}
+
 /// The items that have open entries.
 #[derive(Debug, Default)]
 pub(super) struct PendingItems {
     items: BTreeMap<Address, PendingItem>,
-    /// The items to read, by time and then in the order of arrival.
-    queue: BTreeMap<(Instant, u64), Address>,
+    /// The items whose last read has failed, and all others.
+    retries: ReadQueue,
+    reads: ReadQueue,
     queued: u64,
-    reads: usize,
     /// The size of all open entries.
     open_bytes: usize,
     delivered: DeliveredStates,
@@ -170,8 +185,8 @@ impl PendingItems {
             && at > now
             && !item.failures.any()
         {
-            self.queue.remove(&(at, number));
-            self.queue.insert((now, number), address);
+            self.reads.items.remove(&(at, number));
+            self.reads.items.insert((now, number), address);
             item.read = ItemRead::Queued(now, number);
         }
         bytes
@@ -185,31 +200,47 @@ impl PendingItems {
         self.delivered = DeliveredStates::default();
     }
 
+    /// Returns the size of the open entries if all of them are being read or wait for a later read.
+    pub(super) fn waiting_bytes(&self, now: Instant) -> Option<usize> {
+        self.reads.first_at().is_none_or(|at| at > now).then_some(self.open_bytes)
+    }
+
+    const fn queue_of(&mut self, item: &PendingItem) -> &mut ReadQueue {
+        if item.failures.any() { &mut self.retries } else { &mut self.reads }
+    }
+
     fn enqueue(&mut self, at: Instant, address: Address, item: PendingItem) {
         self.queued += 1;
-        self.queue.insert((at, self.queued), address.clone());
+        let key = (at, self.queued);
+        self.queue_of(&item).items.insert(key, address.clone());
         self.items.insert(address, PendingItem { read: ItemRead::Queued(at, self.queued), ..item });
+    }
+
+    fn next_retry_at(&self) -> Option<Instant> {
+        self.retries.first_at().filter(|_| self.retries.in_flight < RETRIES_MAX)
     }
 
     /// Returns the time of the next read, unless that has to wait for a reply.
     pub(super) fn next_read_at(&self) -> Option<Instant> {
-        self.queue.keys().next().map(|(at, _)| *at).filter(|_| self.reads < READS_MAX)
+        let at = self.reads.first_at().into_iter().chain(self.next_retry_at()).min();
+        at.filter(|_| self.reads.in_flight + self.retries.in_flight < READS_MAX)
     }
 
     /// Returns an item that is to be read now.
     pub(super) fn poll_read(&mut self, now: Instant) -> Option<Address> {
         self.next_read_at().filter(|at| *at <= now)?;
-        let (_, address) = self.queue.pop_first()?;
+        let queue = if self.next_retry_at().is_some_and(|at| at <= now) { &mut self.retries } else { &mut self.reads };
+        let (_, address) = queue.items.pop_first()?;
+        queue.in_flight += 1;
         let item = self.items.get_mut(&address).expect("a queued item is pending");
         item.read = ItemRead::InFlight(now, item.entries.len());
-        self.reads += 1;
         Some(address)
     }
 
     fn finish_read(&mut self, address: &Address) -> (PendingItem, Instant, usize) {
         let item = self.items.remove(address).expect("an item is pending during its read");
         let ItemRead::InFlight(started_at, entries) = item.read else { unreachable!("a read ends only once") };
-        self.reads -= 1;
+        self.queue_of(&item).in_flight -= 1;
         (item, started_at, entries)
     }
 

@@ -15,7 +15,8 @@ use super::cursor::{LogCursor, LogsCursor};
 use super::progress::{Failures, LogId, Progress};
 use super::{Bugs, FeedBug, FeedError, LOGS_MAX};
 
-/// The size of the open entries at which a watch stops polling. The logs share it equally.
+/// The size of the open entries at which a watch stops polling. The logs share it equally, but one may exceed its share
+/// while no read is due, so that entries that have to wait do not hold up the later ones.
 const OPEN_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The least share of a log, so that a few failed writes do not hold it up.
 const LOG_OPEN_BYTES_MIN: usize = 16 * 1024;
@@ -194,9 +195,11 @@ impl Logs {
         Ok(!self.is_starting)
     }
 
-    /// Returns the logs that may be polled, with the earliest time for that.
-    fn pollable(&self) -> impl Iterator<Item = (LogId, Instant)> {
-        let open_bytes_max = (OPEN_BYTES_MAX / self.count().max(1)).max(LOG_OPEN_BYTES_MIN);
+    /// Returns the logs that may be polled, with the earliest time for that. `waiting_bytes` is the size of all open
+    /// entries, or `None` if one of them is due to be read.
+    fn pollable(&self, waiting_bytes: Option<usize>) -> impl Iterator<Item = (LogId, Instant)> {
+        let shares = if waiting_bytes.is_some_and(|bytes| bytes < OPEN_BYTES_MAX) { 1 } else { self.count().max(1) };
+        let open_bytes_max = (OPEN_BYTES_MAX / shares).max(LOG_OPEN_BYTES_MIN);
         let active = self.members.iter().filter(|(node, _)| !self.removed.contains(node));
         let logs =
             active.flat_map(|(node, logs)| (0..).zip(logs).map(|(shard, log)| (LogId { node: *node, shard }, log)));
@@ -204,13 +207,13 @@ impl Logs {
             .map(|(id, log)| (id, log.poll_at))
     }
 
-    pub(super) fn next_poll_at(&self) -> Option<Instant> {
-        self.pollable().map(|(_, at)| at).min()
+    pub(super) fn next_poll_at(&self, waiting_bytes: Option<usize>) -> Option<Instant> {
+        self.pollable(waiting_bytes).map(|(_, at)| at).min()
     }
 
     /// Returns a log that is to be polled now, the point from which to read it, and the time to wait for an entry.
-    pub(super) fn poll(&mut self, now: Instant) -> Option<(PollId, LogStart, Duration)> {
-        let (id, _) = self.pollable().find(|(_, at)| *at <= now)?;
+    pub(super) fn poll(&mut self, now: Instant, waiting_bytes: Option<usize>) -> Option<(PollId, LogStart, Duration)> {
+        let (id, _) = self.pollable(waiting_bytes).find(|(_, at)| *at <= now)?;
         self.polls += 1;
         let number = self.polls;
         let wait = CHANGES_WAIT_MAX.min(self.write_time_max);
@@ -240,12 +243,12 @@ impl Logs {
         }
     }
 
-    /// Returns the time for which most members have been failing, or enough of them to keep the watch from starting.
+    /// Returns the time for which most members have been failing, or any that the watch cannot do without.
     pub(super) fn outage(&self, now: Instant) -> Duration {
         let of_member = |logs: &Vec<Log>| logs.iter().map(|log| log.failures.duration(now)).max().unwrap_or_default();
         let mut durations: Vec<_> = self.members.values().map(of_member).collect();
         durations.sort_unstable_by(|a, b| b.cmp(a));
-        let tolerated = if self.is_starting { 0 } else { durations.len() / 2 };
+        let tolerated = if self.is_starting || self.replicas == 1 { 0 } else { durations.len() / 2 };
         durations.get(tolerated).copied().unwrap_or_default()
     }
 

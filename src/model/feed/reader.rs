@@ -166,7 +166,7 @@ impl Reader {
 
     /// Returns a request that is due.
     pub(super) fn poll_request(&mut self, now: Instant) -> Option<Request> {
-        if let Some((poll, start, wait)) = self.logs.poll(now) {
+        if let Some((poll, start, wait)) = self.logs.poll(now, self.items.waiting_bytes(now)) {
             let request = ChangesRequest {
                 table: self.scope.table.clone(),
                 prefix: self.scope.prefix.clone(),
@@ -195,7 +195,7 @@ impl Reader {
         let checkpoint_at = self.checkpoint_at.filter(|at| *at > now).unwrap_or(now.after(CHECKPOINT_INTERVAL));
         let reads = [self.items.next_read_at(), snapshot.and_then(Snapshot::next_scan_at)];
         let reads = reads.into_iter().flatten().filter(|_| self.is_running);
-        reads.chain(self.logs.next_poll_at()).fold(checkpoint_at, Instant::min)
+        reads.chain(self.logs.next_poll_at(self.items.waiting_bytes(now))).fold(checkpoint_at, Instant::min)
     }
 
     /// Handles a response, and returns the change that it has found.

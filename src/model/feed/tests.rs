@@ -64,6 +64,9 @@ struct Fixture {
     /// The values that a strict read shows.
     items: BTreeMap<u16, u64>,
     are_reads_failing: bool,
+    /// The first key whose reads fail at once, and then never end.
+    first_hanging_key: u16,
+    hanging: BTreeSet<u16>,
     reader: Reader,
     /// The polls that wait for the clock to advance.
     waiting: Vec<Request>,
@@ -83,6 +86,8 @@ impl Fixture {
             removed: BTreeSet::new(),
             items: BTreeMap::new(),
             are_reads_failing: false,
+            first_hanging_key: u16::MAX,
+            hanging: BTreeSet::new(),
             reader: Reader::new(scope(), start, now).unwrap(),
             waiting: Vec::new(),
             changes: Vec::new(),
@@ -177,6 +182,12 @@ impl Fixture {
     fn serve(&mut self, request: Request) -> Result<(), FeedError> {
         let response = match request {
             Request::Changes(poll, request) => Response::Changes(poll, self.poll(&request)),
+            Request::Get(address) if key_of(&address) >= self.first_hanging_key => {
+                if !self.hanging.insert(key_of(&address)) {
+                    return Ok(());
+                }
+                Response::Get(address, None)
+            }
             Request::Get(address) => {
                 self.reads += 1;
                 let item = Some(self.get(&address)).filter(|_| !self.are_reads_failing);
@@ -480,6 +491,29 @@ fn outage_is_reported_and_loses_nothing() {
         fixture.run(5 * SECOND).unwrap();
         assert_eq!(fixture.changes, [(7, Some(1))]);
     }
+}
+
+#[test]
+fn unreadable_items_do_not_delay_other_changes() {
+    let mut fixture = Fixture::started();
+    fixture.first_hanging_key = 100;
+    // These entries exceed the share of one among six logs.
+    (100..5_100).for_each(|key| fixture.log(&[1], key, 1));
+    fixture.run(3 * SECOND).unwrap();
+    fixture.write(&[1], 7, 1);
+    fixture.run(SECOND).unwrap();
+    assert_eq!(fixture.changes, [(7, Some(1))]);
+}
+
+#[test]
+fn unreachable_log_is_reported_if_there_is_one_replica() {
+    let mut fixture = Fixture::new(WatchStart::Now);
+    fixture.reader = Reader::new(Scope { replicas: 1, ..scope() }, WatchStart::Now, fixture.now).unwrap();
+    fixture.reader.add_members(&[NodeId::new(1)]).unwrap();
+    fixture.run(SECOND).unwrap();
+    fixture.node(3).is_up = false;
+    fixture.run(15 * SECOND).unwrap();
+    assert_eq!(fixture.stalls, 1);
 }
 
 #[test]
