@@ -50,6 +50,11 @@ struct OpenColumn {
     first_cell: usize,
 }
 
+/// Returns the total size of the values of `item`.
+pub(super) fn value_bytes(item: &GetReply) -> usize {
+    item.versions.iter().map(|version| version.value.len()).sum()
+}
+
 impl Collector {
     pub(super) fn new(scan: &TableScan, content: Content) -> Self {
         let start = scan.after.as_ref().map(|cursor| match cursor.versions_returned() {
@@ -84,6 +89,11 @@ impl Collector {
     /// Returns the number of entries that can still be added.
     pub(super) const fn room(&self) -> usize {
         self.limit - self.items.len() - self.rows.len()
+    }
+
+    /// Returns whether items of this total size would probably fill the page.
+    pub(super) const fn is_filled_by(&self, bytes: usize) -> bool {
+        !matches!(self.content, Content::Keys) && bytes >= self.bytes_left
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -122,8 +132,8 @@ impl Collector {
             Content::Items => Position::after_item(&address),
             Content::Rows { versions, .. } => return self.push_cell(&address, &item, versions),
         });
-        let values: usize = item.versions.iter().map(|version| version.value.len()).sum();
-        self.bytes_left = self.bytes_left.saturating_sub(address.key().len() + address.sort().len() + values);
+        let bytes = address.key().len() + address.sort().len() + value_bytes(&item);
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.items.push(ScanItem { address, item });
         true
     }

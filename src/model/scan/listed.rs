@@ -15,6 +15,8 @@ impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
         let scan = self.scan;
         let mut listing = Listing::with_prefix(self.store.scan_order()?, &scan.table, Bytes::new(), None);
         let mut keys = Vec::new();
+        // The size of the first items of `keys`. Keys beyond the end of the page would be read again for the next one.
+        let mut listed_bytes = 0;
         let mut listed_until = None;
         if let Some(cursor) = &scan.after {
             let last = cursor.last();
@@ -35,11 +37,14 @@ impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
                 }
                 listing.skip_key(address);
                 listed_until = Some(Position::after_key(address.key()));
-                keys.extend(is_wanted.then(|| self.key_source(address.clone())));
+                if is_wanted {
+                    keys.push(self.key_source(address.clone()));
+                    listed_bytes += entry.bytes as usize;
+                }
             }
-            let is_exhausted = self.is_exhausted();
-            let is_due = keys.len() >= self.page.room().min(CONCURRENCY_MAX);
-            if is_due || step == ListingStep::End || is_exhausted && matches!(step, ListingStep::Fetch(_)) {
+            let is_due = keys.len() >= self.page.room().min(CONCURRENCY_MAX) || self.page.is_filled_by(listed_bytes);
+            if is_due || step == ListingStep::End || matches!(step, ListingStep::Fetch(_)) && self.is_exhausted() {
+                listed_bytes = 0;
                 if !self.read_keys(std::mem::take(&mut keys)).await? {
                     return Ok(false);
                 }
@@ -47,10 +52,10 @@ impl<S: ScanStore<Error: From<ScanError>>> PageReader<'_, S> {
                 if step == ListingStep::End {
                     return Ok(true);
                 }
-                if self.page.is_full() || is_exhausted && self.page.has_advanced() {
+                if self.page.is_full() || self.is_exhausted() && self.page.has_advanced() {
                     return Ok(false);
                 }
-                if is_exhausted && self.is_late() {
+                if !self.page.has_advanced() && self.is_late() {
                     return Err(ScanError::TimedOut.into());
                 }
             }

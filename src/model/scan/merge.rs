@@ -11,12 +11,17 @@ use quorate_protocol::replica::{RANGE_ROWS_MAX, stripe_position};
 use quorate_protocol::types::{Address, Grouping, Instant, end_of_prefix};
 use quorate_protocol::wire::{GetReply, GetRequest, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RangeReply, RangeRequest};
 
-use super::collect::{Collector, Content};
+use super::collect::{Collector, Content, value_bytes};
 use super::{After, Position, ScanError, TableScan};
 use crate::item_store::ScanStore;
 
-/// Maximum number of concurrent requests for a page. More would take much of a client's quota if the values are large.
+/// Maximum number of concurrent ranges for a page. More would take much of a client's quota if the values are large.
 pub(super) const CONCURRENCY_MAX: usize = 16;
+/// Maximum number of concurrent gets for a page. Their items are of unknown size, and may have 16 MiB each.
+const GETS_MAX: usize = 4;
+/// The size of the values after which a page ends, whether or not it has kept them. A cell keeps the entire reply that
+/// it came from in memory, so the size of the page alone would not bound that.
+pub(super) const READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The number of stored rows after which a page ends, whether or not they had values. Reading them takes about 100 ms.
 const WORK_MAX: usize = 32 * RANGE_ROWS_MAX;
 /// The work of a request without its rows.
@@ -32,6 +37,8 @@ pub(super) struct PageReader<'a, S> {
     pub(super) scan: &'a TableScan,
     pub(super) page: Collector,
     pub(super) work_left: usize,
+    /// The total size of the values in all replies so far.
+    read_bytes: usize,
     deadline: Option<Instant>,
 }
 
@@ -50,12 +57,12 @@ pub(super) struct Source {
 impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
     pub(super) fn new(store: &'a S, scan: &'a TableScan, page: Collector) -> Self {
         let deadline = scan.time_limit.map(|limit| store.instant().after(limit));
-        Self { store, scan, page, work_left: WORK_MAX, deadline }
+        Self { store, scan, page, work_left: WORK_MAX, read_bytes: 0, deadline }
     }
 
-    /// Returns whether the page has used up its work or its time.
+    /// Returns whether the page has used up its work, its memory or its time.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.work_left == 0 || self.is_late()
+        self.work_left == 0 || self.read_bytes >= READ_BYTES_MAX || self.is_late()
     }
 
     pub(super) fn is_late(&self) -> bool {
@@ -163,6 +170,7 @@ impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
             let is_short = !reply.end && reply.items.len() < usize::from(source.range.limit);
             let rows = if is_short { RANGE_ROWS_MAX } else { reply.items.len() };
             self.work_left = self.work_left.saturating_sub(REQUEST_WORK + rows);
+            self.read_bytes += reply.items.iter().filter_map(|(_, item)| item.as_ref()).map(value_bytes).sum::<usize>();
             source.add_reply(reply, self.scan).ok_or(ScanError::InvalidReply)?;
         }
         Ok(())
@@ -182,15 +190,16 @@ impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
             }
         }
         disputed.sort_unstable();
-        disputed.truncate(CONCURRENCY_MAX);
+        disputed.truncate(GETS_MAX);
         let consistency = self.scan.consistency;
         let requests: Vec<_> =
             disputed.iter().map(|(address, ..)| GetRequest { address: address.clone(), consistency }).collect();
         let store = self.store;
-        let replies = stream::iter(requests).map(|request| store.get(request)).buffered(CONCURRENCY_MAX);
+        let replies = stream::iter(requests).map(|request| store.get(request)).buffered(GETS_MAX);
         let replies: Vec<GetReply> = replies.try_collect().await?;
         self.work_left = self.work_left.saturating_sub(REQUEST_WORK * replies.len());
         for ((_, source_index, index), reply) in disputed.into_iter().zip(replies) {
+            self.read_bytes += value_bytes(&reply);
             sources[source_index].set_item(index, reply);
         }
         Ok(())

@@ -15,6 +15,7 @@ use quorate_protocol::wire::{
     GetRequest, PutReply, PutRequest, RangeReply, RangeRequest, ScanReply, ScanRequest, ScannedItem,
 };
 
+use super::merge::READ_BYTES_MAX;
 use super::*;
 use crate::item_store::ItemStore;
 use crate::row::{Column, ColumnFamily, Timestamp};
@@ -152,7 +153,7 @@ impl ScanStore for FakeStore {
         let item = |(key, (_, stored)): (&Bytes, &(Address, Stored))| ScannedItem {
             key: key.clone(),
             hash: None,
-            bytes: 0,
+            bytes: stored.value.as_ref().map_or(0, |value| u32::try_from(value.len()).unwrap()),
             live: stored.is_disputed || stored.value.is_some(),
         };
         let items: Vec<_> = rows.by_ref().take(self.rows_max.min(request.limit.into())).map(item).collect();
@@ -376,6 +377,47 @@ fn page_over_many_tombstones_ends_with_a_cursor() {
     let page = run(scan.keys(&store));
     assert!(page.entries.is_empty() && page.next.is_some() && store.take_costs().ranges <= 33);
     assert_eq!(read_all(scan, |scan| run(scan.keys(&store))), ["k"]);
+}
+
+const LARGE_BYTES: usize = 1024 * 1024;
+
+fn large(is_disputed: bool) -> Stored {
+    Stored { value: Some(vec![0; LARGE_BYTES].into()), is_disputed }
+}
+
+#[test]
+fn large_items_in_hash_order_are_read_once() {
+    let item = large(false);
+    let store = FakeStore::new(&table("t"), (0..40).map(|at| ((number(at), Bytes::new()), item.clone())), 100);
+    assert_eq!(read_all(TableScan::new(table("t")), |scan| run(scan.items(&store))).len(), 40);
+    assert!(store.take_costs().ranges <= 40);
+}
+
+/// Each row has a small cell, which the page keeps, and a large older version, which it discards.
+#[test]
+fn discarded_values_end_a_page() {
+    let old = large(false);
+    let row = |at| {
+        let cell = |time, stored| ((number(at), cell_sort("f", "c".into(), time)), stored);
+        [cell(2, live("new")), cell(1, old.clone())]
+    };
+    for name in ["t", "t~1"] {
+        let store = FakeStore::new(&table(name), (0..100).flat_map(row), 16);
+        let rows = read_all(TableScan::new(table(name)), |scan| {
+            let page = run(scan.rows(&store, &CellSelection::Row, 1));
+            assert!(page.entries.len() <= 2 * READ_BYTES_MAX / LARGE_BYTES, "{name}: {}", page.entries.len());
+            page
+        });
+        assert!(rows.len() == 100 && rows.iter().all(|row| row.cells.len() == 1 && row.cells[0].value == "new"));
+    }
+}
+
+#[test]
+fn page_gets_few_large_items_at_once() {
+    let item = large(true);
+    let store = FakeStore::new(&table("t~1"), (0..40).map(|at| ((number(at), Bytes::new()), item.clone())), 100);
+    let page = run(TableScan::new(table("t~1")).items(&store));
+    assert_eq!((page.entries.len(), store.take_costs().gets), (1, 4));
 }
 
 #[test]
