@@ -131,9 +131,14 @@ impl VersionJson {
     }
 }
 
+/// Returns the total size of the values in `reply`.
+pub(crate) fn value_bytes(reply: &GetReply) -> usize {
+    reply.versions.iter().map(|version| version.value.len()).sum()
+}
+
 /// Estimates the peak memory of a read response in bytes: the values, plus their base64 encoding in the JSON form.
 pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
-    let values: usize = reply.versions.iter().map(|version| version.value.len()).sum();
+    let values = value_bytes(reply);
     if as_json || reply.versions.len() > 1 { values + values.div_ceil(3) * 4 } else { values }
 }
 
@@ -142,13 +147,13 @@ pub(crate) fn response_bytes(reply: &GetReply, as_json: bool) -> usize {
 pub(crate) struct ReplyCharges {
     memory: HttpMemoryBudget,
     total: Mutex<Option<MemoryCharge>>,
-    /// The total from which further items are not charged, because the reader has discarded earlier ones.
-    held_max: usize,
+    /// Returns the charge for an item, in bytes.
+    item_bytes: fn(&GetReply) -> usize,
 }
 
 impl ReplyCharges {
-    pub(crate) fn new(memory: HttpMemoryBudget, held_max: usize) -> Self {
-        Self { memory, total: Mutex::default(), held_max }
+    pub(crate) fn new(memory: HttpMemoryBudget, item_bytes: fn(&GetReply) -> usize) -> Self {
+        Self { memory, total: Mutex::default(), item_bytes }
     }
 
     /// Takes the charge for all items so far, which the response should hold.
@@ -160,9 +165,8 @@ impl ReplyCharges {
 
 impl StoreAccounting for ReplyCharges {
     fn charge_reply(&self, client: &ClientIdentity, reply: &GetReply) -> Result<(), Failure> {
-        let charge = || self.memory.charge(client, response_bytes(reply, true));
+        let charge = || self.memory.charge(client, (self.item_bytes)(reply));
         match &mut *self.total.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(total) if total.bytes() >= self.held_max => {}
             Some(total) => total.merge(charge()?),
             empty => *empty = Some(charge()?),
         }

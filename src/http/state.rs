@@ -19,12 +19,8 @@ use crate::access::ListenerKind;
 use crate::console::ConsoleState;
 use crate::error::{ApiError, ErrorCode};
 use crate::origin::OriginCheck;
-use crate::reply::ReplyCharges;
+use crate::reply::{ReplyCharges, response_bytes, value_bytes};
 use crate::routes::watch::WatchLimits;
-
-/// The largest charge for one page of a table, in bytes. It covers the page and 16 concurrent reads of 1 MiB. A scan
-/// can read and discard far more, and charging all of that would make such a page exceed the quota on every attempt.
-const SCAN_CHARGE_MAX: usize = 48 * 1024 * 1024;
 
 /// The status, metrics and member queries of a node, which the monitoring routes and the web console show, and the
 /// changes of table settings.
@@ -111,12 +107,13 @@ impl AppState {
 
     /// Starts the memory accounting for a response that is built from several reads.
     pub(crate) fn reply_charges(&self) -> Arc<ReplyCharges> {
-        Arc::new(ReplyCharges::new(self.reply_memory.clone(), usize::MAX))
+        Arc::new(ReplyCharges::new(self.reply_memory.clone(), |reply| response_bytes(reply, true)))
     }
 
     /// Like [`Self::store`], for one page of a table. What it reads is charged to `client` until it is dropped.
+    /// Much of that may be discarded, so the caller charges the encoded page separately.
     pub(crate) fn scan_store(&self, client: &ClientIdentity, timeout: Duration) -> NodeItemStore {
-        let charges = ReplyCharges::new(self.reply_memory.clone(), SCAN_CHARGE_MAX);
+        let charges = ReplyCharges::new(self.reply_memory.clone(), value_bytes);
         self.store(client, timeout).with_accounting(Arc::new(charges))
     }
 
