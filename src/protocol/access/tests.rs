@@ -11,8 +11,8 @@ use crate::types::{
     Address, Consistency, DYNAMODB_CATALOG_TABLE, Expiry, Hlc, PartitionId, Strictness, TableName, WallTime, WriteId,
 };
 use crate::wire::{
-    AccessRule, Body, GetRequest, InspectRequest, Kind, PutRequest, RangeRequest, ScanRequest, TableAdminCheck,
-    TableChange, UpdateRequest, WriteMode, decode_control, encode_control,
+    AccessRule, Body, ChangesRequest, GetRequest, InspectRequest, Kind, LogStart, PutRequest, RangeRequest,
+    ScanRequest, TableAdminCheck, TableChange, UpdateRequest, WriteMode, decode_control, encode_control,
 };
 
 fn shop() -> Principal {
@@ -196,6 +196,7 @@ fn decoded_access(kind: Kind, body: Bytes) -> Option<(Bytes, AccessLevel)> {
             (update.address, write(has_time || update.revision_floor.is_some()))
         }
         Kind::Scan => return Some((ScanRequest::decode(body).ok()?.table, Read)),
+        Kind::Changes => return Some((ChangesRequest::decode(body).ok()?.table.as_bytes().clone(), Read)),
         Kind::ChangeTable => return Some((decode_control::<TableChange>(&body, "").ok()?.name.into(), Admin)),
         Kind::CheckTableAdmin => return Some((decode_control::<TableAdminCheck>(&body, "").ok()?.name.into(), Admin)),
         _ => panic!("add the decoder of {kind:?}"),
@@ -214,6 +215,16 @@ fn sample_bodies() -> Vec<Bytes> {
         RangeRequest::from(address()).to_body(),
         scan("tt".into()).to_body(),
         scan(Bytes::new()).to_body(),
+        ChangesRequest {
+            table: address().table().clone(),
+            prefix: "k".into(),
+            node: crate::types::NodeId::new(1),
+            shard: 0,
+            start: LogStart::End,
+            wait_ms: 1,
+            members_digest: 2,
+        }
+        .to_body(),
         encode_control(&TableChange { name: "tt".to_owned(), expected: None, settings: None }),
         encode_control(&TableAdminCheck { name: "tt".to_owned(), starts_drop: true }),
     ];
