@@ -112,8 +112,8 @@ impl WatchArgs {
         let mut signals = SignalListener::new()?;
         let (events, queue) = mpsc::channel(QUEUED_EVENTS_MAX);
         let (finish, mut printed) = oneshot::channel();
-        let printer = std::thread::Builder::new().spawn(move || finish.send(print_events(queue, file)).is_ok());
-        printer.context("cannot start a thread")?;
+        let spawned = std::thread::Builder::new().spawn(move || finish.send(print_events(queue, file)).is_ok());
+        spawned.context("cannot start a thread")?;
         let signal = tokio::select! {
             (read, printed) = async { (self.read_events(watch, events).await, (&mut printed).await) } => {
                 return printed?.and(read).map(|()| CommandOutcome::Success);

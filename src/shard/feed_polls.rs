@@ -447,7 +447,9 @@ impl FeedPolls {
             self.release_parked(cx);
             let is_removed = |poll: &ForwardedPoll| cx.env().is_removed(poll.peer);
             let removed: BTreeSet<_> = self.forwarded.values().filter(|it| is_removed(it)).map(|it| it.peer).collect();
-            removed.into_iter().for_each(|peer| self.handle_peer_down(cx.env_mut(), peer));
+            for peer in removed {
+                self.handle_peer_down(cx.env_mut(), peer);
+            }
         }
     }
 
@@ -459,7 +461,9 @@ impl FeedPolls {
     /// Fails all polls, so that they do not delay the shutdown.
     pub(crate) fn handle_shutdown(&mut self, env: &mut ShardEnv) {
         self.fail_polls(env, &stopping());
-        std::mem::take(&mut self.forwarded).into_values().for_each(|poll| poll.requester.fail(env, &stopping()));
+        for poll in std::mem::take(&mut self.forwarded).into_values() {
+            poll.requester.fail(env, &stopping());
+        }
         self.timers.clear();
     }
 

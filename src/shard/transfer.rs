@@ -250,7 +250,7 @@ impl PartitionTransfer {
         let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
         match cx.read_local(ItemRef::new(partition, &key), &address, ticket) {
             LocalRead::Ready(copy) => {
-                cx.repair(&address, ItemRef::new(partition, &key), theirs, copy, StoreCause::Transfer)
+                cx.repair(&address, ItemRef::new(partition, &key), theirs, copy, StoreCause::Transfer);
             }
             LocalRead::Pending => {
                 self.incoming.insert(IncomingItem { address, theirs, purge_epoch });

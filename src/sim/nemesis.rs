@@ -63,6 +63,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     sim.events.push(sim.now + next, SimEvent::InjectFault);
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm per fault")]
 pub(crate) fn inject_fault(
     sim: &mut SimCluster,
     admins: &mut AdminWorkload,

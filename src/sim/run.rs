@@ -196,7 +196,7 @@ impl Simulation {
                 self.feed_workload.handle_response(sim, id, Some(&bytes));
             }
             SimEvent::Timeout { operation: id @ FIRST_FEED_ID.., .. } => {
-                self.feed_workload.handle_response(sim, id, None)
+                self.feed_workload.handle_response(sim, id, None);
             }
             SimEvent::Response { operation: id @ attempts::FIRST_ID.., attempt, bytes } => {
                 let result = attempts::handle_response(sim, id, attempt, &bytes);

@@ -18,14 +18,14 @@ use crate::column_family::CfName;
 use crate::database::{Database, is_corruption};
 
 /// Adds the changes of the feed logs to `batch`.
-pub(crate) fn write_feed(writer: &mut CfWriter<'_>, writes: &FeedWrites, batch: &mut WriteBatch) {
-    for range in &writes.deleted {
+pub(crate) fn write_feed(writer: &mut CfWriter<'_>, changes: &FeedWrites, batch: &mut WriteBatch) {
+    for range in &changes.deleted {
         batch.delete_range_cf(&writer.handle, range.start.to_key(), range.end.to_key());
     }
-    for (id, record) in &writes.rows {
+    for (id, record) in &changes.rows {
         batch.put_cf(&writer.handle, id.to_key(), record);
     }
-    writer.add_replaced(usize::try_from(writes.deleted_bytes).unwrap_or(usize::MAX));
+    writer.add_replaced(usize::try_from(changes.deleted_bytes).unwrap_or(usize::MAX));
 }
 
 /// Finds one row. May block on the disk.

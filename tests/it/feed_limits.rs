@@ -131,9 +131,11 @@ fn many_watches_displace_no_other_request() {
     let start = async |_| {
         let mut watch = client.watch(&table("carts")).start().unwrap();
         watch.next().await.unwrap();
-        tokio::spawn(async move { next_change(&mut watch).await })
+        watch
     };
-    let watches = runtime.block_on(join_all((0..WATCHES).map(start)));
+    let watches = runtime.block_on(join_all((0..WATCHES).map(start))).into_iter();
+    let watches: Vec<_> =
+        watches.map(|mut watch| runtime.spawn(async move { next_change(&mut watch).await })).collect();
     wait_for_total(&cluster, "quorate_feed_polls_waiting", POLLS);
     admin(&cluster, "quota set principal:app 20").run().expect_code(0);
 

@@ -66,7 +66,9 @@ fn help_and_errors_lead_to_an_ordered_table() {
     for query in ["t?column=c", "t?family=f&column=c&columns=c", "t?family=F", "t?versions=0"] {
         http.get(&format!("/v1/rows/{query}")).expect(400);
     }
-    ["rows/t.cas", "scan/t.cas?r=1"].iter().for_each(|target| drop(http.get(&format!("/v1/{target}")).expect(400)));
+    for target in ["rows/t.cas", "scan/t.cas?r=1"] {
+        http.get(&format!("/v1/{target}")).expect(400);
+    }
     for line in ["create pages --stripes 3", "create pages --stripes 512", "create pages~4 --stripes 8"] {
         admin(line).expect_code(2);
     }

@@ -65,7 +65,9 @@ impl Watcher {
             for item in export.item_lines().iter().map(|line| parse(line)) {
                 table.entry(text(&item["key"])).or_default().push(text(&item["value"]));
             }
-            table.values_mut().for_each(|values| values.sort());
+            for values in table.values_mut() {
+                values.sort();
+            }
             let mirror = self.mirror();
             let differs = table.keys().chain(mirror.keys()).find(|key| table.get(*key) != mirror.get(*key));
             differs
@@ -156,10 +158,10 @@ fn rebalance(cluster: &TestCluster, arguments: &[&str]) {
 }
 
 /// Puts a value or deletes the item, and repeats that until it is acknowledged.
-fn write(runtime: &Runtime, client: &Client, table: &str, key: &str, value: Option<String>) {
+fn write(runtime: &Runtime, client: &Client, table: &str, key: &str, value: Option<&str>) {
     wait_for("a write is acknowledged", || {
         let item = address(table, key);
-        let write = if let Some(value) = value.clone() { client.put(item, value) } else { client.delete(item) };
+        let write = if let Some(value) = value { client.put(item, value.to_owned()) } else { client.delete(item) };
         runtime.block_on(write.send()).map_err(|error| error.to_string())
     });
 }
@@ -175,7 +177,9 @@ fn watch_resumes_from_its_cursor_and_refuses_a_wrong_one() {
     let [old] = &changes(&snapshot.text())[..] else { panic!("{snapshot}") };
     let mut expected = run(&cluster, "get eu/old --table t --json").json();
     let fields = [("type", json!("change")), ("key", json!("eu/old")), ("sort", json!("")), ("deleted", json!(false))];
-    fields.into_iter().for_each(|(name, value)| expected[name] = value);
+    for (name, value) in fields {
+        expected[name] = value;
+    }
     assert_eq!(*old, expected);
     let cursor = last_cursor(snapshot);
     assert_eq!(fs::read_to_string(cluster.path("cursor")).unwrap(), format!("{cursor}\n"));
@@ -262,7 +266,9 @@ fn expiry_is_delivered() {
 
     // The clocks jump by 20 minutes.
     cluster.nodes.iter_mut().for_each(|node| node.signal(Signal::USR1));
-    watchers.iter_mut().for_each(|watcher| watcher.wait_for_values("k", &[]));
+    for watcher in &mut watchers {
+        watcher.wait_for_values("k", &[]);
+    }
 }
 
 /// No read shows the purged delete, so the watch has to wait until it is two minutes old.
@@ -307,7 +313,7 @@ fn node_down_or_moved_does_not_rewind() {
     let mut cluster = start_with_seeds(4);
     let runtime = runtime();
     let client = cluster.client(&runtime);
-    let put = |key: &str, value: u8| write(&runtime, &client, "t", key, Some(value.to_string()));
+    let put = |key: &str, value: u8| write(&runtime, &client, "t", key, Some(&value.to_string()));
     (0..20).for_each(|key| put(&format!("idle{key}"), 0));
     let mut watcher = Watcher::start(&cluster, "client.toml", "t");
     watcher.wait_for_mirror(&cluster, "client.toml");
@@ -351,9 +357,9 @@ fn mirror_equals_its_table_after_kills_a_lost_disk_and_ring_changes() {
     let write_round = || {
         let round = rounds.load(Ordering::Relaxed);
         for table in TABLES {
-            write(&runtime, &client, table, &round.to_string(), Some("first".to_owned()));
+            write(&runtime, &client, table, &round.to_string(), Some("first"));
             let value = round.is_multiple_of(2).then(|| "second".to_owned());
-            write(&runtime, &client, table, &round.saturating_sub(10).to_string(), value);
+            write(&runtime, &client, table, &round.saturating_sub(10).to_string(), value.as_deref());
         }
         rounds.fetch_add(1, Ordering::Relaxed);
     };
@@ -385,7 +391,9 @@ fn mirror_equals_its_table_after_kills_a_lost_disk_and_ring_changes() {
             cluster.wait_ready(&[0, 1, 2]);
         }
         // The lost disk has entries that the watchers have not read.
-        watchers.iter_mut().for_each(|watcher| watcher.stop(Signal::KILL));
+        for watcher in &mut watchers {
+            watcher.stop(Signal::KILL);
+        }
         wait_for_writes();
         replace_disk(&mut cluster, 1);
         watchers.iter_mut().for_each(Watcher::resume);
@@ -398,7 +406,7 @@ fn mirror_equals_its_table_after_kills_a_lost_disk_and_ring_changes() {
     assert!(cluster.nodes[2].wait().success());
     for watcher in &mut watchers {
         watcher.stop(Signal::TERM);
-        write(&runtime, &client, watcher.table, "last", Some("first".to_owned()));
+        write(&runtime, &client, watcher.table, "last", Some("first"));
         watcher.resume();
         assert!(watcher.wait_for_mirror(&cluster, "client.toml") > 50);
     }

@@ -21,9 +21,12 @@ use crate::feed::FeedStore;
 /// The first and the longest delay before a waiter tries the log of another owner.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 
+/// The partition of an item, and its owners.
+type Placement = (PartitionId, Vec<NodeId>);
+
 /// The methods of a [`FeedStore`] as values, so that a lock also works with stores that lack them.
 pub(super) struct FeedAccess<S> {
-    owners: fn(&S, &Address) -> Option<(PartitionId, Vec<NodeId>)>,
+    owners: fn(&S, &Address) -> Option<Placement>,
     changes: fn(S, ChangesRequest) -> BoxFuture<'static, Option<ChangesReply>>,
 }
 

@@ -49,6 +49,7 @@ fn pending(shared: &Arc<NodeShared>, peer: &Peer, frame: &Frame, verdict: Verdic
 }
 
 /// Returns the actions that a frame requests. The match has no wildcard, so that every new kind must be classified.
+#[expect(clippy::too_many_lines, reason = "the match names every kind")]
 fn actions(shared: &NodeShared, role: &Role, frame: &Frame, verdict: Verdict) -> Option<Vec<Action>> {
     let is_decoded = matches!(role, Role::Admin(_)) || frame.body.len() <= CLIENT_BODY_BYTES_MAX;
     let body: &[u8] = if is_decoded { &frame.body } else { &[] };

@@ -20,6 +20,7 @@ pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A snapshot of one shard's status and statistics.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ShardReport {
     /// The time at which the report was created.
     pub(crate) at: Instant,

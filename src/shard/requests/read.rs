@@ -631,7 +631,7 @@ impl ReadCoordinator {
             let merged = StoredItem::new(item.clone(), record.clone());
             match cx.read_local(ItemRef::new(partition, key), address, Ticket::Request(self.local_reads.next_id())) {
                 LocalRead::Ready(local) => {
-                    cx.repair(address, ItemRef::new(partition, key), merged, local, StoreCause::Maintenance)
+                    cx.repair(address, ItemRef::new(partition, key), merged, local, StoreCause::Maintenance);
                 }
                 LocalRead::Pending => {
                     let (address, purge_epoch) = (address.clone(), operation.purge_epoch);

@@ -85,9 +85,9 @@ async fn busy_watch(options: &Options, cluster: &Cluster, label: &str, keys: Key
         cluster.client.put(address, [number.to_be_bytes(); 16].concat()).send().await?;
         Ok(())
     };
-    let writer = async { open_loop(options, options.round(12), write).await.map(|()| is_writing.set(false)) };
+    let load = async { open_loop(options, options.round(12), write).await.map(|()| is_writing.set(false)) };
     let mut delays = Vec::new();
-    let reader = async {
+    let consumer = async {
         while is_writing.get() || !undelivered.borrow().is_empty() {
             let WatchEvent::Change(change) = watch.next().await? else { continue };
             let values = Versions::from(change.item).values;
@@ -102,7 +102,7 @@ async fn busy_watch(options: &Options, cluster: &Cluster, label: &str, keys: Key
         anyhow::Ok(())
     };
     let both =
-        tokio::time::timeout(options.round(12) + Duration::from_secs(60), async { tokio::try_join!(writer, reader) });
+        tokio::time::timeout(options.round(12) + Duration::from_secs(60), async { tokio::try_join!(load, consumer) });
     both.await.context("some writes were not delivered")??;
     // The entries of the slowest owner may cause further reads.
     tokio::select! {

@@ -145,7 +145,8 @@ impl Scenario {
             let requests = clients.link().requests;
             guard.release().await.unwrap();
             let released = now();
-            let delays: Vec<_> = join_all(waiters).await.into_iter().map(|at| at.unwrap() - released).collect();
+            let delays: Vec<_> =
+                join_all(waiters).await.into_iter().map(|at| at.unwrap().saturating_sub(released)).collect();
             Measurement { requests, first: delays[0], last: *delays.iter().max().unwrap() }
         })
     }

@@ -108,7 +108,8 @@ fn change_shard_count(cluster: &mut TestCluster) {
 
 #[test]
 fn log_that_may_be_incomplete_is_reset() {
-    let causes: [(&str, fn(&mut TestCluster)); 8] = [
+    type Cause = fn(&mut TestCluster);
+    let causes: [(&str, Cause); 8] = [
         ("lost at the start", |cluster| cluster.boot(0, true)),
         ("lost later", |cluster| cluster.set_verification(0, Verification::Lost)),
         ("power loss", |cluster| {

@@ -149,10 +149,10 @@ impl Watcher {
                 run.missing_shards.entry(node).or_insert_with(|| (0..reply.shards).collect()).remove(&shard);
             }
             // A client tries another node after a failed read, or when its connection breaks.
-            (ItemResponse::Failed(_), log) if request.node == run.node => {
-                if log.is_none() || !sim.nodes[usize::from(run.node)].running {
-                    run.node = random_member(sim);
-                }
+            (ItemResponse::Failed(_), log)
+                if request.node == run.node && (log.is_none() || !sim.nodes[usize::from(run.node)].running) =>
+            {
+                run.node = random_member(sim);
             }
             _ => {}
         }
