@@ -39,6 +39,9 @@ pub(super) struct PageReader<'a, S> {
     pub(super) work_left: usize,
     /// The total size of the values in all replies so far.
     read_bytes: usize,
+    /// The number of gets in the next round. It is one unless the previous round has found only small items, because a
+    /// node drops replies while 4 MiB are queued on a stream.
+    next_gets: usize,
     deadline: Option<Instant>,
 }
 
@@ -57,7 +60,7 @@ pub(super) struct Source {
 impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
     pub(super) fn new(store: &'a S, scan: &'a TableScan, page: Collector) -> Self {
         let deadline = scan.time_limit.map(|limit| store.instant().after(limit));
-        Self { store, scan, page, work_left: WORK_MAX, read_bytes: 0, deadline }
+        Self { store, scan, page, work_left: WORK_MAX, read_bytes: 0, next_gets: 1, deadline }
     }
 
     /// Returns whether the page has used up its work, its memory or its time.
@@ -190,7 +193,7 @@ impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
             }
         }
         disputed.sort_unstable();
-        disputed.truncate(GETS_MAX);
+        disputed.truncate(self.next_gets);
         let consistency = self.scan.consistency;
         let requests: Vec<_> =
             disputed.iter().map(|(address, ..)| GetRequest { address: address.clone(), consistency }).collect();
@@ -198,6 +201,8 @@ impl<'a, S: ScanStore<Error: From<ScanError>>> PageReader<'a, S> {
         let replies = stream::iter(requests).map(|request| store.get(request)).buffered(GETS_MAX);
         let replies: Vec<GetReply> = replies.try_collect().await?;
         self.work_left = self.work_left.saturating_sub(REQUEST_WORK * replies.len());
+        let are_small = replies.iter().all(|reply| value_bytes(reply) <= self.scan.bytes as usize / GETS_MAX);
+        self.next_gets = if are_small { GETS_MAX } else { 1 };
         for ((_, source_index, index), reply) in disputed.into_iter().zip(replies) {
             self.read_bytes += value_bytes(&reply);
             sources[source_index].set_item(index, reply);

@@ -413,11 +413,11 @@ fn discarded_values_end_a_page() {
 }
 
 #[test]
-fn page_gets_few_large_items_at_once() {
+fn page_gets_large_items_one_at_a_time() {
     let item = large(true);
     let store = FakeStore::new(&table("t~1"), (0..40).map(|at| ((number(at), Bytes::new()), item.clone())), 100);
     let page = run(TableScan::new(table("t~1")).items(&store));
-    assert_eq!((page.entries.len(), store.take_costs().gets), (1, 4));
+    assert_eq!((page.entries.len(), store.take_costs().gets), (1, 1));
 }
 
 #[test]
