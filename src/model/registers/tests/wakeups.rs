@@ -170,7 +170,8 @@ fn uncontended_lock_sends_one_read_and_two_writes() {
 fn waiter_sends_fewer_requests_and_takes_over_promptly() {
     for (lease, hold_ms, percent) in [(15, 4_321, 15), (15, 62_345, 60), (600, 62_345, 20)] {
         let scenario = Scenario { lease: Duration::from_secs(lease), hold_ms, ..ONE_WAITER };
-        let (woken, polling) = (scenario.measure(), scenario.polling());
+        let woken = scenario.measure();
+        let polling = scenario.polling();
         assert!(woken.requests * 100 <= polling.requests * percent, "{woken:?} {polling:?}");
         assert!(woken.first <= PROMPT, "{woken:?}");
     }
