@@ -35,9 +35,9 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Prints one JSON object per line. A "change" has the current state of an item that was written, deleted or has
 /// expired. A "checkpoint" comes first and then every second, and has a cursor from which a later run can resume.
 ///
-/// Every write that is acknowledged with a W of at least 2 is followed by a change with that state or a later one. A
-/// change can be repeated, and there is no order between items. If that cannot be guaranteed, the cursor has expired
-/// and the exit code is 9.
+/// Every write that is acknowledged with a W of at least 2 is followed by a change with that state or a later one. If
+/// a change may be missing, the cursor has expired and the exit code is 9. A change can be repeated, and there is no
+/// order between items.
 ///
 /// --cursor-file counts a line as delivered once it is in the file or pipe. If the reader of a pipe must not lose lines
 /// when it crashes, let it store the cursors of the checkpoints, and pass the last one to --cursor.
@@ -123,7 +123,7 @@ impl WatchArgs {
         if let Ok(printed) = tokio::time::timeout(STOP_GRACE, printed).await {
             printed??;
         }
-        // A signal is the normal end of a watch, unless the caller waits for another one.
+        // A signal is the normal end of a watch, unless `--exit-after` names another end.
         Ok(self.exit_after.map_or(CommandOutcome::Success, |_| signals::outcome_of(signal.as_raw())))
     }
 

@@ -217,7 +217,7 @@ impl FeedStore for NodeItemStore {
     async fn changes(&self, request: ChangesRequest) -> Result<ChangesReply, Failure> {
         let idle_at = self.instant().after(request.wait() / 2);
         let mut reply = self.shards.changes(&self.client, &request, self.timeout).await?;
-        // An idle poll costs nothing, and entries lead to reads. This poll has searched a part of the log in vain.
+        // Count a poll that ended early without entries. An idle poll is free, and entries are counted by their reads.
         if request.start != LogStart::End && reply.entries.is_empty() && self.instant() < idle_at {
             self.admit_read().await?;
         }

@@ -35,7 +35,8 @@ use crate::{MemberQuery, path};
 pub(super) const PREVIEW_BYTES: usize = 16 * 1024;
 /// Maximum number of versions listed for each distinct copy.
 const COPY_VERSIONS_MAX: usize = 8;
-/// The number of items per page of a listing. Each has twice as many long links as a key, or shares its page.
+/// The number of items per page of a listing. It is half that of keys, because an item has twice as many long links,
+/// or shares its page with other panels.
 pub(super) const ITEM_ROWS: u16 = PAGE_ROWS / 2;
 
 /// Returns the link to the page of a key.

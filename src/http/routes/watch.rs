@@ -16,9 +16,9 @@
 //! # Memory
 //!
 //! Each watch is a task that takes events only while the connection has room for them. It is charged for its unsent
-//! events, the replies that wait in its [`Watch`], and that one's tables. Watches have a budget of their own, so that
-//! they cannot starve other requests. As a principal's share of it fills up, its watches first drop the states with
-//! which they suppress duplicates, then postpone reads, and finally end.
+//! events, the replies that wait in its [`Watch`], and its in-memory tables ([`Watch::memory_bytes`]). Watches have a
+//! budget of their own, so that they cannot starve other requests. As a principal's share of it fills up, its watches
+//! first drop the states with which they suppress duplicates, then postpone reads, and finally end.
 //!
 //! # Rate quota
 //!
@@ -68,7 +68,7 @@ const LOW_PRIORITY_WATCHES_MAX: usize = WATCHES_MAX / 2;
 pub(crate) const WATCH_BYTES_TOTAL_MAX: usize = 256 * 1024 * 1024;
 /// The size from which no further event joins a write.
 const BATCH_BYTES: usize = 64 * 1024;
-/// The unit in which the tables of a watch are charged. One unit holds the states of about 300 items.
+/// The unit in which the in-memory tables of a watch are charged. One unit holds the states of about 300 items.
 const TABLE_BYTES_STEP: usize = 64 * 1024;
 /// The interval at which access is checked while the client reads nothing.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -377,7 +377,7 @@ impl EventStream {
         access::reauthorize(&self.state, &self.parts)
     }
 
-    /// Adjusts the charge to the current size of the watch's tables.
+    /// Adjusts the charge to the current size of the watch's in-memory tables.
     fn charge_tables(&mut self) -> Result<(), Failure> {
         let needed = |watch: &Watch<NodeItemStore>| watch.memory_bytes().max(1).next_multiple_of(TABLE_BYTES_STEP);
         let limits = &self.state.watches;
