@@ -173,7 +173,7 @@ fn many_watches_displace_no_other_request() {
             kinds.push(connection.next().await.unwrap().kind().unwrap());
         }
         let pages = kinds.iter().filter(|kind| **kind == Kind::ChangesReply).count();
-        assert!(kinds.contains(&Kind::GetReply) && (1..50).contains(&pages), "{kinds:?}");
+        assert!(kinds.contains(&Kind::GetReply) && (1..WATCHES as usize).contains(&pages), "{kinds:?}");
     });
 
     // Beyond its share, a client is refused further polls and nothing else.
