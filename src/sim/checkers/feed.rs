@@ -45,6 +45,8 @@ pub(crate) struct FeedHistory {
     writes: BTreeMap<usize, Vec<(u64, WrittenState)>>,
     /// For each node, the last time at which its logs may have been lost.
     lost_until: BTreeMap<u16, u64>,
+    /// Whether a layout has had a single node, whose writes are in no other log.
+    has_had_single_node: bool,
     /// The nodes that have not been in any layout yet. Watches learn of them only then, as if they had just joined.
     pub(crate) future_members: BTreeSet<NodeId>,
 }
@@ -52,7 +54,7 @@ pub(crate) struct FeedHistory {
 impl FeedHistory {
     pub(crate) fn new(options: &SimOptions) -> Self {
         let future_members = (options.initial_nodes..options.nodes).map(node_id).collect();
-        Self { writes: BTreeMap::new(), lost_until: BTreeMap::new(), future_members }
+        Self { writes: BTreeMap::new(), lost_until: BTreeMap::new(), has_had_single_node: false, future_members }
     }
 
     /// Records an acknowledgment.
@@ -86,6 +88,7 @@ pub(crate) fn observe_nodes(sim: &mut SimCluster) {
         {
             history.record_loss(node_idx, sim.now);
         }
+        history.has_had_single_node |= node.view.layout.nodes().len() == 1;
         if sim.metadata_changed_at == sim.now {
             history.future_members.retain(|member| !node.view.layout.nodes().contains(member));
         }
@@ -159,8 +162,9 @@ impl Mirror {
 
     /// Checks that enough logs may have been lost to end the watch.
     pub(crate) fn check_expiry(&self, sim: &SimCluster) -> Result<(), String> {
+        let needed = if sim.options.n == 1 || sim.feed_history.has_had_single_node { 1 } else { 2 };
         match self.possible_losses(sim) {
-            losses if losses >= usize::from(sim.options.n.min(2)) => Ok(()),
+            losses if losses >= needed => Ok(()),
             losses => Err(format!("ends although only {losses} of the nodes can have lost their logs")),
         }
     }

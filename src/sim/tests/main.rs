@@ -72,6 +72,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (9_310_036_233, "the checker required a current result from a read with R = 1 on a former owner"),
     (9_650_008_497, "the checker blamed a removal that pauses had delayed for the hint of a later write"),
     (9_650_013_521, "an owner on a stale disk coordinated a read and returned data from another stale disk"),
+    (1_798_607_476_738, "the checker required two lost logs to end a watch of a cluster that had shrunk to one node"),
     (9_740_003_195, "two owners with corrupt copies of the same item waited for each other"),
     (9_760_002_766, "the checker did not know which owners a fallback had used before it lost power"),
     (9_862_008_412, "the simulated disk restored a Merkle tree that it had discarded before the fsync"),

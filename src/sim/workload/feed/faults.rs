@@ -3,7 +3,7 @@
 use super::options::FeedScript;
 use crate::cluster::SimCluster;
 use crate::event::{FaultRevert, MS, SimEvent};
-use crate::node::SimShard;
+use crate::node::{SimNode, SimShard};
 use crate::workload::layout_changes::AdminWorkload;
 use crate::{links, process};
 
@@ -56,6 +56,8 @@ pub(crate) fn change_shards(sim: &mut SimCluster, node_idx: u16) {
 pub(super) fn step(sim: &mut SimCluster, admins: &mut AdminWorkload, script: FeedScript, step: u32) -> Option<u64> {
     match (script, step) {
         (FeedScript::Outage, 0) => return Some(sim.nemesis_rng.between(1, BEGIN_NS)),
+        // A new cluster serves no reads until all of its nodes have confirmed each other's disks.
+        (FeedScript::Outage, _) if sim.nodes.iter().any(SimNode::is_unverified) => return Some(MS),
         (FeedScript::Outage, _) => {
             let node_idx = u16::try_from(sim.nemesis_rng.below(sim.options.nodes.into())).expect("at most 50 nodes");
             process::stop(sim, node_idx, "killed");
