@@ -112,7 +112,7 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         ) => transaction_scenario(options, bug),
         SimBug::DynamoDb(bug) => dynamodb_scenario(options, bug),
         SimBug::Feed(bug) => feed_scenario(options, bug),
-        // A watch starts after the first attempt of a write has reached all owners, and before its retry is acknowledged.
+        // A watch starts after the first attempt of a write has reached all owners, and before its retry succeeds.
         SimBug::Shard(InjectedBug::OnlyChangesLogged) => {
             with_watchers(options, 3, 3);
             options.feed.start_ms_max = 3_000;

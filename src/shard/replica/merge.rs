@@ -166,7 +166,7 @@ impl ReplicaWriter {
             cx.log_late_writes(ItemRef::new(partition, key), &ours.item, &theirs.item);
         }
         let before = ours.as_ref().map_or(0, StoredItem::stored_bytes);
-        // Only an `Accept` counts for a linearizable item. If the merge fails after all, its entry costs watches a read.
+        // Only an `Accept` counts for a linearizable item. The entry of a failed merge costs watches a read.
         let logged = theirs.item.register().is_none().then(|| cx.log_acknowledged(key, ours.as_ref(), &theirs.item));
         if let Some(joined) = cx.joined(address, ours.as_ref(), theirs) {
             let after = joined.record.len();
