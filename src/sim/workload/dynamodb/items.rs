@@ -250,6 +250,7 @@ impl User {
             true => (Operation::Query, PARTITION_KEYS),
             false => (Operation::Scan, self.client.rng.pick(&[1, 1, 3])),
         };
+        let began = self.client.now();
         let mut listing = Listing::new();
         for part in 0..parts {
             let mut request = match operation {
@@ -266,6 +267,11 @@ impl User {
                 let mut page = match self.send(operation, request.clone()).await {
                     Reply::Success(page) => page,
                     Reply::Refused(ErrorKind::ResourceNotFound, _) => return Some(None),
+                    // A table that is created again has another ID, so the start key may be in another segment.
+                    Reply::Refused(ErrorKind::Validation, error) if !self.was_created_since(table, began) => {
+                        self.client.report(Checker::DynamoDbTables, format!("{request} fails with {error}"));
+                        return None;
+                    }
                     _ => return None,
                 };
                 for (item, state) in parse_items(&page["Items"]) {
@@ -282,6 +288,13 @@ impl User {
         }
         self.client.stats().listings += 1;
         Some(Some(listing))
+    }
+
+    fn was_created_since(&self, name: &str, time: u64) -> bool {
+        let records = self.records.borrow();
+        let tables = records.tables.iter().enumerate().filter(|(table, _)| table_name(*table) == name);
+        let mut calls = tables.flat_map(|(_, table)| &table.calls);
+        calls.any(|(period, call)| matches!(call, TableCall::Create(_)) && period.ended >= time)
     }
 
     async fn change_table(&mut self, table: usize, operation: Operation) {
@@ -379,6 +392,9 @@ impl User {
         let expected: &[_] = match operation {
             Operation::CreateTable => &[ErrorKind::ResourceInUse, ErrorKind::LimitExceeded],
             _ if request.to_string().contains(STABLE_TABLE) => &[ErrorKind::ConditionalCheckFailed],
+            Operation::Scan if request["TotalSegments"] != 1 && !request["ExclusiveStartKey"].is_null() => {
+                &[ErrorKind::ResourceNotFound, ErrorKind::Validation]
+            }
             _ => &[ErrorKind::ResourceNotFound],
         };
         self.client.send(operation, &request, expected).await
