@@ -775,9 +775,17 @@ fn key_range(
     now: WallTime,
 ) -> Result<KeyRange, Failure> {
     let (from, until) = storage_bounds(request, hash)?;
-    let (limit, bytes) = (usize::from(request.limit), request.bytes as usize);
-    let (reverse, grouping) = (request.reverse, request.grouping.clone());
-    Ok(KeyRange { partition, from, until, reverse, limit, bytes, only_hashes: false, grouping, now })
+    Ok(KeyRange {
+        partition,
+        from,
+        until,
+        reverse: request.reverse,
+        limit: usize::from(request.limit),
+        bytes: request.bytes as usize,
+        only_hashes: false,
+        grouping: request.grouping.clone(),
+        now,
+    })
 }
 
 fn storage_bounds(request: &RangeRequest, hash: KeyHash) -> Result<(Bytes, Bytes), Failure> {
