@@ -214,7 +214,9 @@ fn actions_without_a_quorum_are_recorded_and_survive_a_restart() {
     fs::write(cluster.path("n1.toml"), cluster.config(0) + "[log]\nlevel = \"error\"\n").unwrap();
     cluster.nodes[0].signal(Signal::HUP);
     cluster.nodes[0].wait_for_log("config.reload");
-    fs::write(cluster.path("certs/n1.crt"), fs::read_to_string(cluster.path("certs/n1.crt")).unwrap() + "\n").unwrap();
+    // The first signal may still be reloading the certificate, so the file must be valid at all times.
+    fs::write(cluster.path("renewed.crt"), fs::read_to_string(cluster.path("certs/n1.crt")).unwrap() + "\n").unwrap();
+    fs::rename(cluster.path("renewed.crt"), cluster.path("certs/n1.crt")).unwrap();
     cluster.nodes[0].signal(Signal::HUP);
     cluster.nodes[0].wait_for_log("certificates.reload");
     cluster.nodes[0].signal(Signal::TERM);
