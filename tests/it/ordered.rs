@@ -116,9 +116,14 @@ fn i34_scans_equal_a_sorted_map_during_kills_and_moves() {
 
     cluster.wait_ready(&[0, 1, 2]);
     change(&cluster, &["--add", &format!("n4={}", cluster.address(3))]);
-    cluster.nodes[2].kill();
+    // The moves can finish without one of the old owners, but not without the new one.
+    cluster.nodes[3].kill();
     model.write_and_scan(20);
     assert_eq!(progress(&cluster)["done"], false, "the scans must overlap the moves");
+    cluster.start_node(3);
+    cluster.wait_connected(&[0, 1, 2, 3]);
+    cluster.nodes[2].kill();
+    model.write_and_scan(20);
     cluster.start_node(2);
     wait_for_within(REBALANCE_TIMEOUT, "all replicas are in place", || {
         model.write_and_scan(10);
