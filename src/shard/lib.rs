@@ -82,6 +82,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
@@ -384,6 +385,12 @@ impl Shard {
         if !up || self.env.peers.is_up(peer) != was_up {
             self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_peer(cx, peer));
         }
+    }
+
+    /// Records the transport's measurements of the link to `peer`. The caller reports them before the link counts as
+    /// up, and again when they change.
+    pub fn set_link_stats(&mut self, peer: PeerIndex, stats: LinkStats) {
+        self.env.peers.latency.set_link(peer, stats);
     }
 
     /// Handles the failure detector's verdict that `peer` is unreachable or reachable again. Ownership does not change.

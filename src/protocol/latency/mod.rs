@@ -33,9 +33,12 @@
 //! The baseline includes idle peers. A client that saturates one partition can therefore rate its coordinator as slow,
 //! and then alternates between the owners.
 
+mod link;
+
 use core::time::Duration;
 use std::collections::BTreeMap;
 
+pub use self::link::{Distance, LinkStats};
 use crate::types::Instant;
 use crate::types::limits::BULK_FRAME_BYTES;
 
@@ -52,8 +55,6 @@ const LATE_MIN: Duration = Duration::from_millis(5);
 const STALL: Duration = Duration::from_millis(200);
 /// The largest latency sample. A timed read is given up at this age, because it may never have been sent.
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
-/// Extra time allowed for each byte of a large frame. It corresponds to 50 MB/s.
-const TRANSFER_NANOS_PER_BYTE: u64 = 20;
 
 /// The punctual time that makes up for one unit of lateness, so that a peer may be late for 5% of the time.
 const PENALTY_FACTOR: u32 = 20;
@@ -117,6 +118,7 @@ struct Baseline {
 /// The measurements of one peer. The arrays are indexed by `SampleKind`.
 #[derive(Debug, Default)]
 struct PeerLatency {
+    link: LinkStats,
     timed: [Option<TimedRequest>; 2],
     estimates: [Option<LatencyEstimate>; 2],
     pinged_at: Option<Instant>,
@@ -169,6 +171,23 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         }
     }
 
+    /// Returns the key by which owners are sorted: responsiveness first, and then distance. The smallest is the best.
+    #[must_use]
+    pub fn preference(&self, peer: P, now: Instant) -> (PeerRank, Distance) {
+        (self.rank(peer, now), self.link(peer).distance())
+    }
+
+    /// Returns the latest measurements of the link to `peer`.
+    #[must_use]
+    pub fn link(&self, peer: P) -> LinkStats {
+        self.peers.get(&peer).map(|state| state.link).unwrap_or_default()
+    }
+
+    /// Records the transport's measurements of the link to `peer`.
+    pub fn set_link(&mut self, peer: P, link: LinkStats) {
+        self.peers.entry(peer).or_default().link = link;
+    }
+
     /// Returns whether a baseline rests on a single peer, as when all requests are for one item. It then rises with
     /// that peer's latency, so the peer is never found to be slow unless the caller pings all owners.
     #[must_use]
@@ -183,9 +202,11 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         self.peers.keys().copied().filter(move |peer| self.rank(*peer, now) >= PeerRank::Slow)
     }
 
-    /// Discards the measurements of a peer whose outstanding requests will not be answered.
+    /// Discards the latencies of a peer whose outstanding requests will not be answered.
     pub fn forget(&mut self, peer: P) {
-        self.peers.remove(&peer);
+        if let Some(state) = self.peers.get_mut(&peer) {
+            *state = PeerLatency { link: state.link, ..PeerLatency::default() };
+        }
     }
 
     /// Records that a read of one item was sent to `peer`.
@@ -195,9 +216,9 @@ impl<P: Ord + Copy> LatencyTracker<P> {
 
     /// Records that a frame of `bytes` was sent to `peer`. A large one may delay the requests that follow it.
     pub fn record_transfer(&mut self, peer: P, bytes: usize, now: Instant) {
-        if let Some(time) = transfer_time(bytes) {
+        if bytes > BULK_FRAME_BYTES {
             let state = self.peers.entry(peer).or_default();
-            state.transfer_until = state.transfer_until.max(now.after(time));
+            state.transfer_until = state.transfer_until.max(now.after(state.link.transfer_time(bytes)));
         }
     }
 
@@ -218,7 +239,8 @@ impl<P: Ord + Copy> LatencyTracker<P> {
     /// Records a reply of any kind from `peer`, even if its request has already finished. `bytes` is its size.
     pub fn record_reply(&mut self, peer: P, correlation: u64, bytes: usize, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else { return };
-        if let Some(time) = transfer_time(bytes) {
+        if bytes > BULK_FRAME_BYTES {
+            let time = state.link.transfer_time(bytes);
             state.timed.iter_mut().flatten().for_each(|timed| timed.counts_from = timed.counts_from.after(time));
         }
         let is_finished =
@@ -326,11 +348,6 @@ impl PeerLatency {
         }
         self.sampled_at = now;
     }
-}
-
-/// Returns the extra time that is allowed for a frame of `bytes`, or `None` if the frame is small.
-fn transfer_time(bytes: usize) -> Option<Duration> {
-    (bytes > BULK_FRAME_BYTES).then(|| Duration::from_nanos((bytes as u64).saturating_mul(TRANSFER_NANOS_PER_BYTE)))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use quorate_protocol::latency::{LatencyTracker, PeerRank};
+use quorate_protocol::latency::{Distance, LatencyTracker, PeerRank};
 use quorate_protocol::types::Instant;
 use quorate_protocol::view::PeerIndex;
 
@@ -97,6 +97,11 @@ impl Peers {
     /// Returns the rank of `peer` for the choice of a replica or coordinator. A peer that is down has the worst rank.
     pub(crate) fn rank(&self, peer: PeerIndex, now: Instant) -> PeerRank {
         if self.is_up(peer) { self.latency.rank(peer, now) } else { PeerRank::Stalled }
+    }
+
+    /// Returns the key by which replicas and coordinators are chosen. The smallest is the best.
+    pub(crate) fn preference(&self, peer: PeerIndex, now: Instant) -> (PeerRank, Distance) {
+        (self.rank(peer, now), self.latency.link(peer).distance())
     }
 
     /// Returns how long to wait for `peer` before using a fallback, for a request that needs `round_trips` round trips.

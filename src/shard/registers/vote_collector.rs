@@ -88,7 +88,7 @@ impl VoteCollector {
             if missing == 0 {
                 return;
             }
-            let rank = |slot: &Slot| cx.env().peers.rank(self.owners.peer(*slot), now);
+            let rank = |slot: &Slot| cx.env().peers.preference(self.owners.peer(*slot), now);
             let Some(slot) = needed.difference(self.contacted.union(failed)).iter().min_by_key(rank) else { return };
             self.ask(cx, slot);
             cx.env_mut().ping(self.owners.peer(slot), self.partition, now);

@@ -49,11 +49,11 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
         let owners = &operation.owners;
         let candidates = owners.slots().filter(|slot| !read.contacted.contains(*slot));
         // Prefer owners that bring the quorum closer (during a move, one replica set may already have enough), then
-        // responsive owners, then preference-list order.
+        // responsive owners, then near ones, then preference-list order.
         let (_, needed) = read.quorum.missing(read.contacted);
         let rank = |slot: &Slot| {
-            let peer_rank = cx.env().peers.rank(owners.peer(*slot), cx.now().instant);
-            (!needed.contains(*slot), peer_rank, *slot)
+            let preference = cx.env().peers.preference(owners.peer(*slot), cx.now().instant);
+            (!needed.contains(*slot), preference, *slot)
         };
         let Some(slot) = candidates.min_by_key(rank) else { return send_fallback_read(cx, operation) };
         read.contacted.insert(slot);

@@ -324,7 +324,7 @@ pub(super) fn hedge_forward(replicator: &mut Replicator, cx: &mut ShardContext<'
     let (now, env) = (cx.now(), cx.env_mut());
     let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
     let candidates = forward.candidates.iter().rev().copied().filter(|peer| env.peers.is_up(*peer));
-    let Some(peer) = candidates.min_by_key(|peer| env.peers.rank(*peer, now.instant)) else { return };
+    let Some(peer) = candidates.min_by_key(|peer| env.peers.preference(*peer, now.instant)) else { return };
     if env.peers.latency.try_hedge_to(peer, forward.peer, now.instant) {
         forward.hedged_to = Some(peer);
         // If both time out, try the owners that do not have the request first.
@@ -391,7 +391,7 @@ pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) 
 /// node without a copy can have an outdated set. Its last resort are the owners that the layout assigns.
 pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
-    candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant));
+    candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant));
     if !cx.env().owns(partition) {
         let view = &cx.env().view;
         for peer in view.layout.owners(partition).filter_map(|node| view.peer_of(node)) {

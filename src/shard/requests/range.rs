@@ -320,7 +320,7 @@ impl RangeCoordinator {
             let (_, needed) = quorums.missing(query.counted.union(pending));
             let proposers = query.awaited_proposers().difference(query.contacted);
             let candidates = if proposers.count() > 0 { proposers } else { needed.difference(query.contacted) }.iter();
-            let rank = |slot: &_| (cx.env().peers.rank(owners.peer(*slot), now.instant), *slot);
+            let rank = |slot: &_| (cx.env().peers.preference(owners.peer(*slot), now.instant), *slot);
             let Some(slot) = candidates.min_by_key(rank) else { break };
             let peer = owners.peer(slot);
             query.contacted.insert(slot);
@@ -638,7 +638,7 @@ impl RangeQuery {
         let (now, env, owners) = (cx.now().instant, cx.env_mut(), self.owners);
         self.hedge_at = now.after(env.peers.latency.hedge_check_delay(now.since(self.started_at)));
         let unused = owners.slots().filter(|slot| !self.contacted.contains(*slot)).map(|slot| owners.peer(slot));
-        let best = unused.filter(|peer| env.peers.is_up(*peer)).min_by_key(|peer| env.peers.rank(*peer, now));
+        let best = unused.filter(|peer| env.peers.is_up(*peer)).min_by_key(|peer| env.peers.preference(*peer, now));
         let Some(best) = best else { return };
         for slot in self.contacted.difference(self.replied).difference(self.timed_out).iter() {
             if env.peers.latency.try_hedge_to(best, owners.peer(slot), now) {
