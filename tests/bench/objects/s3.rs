@@ -1,7 +1,7 @@
 //! A minimal S3 client for benchmarks. It sends signed requests on persistent connections and discards response bodies.
 
 use std::net::SocketAddr;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::BytesMut;
@@ -37,6 +37,17 @@ impl S3Connection {
 
     /// Sends a request with `chunks` as its body, and returns the length of the response body in bytes.
     pub(crate) async fn request(&mut self, method: &str, path: &str, chunks: &[&[u8]]) -> anyhow::Result<usize> {
+        self.request_paced(method, path, chunks, Duration::ZERO).await
+    }
+
+    /// Like [`Self::request`], but sends at most one chunk per `interval` on average.
+    pub(crate) async fn request_paced(
+        &mut self,
+        method: &str,
+        path: &str,
+        chunks: &[&[u8]],
+        interval: Duration,
+    ) -> anyhow::Result<usize> {
         let length: usize = chunks.iter().map(|chunk| chunk.len()).sum();
         let mut headers = self.endpoint.signed_headers(method, path, length).into_bytes();
         let mut chunks = chunks.iter();
@@ -45,8 +56,13 @@ impl S3Connection {
             chunks.by_ref().for_each(|chunk| headers.extend_from_slice(chunk));
         }
         self.stream.write_all(&headers).await?;
+        let mut due = Instant::now();
         for chunk in chunks {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due.into()).await;
+            }
             self.stream.write_all(chunk).await?;
+            due += interval;
         }
         self.read_response(method, path).await
     }

@@ -1,6 +1,6 @@
 //! A local cluster with a connected client, and the resource usage of its servers (Linux only).
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::ops::Sub;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -125,9 +125,14 @@ impl Cluster {
         Ok(try_join_all((0..self.nodes.names().len()).map(|node| self.metric(node, name))).await?.iter().sum())
     }
 
-    /// Returns the total size of a node's table files and blob files.
+    /// Returns the total size of a node's table files, blob files and chunk files.
     pub(crate) fn stored_bytes(&self, node: &str) -> Result<f64> {
-        Ok(data_file_bytes(&self.nodes.data_dir(node))? as f64)
+        let dir = self.nodes.data_dir(node);
+        let chunks = dir.join("chunks");
+        let is_data = |path: &Path| {
+            path.starts_with(&chunks) || path.extension().is_some_and(|suffix| suffix == "sst" || suffix == "blob")
+        };
+        Ok(file_bytes(&dir, &is_data)? as f64)
     }
 
     /// Waits until flushes, compactions and repairs have ended.
@@ -153,19 +158,18 @@ pub(crate) async fn wait_for(what: &str, mut check: impl AsyncFnMut() -> Result<
     Ok(())
 }
 
-fn data_file_bytes(dir: &Path) -> Result<u64> {
-    let mut bytes = 0;
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            bytes += data_file_bytes(&path)?;
-        } else if path.extension().is_some_and(|extension| extension == "sst" || extension == "blob") {
-            bytes += match path.metadata() {
-                // A compaction has just removed the file.
-                Err(error) if error.kind() == ErrorKind::NotFound => 0,
-                metadata => metadata?.len(),
-            };
-        }
+/// Returns the total size of the files below `path` that `is_counted` selects.
+fn file_bytes(path: &Path, is_counted: &impl Fn(&Path) -> bool) -> io::Result<u64> {
+    let bytes = if path.is_dir() {
+        path.read_dir().and_then(|entries| entries.map(|entry| file_bytes(&entry?.path(), is_counted)).sum())
+    } else if is_counted(path) {
+        path.metadata().map(|metadata| metadata.len())
+    } else {
+        Ok(0)
+    };
+    match bytes {
+        // The server has just removed it.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+        bytes => bytes,
     }
-    Ok(bytes)
 }

@@ -3,6 +3,7 @@
 //! ```text
 //!   make bench-scale
 //!   make bench-scale ARGS='repair listing --scale 0.1'
+//!   OLD_QUORATE=/tmp/before NEW_QUORATE=/tmp/after make bench-scale ARGS='small chunks'
 //!   make bench-etcd
 //! ```
 //!
@@ -25,12 +26,16 @@ mod failover;
 #[expect(dead_code, reason = "only the process tests drop packets")]
 mod fault_proxy;
 mod feed;
+mod flushes;
 mod grpc;
 mod http;
 mod load;
 mod ordered;
+mod previous;
 mod repair;
 mod requests;
+#[path = "../objects/s3.rs"]
+mod s3;
 mod slow_node;
 mod storage;
 
@@ -48,7 +53,7 @@ use crate::repair::Hints;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Measures a slow node, repair, disk space, large data and linearizable tables. Needs 5 GiB of disk space.
+/// Measures a slow node, repair, disk space, large data and linearizable tables. Needs 10 GiB of disk space.
 #[derive(Debug, Parser)]
 struct Options {
     /// Scenarios to run. Defaults to all but etcd and backup.
@@ -57,7 +62,7 @@ struct Options {
     #[arg(long, default_value_t = 1.0)]
     scale: f64,
     /// Server executable, for measuring another build.
-    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
+    #[arg(long, env = "NEW_QUORATE", default_value = env!("CARGO_BIN_EXE_quorate"))]
     server: PathBuf,
     /// Directory on the disk under test.
     #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
@@ -83,6 +88,12 @@ impl Options {
 enum Scenario {
     /// Tail latency while one of three nodes runs a tenth of the time.
     SlowNode,
+    /// Tail latency of sustained inserts in seconds in which a flush or compaction starts.
+    Flushes,
+    /// CPU time of small gets and puts, relative to the previous release.
+    Small,
+    /// CPU time, speed and disk writes of large objects, relative to the previous release.
+    Chunks,
     /// 128 writers on one key.
     HotKey,
     /// CPU time of a get over HTTP.
@@ -152,6 +163,9 @@ async fn run(options: &Options) -> Result<()> {
     for scenario in scenarios {
         let result = match scenario {
             Scenario::SlowNode => slow_node::tail_latency(options).await,
+            Scenario::Flushes => flushes::tail_latency(options).await,
+            Scenario::Small => previous::small_requests(options).await,
+            Scenario::Chunks => previous::large_objects(options).await,
             Scenario::HotKey => requests::hot_key(options).await,
             Scenario::Http => requests::http_get(options).await,
             Scenario::Listing => requests::listing_and_reverse_range(options).await,

@@ -3,15 +3,14 @@
 use std::cell::RefCell;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{Cluster, default_nodes};
 use crate::http::item_path;
-use crate::load::{Keys, fill, get, scatter, value};
+use crate::load::{self, Keys, fill, get, open_loop, scatter, value};
 use crate::{KIB, Options, ROUNDS, median, report};
 
 const KEYS: Keys = Keys::Distinct("slow");
@@ -20,8 +19,6 @@ const REQUESTS_PER_SECOND: u64 = 2_000;
 const ROUND_SECONDS: u64 = 5;
 const PAUSED: Duration = Duration::from_millis(90);
 const RUNNING: Duration = Duration::from_millis(10);
-/// Requests beyond this number wait in the load generator. The wait counts toward their latency.
-const IN_FLIGHT_MAX: usize = 512;
 
 pub(crate) async fn tail_latency(options: &Options) -> Result<()> {
     let cluster = Cluster::start(&default_nodes(options)).await?;
@@ -86,24 +83,7 @@ fn pause_repeatedly(pid: Pid, stopped: &mpsc::Receiver<()>) -> Result<()> {
     Ok(())
 }
 
-/// Runs one round of open-loop load. Latency is measured from the time at which a request was due.
+/// Runs one round of open-loop load, and returns its p99 latency in milliseconds.
 pub(crate) async fn p99_ms(options: &Options, request: &impl AsyncFn(u64) -> Result<()>) -> Result<f64> {
-    let rate = options.scaled(REQUESTS_PER_SECOND);
-    let (sender, mut schedule) = tokio::sync::mpsc::unbounded_channel();
-    // tokio's timers would add up to a millisecond to every request, which would flatter the ratio.
-    thread::spawn(move || {
-        let started = Instant::now();
-        (0..rate * ROUND_SECONDS).try_for_each(|number| {
-            let due = started + Duration::from_micros(number * 1_000_000 / rate);
-            thread::sleep(due.saturating_duration_since(Instant::now()));
-            sender.send((number, due))
-        })
-    });
-    let mut latencies: Vec<Duration> = stream::poll_fn(|cx| schedule.poll_recv(cx))
-        .map(async |(number, due)| request(number).await.map(|()| due.elapsed()))
-        .buffer_unordered(IN_FLIGHT_MAX)
-        .try_collect()
-        .await?;
-    latencies.sort_unstable();
-    Ok(latencies[latencies.len() * 99 / 100].as_secs_f64() * 1e3)
+    open_loop(options.scaled(REQUESTS_PER_SECOND), ROUND_SECONDS, request).await.map(load::p99_ms)
 }

@@ -70,7 +70,7 @@ pub(crate) async fn write_amplification(options: &Options) -> Result<()> {
     cluster.wait_until_idle().await?;
     let (used, mebibytes) = (cluster.usage()? - before, (count * OBJECT_MIB) as f64);
     let measurements = format!("{}; {:.1} ms of CPU per MiB", mib(used.written), used.cpu_us / 1e3 / mebibytes);
-    report("Bytes written / stored, second GiB of objects", used.written / MIB as f64 / mebibytes, 2.2, measurements);
+    report("Bytes written / stored, second GiB of objects", used.written / MIB as f64 / mebibytes, 1.1, measurements);
     Ok(())
 }
 
