@@ -249,11 +249,11 @@ impl Dispatcher {
         }
         let now = cx.now().instant;
         cx.env_mut().peers.latency.record_reply(peer, frame.header.correlation, frame.body.len(), now);
-        // Pings are faster than writes, so they must not shorten the time after which a write is sent elsewhere.
+        // A peer with a stuck disk still answers pings, so they do not count as a response.
         if frame.header.correlation == PING_CORRELATION {
             return;
         }
-        cx.env_mut().peers.record_response(peer, now);
+        cx.env_mut().peers.record_response(peer);
         // Error frames are exempt: they carry no stale data, and may come from a thread that does not know the epoch.
         if frame.kind() != Some(Kind::Error) && !cx.env().accepts_epoch(frame.header.purge_epoch) {
             cx.env_mut().counters.frames_fenced += u64::from(cx.env().admitted);

@@ -1,8 +1,8 @@
 //! Ranking of peers by recent latency, and the timing and budget of hedges (Dean and Barroso, "The Tail at Scale").
 //!
 //! Clients, forwarding nodes and coordinators each keep a [`LatencyTracker`]. They use the owner with the best
-//! [`PeerRank`], and preference-list order among equals. Ranks are coarse so that a key stays with its first owner
-//! while the owners are comparable.
+//! [`PeerRank`], then the one at the smallest [`Distance`], and preference-list order among equals. Both are coarse so
+//! that a key keeps one coordinator per site while the owners are comparable.
 //!
 //! # Measurement
 //!
@@ -12,6 +12,9 @@
 //!
 //! The *baseline* is the latency that the faster half of the peers rarely exceeds. A slow minority cannot raise it,
 //! but it rises when all peers are overloaded. A reply is *late* after twice the baseline.
+//!
+//! A peer is not late for being far: the minimum round-trip time of its link is subtracted from each measurement. If
+//! most peers are far, a reply may also take half their round trip longer, because turning to them would cost more.
 //!
 //! # Slow peers
 //!
@@ -47,6 +50,8 @@ pub const PING_CORRELATION: u64 = u64::MAX;
 
 /// Minimum interval between pings to one peer. It bounds their cost at high request rates.
 const PING_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum interval between pings to one peer, in round trips. It bounds the traffic between sites.
+const PING_ROUND_TRIPS: u32 = 4;
 /// Minimum interval between updates of a baseline, each of which visits all peers.
 const BASELINE_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time after which a reply is late. Delays of a few milliseconds are normal on a busy machine.
@@ -112,6 +117,8 @@ struct Baseline {
     latency: Option<Duration>,
     /// The number of peers from which `latency` was computed.
     peers: usize,
+    /// Half the median round-trip time of all links. A shorter delay is not worth avoiding.
+    tolerance: Duration,
     update_at: Instant,
 }
 
@@ -136,7 +143,7 @@ struct PeerLatency {
 struct TimedRequest {
     correlation: u64,
     sent_at: Instant,
-    /// The time from which the wait counts against the peer: `sent_at` plus the time allowed for large frames.
+    /// The time from which the wait counts against the peer: `sent_at` plus the link's delay and transfer time.
     counts_from: Instant,
 }
 
@@ -194,7 +201,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
     pub fn lacks_comparison(&self) -> bool {
         let [read, ping] = &self.baselines;
         // Pings add no peers to the baseline of reads, so they continue for as long as reads could be hiding a delay.
-        ping.peers == 1 || read.peers == 1 && read.late_after() > LATE_MIN
+        ping.peers == 1 || read.peers == 1 && read.late_after() > LATE_MIN.max(read.tolerance)
     }
 
     /// Returns the peers that are slow or stalled.
@@ -228,6 +235,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         let state = self.peers.entry(peer).or_default();
         // An unanswered ping is repeated, because a full stream may have rejected it.
         let interval = if state.timed[SampleKind::Ping as usize].is_some() { STALL } else { PING_INTERVAL };
+        let interval = interval.max(state.link.min_rtt.saturating_mul(PING_ROUND_TRIPS));
         let is_due = state.pinged_at.is_none_or(|at| now.since(at) >= interval);
         if is_due {
             state.pinged_at = Some(now);
@@ -255,24 +263,31 @@ impl<P: Ord + Copy> LatencyTracker<P> {
     fn record_sample(&mut self, peer: P, kind: usize, timed: &TimedRequest, now: Instant) {
         let (state, baseline) = (self.peers.entry(peer).or_default(), &mut self.baselines[kind]);
         state.update_penalty(baseline.lateness(timed, now), now);
-        let sample = now.since(timed.sent_at).min(SAMPLE_MAX);
+        let sample = now.since(timed.sent_at).saturating_sub(state.link.min_rtt).min(SAMPLE_MAX);
         let estimate = state.estimates[kind].get_or_insert(LatencyEstimate { mean: sample, deviation: sample / 2 });
         estimate.deviation = (estimate.deviation * 7 + estimate.mean.abs_diff(sample)) / 8;
         estimate.mean = (estimate.mean * 7 + sample) / 8;
         if now >= baseline.update_at {
             let estimates = self.peers.values().filter_map(|state| state.estimates[kind]);
-            let mut bounds: Vec<Duration> = estimates.map(|estimate| estimate.mean + estimate.deviation * 4).collect();
-            let lower_median = (bounds.len() - 1) / 2;
-            baseline.latency = Some(*bounds.select_nth_unstable(lower_median).1);
+            let bounds: Vec<Duration> = estimates.map(|estimate| estimate.mean + estimate.deviation * 4).collect();
             baseline.peers = bounds.len();
+            baseline.latency = Some(lower_median(bounds));
+            baseline.tolerance = lower_median(self.peers.values().map(|state| state.link.min_rtt).collect()) / 2;
             baseline.update_at = now.after(BASELINE_INTERVAL);
         }
     }
 
-    /// Returns the time after which a coordinator hedges the read of one item, if the budget allows it.
+    /// Returns the time after which a coordinator hedges the read of one item from `peers`, if the budget allows it.
     #[must_use]
-    pub fn hedge_delay(&self) -> Duration {
-        self.baselines[SampleKind::Read as usize].latency.unwrap_or_default().clamp(HEDGE_MIN, STALL)
+    pub fn hedge_delay(&self, peers: impl IntoIterator<Item = P>) -> Duration {
+        let baseline = &self.baselines[SampleKind::Read as usize];
+        self.round_trip(peers) + baseline.latency.unwrap_or_default().max(baseline.tolerance).clamp(HEDGE_MIN, STALL)
+    }
+
+    /// Returns the time before which the farthest of `peers` cannot reply.
+    #[must_use]
+    pub fn round_trip(&self, peers: impl IntoIterator<Item = P>) -> Duration {
+        peers.into_iter().map(|peer| self.link(peer).min_rtt).max().unwrap_or_default()
     }
 
     /// Returns a lower bound for timeouts that contact another replica regardless of the hedge budget. It keeps them
@@ -314,7 +329,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
 
 impl Baseline {
     fn late_after(&self) -> Duration {
-        self.latency.map_or(STALL, |latency| (latency * 2).max(LATE_MIN))
+        self.latency.map_or(STALL, |latency| (latency * 2).max(LATE_MIN).max(self.tolerance))
     }
 
     /// Returns the time for which the reply to `timed` has been late, if it is.
@@ -329,7 +344,7 @@ impl PeerLatency {
     }
 
     fn start_timing(&mut self, kind: SampleKind, correlation: u64, now: Instant) {
-        let counts_from = now.max(self.transfer_until);
+        let counts_from = now.max(self.transfer_until).after(self.link.min_rtt);
         self.timed[kind as usize].get_or_insert(TimedRequest { correlation, sent_at: now, counts_from });
     }
 
@@ -348,6 +363,11 @@ impl PeerLatency {
         }
         self.sampled_at = now;
     }
+}
+
+fn lower_median(mut durations: Vec<Duration>) -> Duration {
+    let middle = (durations.len() - 1) / 2;
+    *durations.select_nth_unstable(middle).1
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ fn large_frames_do_not_make_a_peer_slow() {
         }
         assert_eq!(tracker.rank(0, at(1_500)), rank);
         assert_eq!(tracker.rank(0, at(1_500).after(SLOW_EXPIRY)), PeerRank::Normal);
-        assert_eq!(tracker.hedge_delay(), HEDGE_MIN, "one peer must not raise the baseline");
+        assert_eq!(tracker.hedge_delay([0]), HEDGE_MIN, "one peer must not raise the baseline");
     }
 }
 
@@ -147,5 +147,44 @@ fn hedges_are_limited_to_5_percent_plus_a_burst() {
     for (reads, hedges) in [(0, 100), (1_000, 50), (100_000, 100)] {
         (0..reads).for_each(|_| tracker.add_hedge_token());
         assert_eq!((0..1_000).filter(|_| tracker.try_hedge()).count(), hedges);
+    }
+}
+
+const fn link(rtt_ms: u64) -> LinkStats {
+    LinkStats { min_rtt: Duration::from_millis(rtt_ms), bytes_per_second: 0 }
+}
+
+#[test]
+fn distance_has_one_class_below_5_ms_and_then_one_per_doubling() {
+    let classes = [0, 4, 5, 9, 10, 19, 20, 39, 40, 80].map(|rtt_ms| link(rtt_ms).distance());
+    assert_eq!(classes[0], Distance::NEARBY);
+    for (index, pair) in classes.windows(2).enumerate() {
+        assert_eq!(pair[0] < pair[1], index % 2 == 1 || index == 8, "{pair:?}");
+    }
+}
+
+#[test]
+fn far_peer_is_late_only_beyond_its_round_trip() {
+    for (latency, is_slow) in [(81, false), (130, true)] {
+        let mut client = ModelClient::default();
+        client.tracker.set_link(0, link(80));
+        client.run(5_000, Read, |_, _| latency);
+        assert_eq!(client.tracker.slow_peers(at(client.now)).eq([0]), is_slow, "{latency} ms");
+        assert_eq!(client.tracker.hedge_delay([0, 1]), Duration::from_millis(80) + client.tracker.hedge_delay([1]));
+    }
+}
+
+#[test]
+fn near_peer_is_kept_while_its_delay_is_small_against_the_distance_of_the_others() {
+    for (delay, rank) in [(10, PeerRank::Normal), (30, PeerRank::Slow)] {
+        let mut tracker = LatencyTracker::default();
+        for start in (0..5_000).step_by(100) {
+            for (peer, rtt_ms, latency) in [(0, 0, delay), (1, 40, 41), (2, 80, 81)] {
+                tracker.set_link(peer, link(rtt_ms));
+                tracker.record_read(peer, start, at(start));
+                tracker.record_reply(peer, start, 0, at(start + latency));
+            }
+        }
+        assert_eq!(tracker.rank(0, at(5_000)), rank, "{delay} ms");
     }
 }

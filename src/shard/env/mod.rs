@@ -3,6 +3,7 @@
 //! This module does not deal with items. Stored data is managed by `local`, which depends on it.
 
 mod bulk_repairs;
+mod contention;
 mod correlation;
 mod counters;
 mod deadline;
@@ -33,7 +34,7 @@ use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
+use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
@@ -48,6 +49,7 @@ use rand_core::SeedableRng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use self::bulk_repairs::BulkRepairs;
+use self::contention::Contention;
 use self::deadline::{budget_of, kind_label};
 use self::owners::PartitionTable;
 use self::peers::Peers;
@@ -114,6 +116,7 @@ pub(crate) struct ShardEnv {
     pub(crate) counters: Counters,
     pub(crate) throttle: Throttle,
     pub(crate) bulk_repairs: BulkRepairs,
+    pub(crate) contention: Contention,
     #[cfg(any(test, feature = "fault-injection"))]
     pub(crate) injected_bug: Option<InjectedBug>,
     /// Whether the shard is shutting down and rejects new client requests.
@@ -150,6 +153,7 @@ impl ShardEnv {
             counters: Counters::default(),
             throttle: Throttle::default(),
             bulk_repairs: BulkRepairs::default(),
+            contention: Contention::default(),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_bug: None,
             stopping: false,
@@ -378,7 +382,7 @@ impl ShardEnv {
     /// Decides where a request for `address` is handled. If it belongs to another shard of this node, forwards it
     /// there.
     pub(crate) fn route(&mut self, source: Source, address: &Address, frame: Frame) -> Result<Destination, Failure> {
-        let hash = KeyHash::of(address, self.view.layout.parameters().hash_seed);
+        let hash = self.key_hash(address);
         let partition = partition_of(hash, self.view.layout.partition_bits());
         // This also applies to partitions that the node does not own, because hints belong to their partition's shard.
         if let Some(shard) = self.other_shard(partition) {
@@ -393,6 +397,10 @@ impl ShardEnv {
             return Err(Failure::new(FailureCode::Stopping, "this node is shutting down; retry on another node"));
         }
         Ok(Destination::Local(partition, hash, frame.header))
+    }
+
+    pub(crate) fn key_hash(&self, address: &Address) -> KeyHash {
+        KeyHash::of(address, self.view.layout.parameters().hash_seed)
     }
 
     /// Routes a peer's request for an item, and rejects it if the peer uses a different replica configuration.
@@ -495,12 +503,12 @@ impl ShardEnv {
         }
     }
 
-    /// Credits a read or forwarded request for `partition` to the hedge budget. If an owner is being avoided, also
-    /// pings the owners to detect its recovery.
+    /// Credits a read or forwarded request for `partition` to the hedge budget. If an owner is being avoided
+    /// because it seems slow or far, also pings the owners to detect a change.
     pub(crate) fn track_request(&mut self, partition: PartitionId, now: Instant) {
         self.peers.latency.add_hedge_token();
         let owners = *self.owners(partition);
-        if owners.peers().any(|peer| self.peers.latency.rank(peer, now) != PeerRank::Normal) {
+        if owners.peers().any(|peer| self.peers.latency.preference(peer, now) != (PeerRank::Normal, Distance::NEARBY)) {
             owners.peers().for_each(|peer| self.ping(peer, partition, now));
         }
     }

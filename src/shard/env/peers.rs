@@ -21,9 +21,9 @@ struct PeerState {
     up: bool,
     /// Whether the failure detector has declared the peer unreachable.
     unreachable: bool,
-    /// Moving average of the round-trip time, in nanoseconds.
+    /// Moving average of the round-trip time beyond the link's minimum, in nanoseconds.
     mean_rtt: u64,
-    /// Estimated 99th percentile of the round-trip time, in nanoseconds.
+    /// Estimated 99th percentile of that time, in nanoseconds.
     p99_rtt: u64,
     /// The time at which the first request since the peer's last response was sent.
     unresponsive_since: Option<Instant>,
@@ -77,21 +77,26 @@ impl Peers {
         }
     }
 
-    /// Records a response from `peer` and updates the round-trip time estimates that time fallbacks.
-    pub(crate) fn record_response(&mut self, peer: PeerIndex, now: Instant) {
-        let Some(state) = self.states.get_mut(peer.as_index()) else { return };
-        if let Some(since) = state.unresponsive_since.take() {
-            let sample = u64::try_from(now.since(since).min(RTT_SAMPLE_MAX).as_nanos()).unwrap_or(u64::MAX);
-            state.mean_rtt =
-                if state.mean_rtt == 0 { sample } else { state.mean_rtt - state.mean_rtt / 8 + sample / 8 };
-            // Frugal streaming quantile: one step up for a sample above the estimate, 1/99 of a step down otherwise.
-            let step = state.mean_rtt / 2 + 1;
-            state.p99_rtt = if sample > state.p99_rtt {
-                state.p99_rtt.saturating_add(step)
-            } else {
-                state.p99_rtt - state.p99_rtt.min(step / 99)
-            };
+    /// Records a response of any kind from `peer`.
+    pub(crate) fn record_response(&mut self, peer: PeerIndex) {
+        if let Some(state) = self.states.get_mut(peer.as_index()) {
+            state.unresponsive_since = None;
         }
+    }
+
+    /// Records the time that `peer` took to answer one read or write, from which its fallback delay follows.
+    pub(crate) fn record_round_trip(&mut self, peer: PeerIndex, latency: Duration) {
+        let Some(state) = self.states.get_mut(peer.as_index()) else { return };
+        let latency = latency.saturating_sub(self.latency.link(peer).min_rtt);
+        let sample = u64::try_from(latency.min(RTT_SAMPLE_MAX).as_nanos()).unwrap_or(u64::MAX);
+        state.mean_rtt = if state.mean_rtt == 0 { sample } else { state.mean_rtt - state.mean_rtt / 8 + sample / 8 };
+        // Frugal streaming quantile: one step up for a sample above the estimate, 1/99 of a step down otherwise.
+        let step = state.mean_rtt / 2 + 1;
+        state.p99_rtt = if sample > state.p99_rtt {
+            state.p99_rtt.saturating_add(step)
+        } else {
+            state.p99_rtt - state.p99_rtt.min(step / 99)
+        };
     }
 
     /// Returns the rank of `peer` for the choice of a replica or coordinator. A peer that is down has the worst rank.
@@ -104,6 +109,11 @@ impl Peers {
         (self.rank(peer, now), self.latency.link(peer).distance())
     }
 
+    /// Returns whether `peer` is in this node's site, or in one that is as good as that.
+    pub(crate) fn is_nearby(&self, peer: PeerIndex) -> bool {
+        self.latency.link(peer).distance() == Distance::NEARBY
+    }
+
     /// Returns how long to wait for `peer` before using a fallback, for a request that needs `round_trips` round trips.
     ///
     /// The time for which the peer has already been unresponsive is subtracted. Otherwise every request during a
@@ -113,13 +123,28 @@ impl Peers {
         let base = Duration::from_nanos(state.p99_rtt.saturating_mul(FALLBACK_DELAY_FACTOR))
             .clamp(FALLBACK_DELAY_MIN, FALLBACK_DELAY_MAX);
         let unresponsive_for = state.unresponsive_since.map_or(Duration::ZERO, |since| now.since(since));
-        (base * round_trips).saturating_sub(unresponsive_for).max(FALLBACK_DELAY_MIN)
+        let link_delay = self.latency.link(peer).min_rtt;
+        ((link_delay + base) * round_trips).saturating_sub(unresponsive_for).max(link_delay + FALLBACK_DELAY_MIN)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::latency::LinkStats;
+
     use super::*;
+
+    #[test]
+    fn fallback_delay_follows_the_link_and_the_latency_of_single_requests() {
+        let millis = Duration::from_millis;
+        let peer = PeerIndex::new(0);
+        let mut peers = Peers::new(1);
+        peers.latency.set_link(peer, LinkStats { min_rtt: millis(80), bytes_per_second: 0 });
+        assert_eq!(peers.fallback_delay(peer, 1, Instant::default()), millis(80) + FALLBACK_DELAY_MIN);
+        (0..100).for_each(|_| peers.record_round_trip(peer, millis(120)));
+        let delay = peers.fallback_delay(peer, 1, Instant::default());
+        assert!((millis(80 + 3 * 39)..millis(80 + 3 * 61)).contains(&delay), "{delay:?}");
+    }
 
     #[test]
     fn stalled_peer_keeps_its_rank_until_its_reachability_changes() {

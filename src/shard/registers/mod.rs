@@ -1,7 +1,8 @@
 //! Linearizable items: the Paxos rounds for tables whose names end in `.cas`.
 //!
 //! Any verified owner coordinates the requests that reach it, and several may do so at once. Clients and forwarding
-//! nodes prefer the first owner only because a coordinator that keeps an item saves a round trip per write.
+//! nodes prefer the first owner in their site only because a coordinator that keeps an item saves a round trip per
+//! write.
 //! `src/docs/linearizability.md` has the protocol, and `quorate_protocol::register` the sequential semantics.
 //!
 //! | Module | Contents |
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 use quorate_protocol::latency::PeerRank;
 use quorate_protocol::replica::ItemKey;
+use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Address, Instant, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, Frame, Header, Kind, UpdateRequest, Vote};
@@ -115,7 +117,7 @@ impl RegisterCoordinator {
             owners.peers().for_each(|peer| env.ping(peer, partition, now));
         }
         let (partition, key) = match destination {
-            Destination::Local(partition, hash, header) if !prefers_other_owner(cx, partition, &header) => {
+            Destination::Local(partition, hash, header) if !prefers_other_owner(cx, partition, hash, &header) => {
                 (partition, ItemKey::new(&address, hash))
             }
             Destination::Local(partition, ..) | Destination::Remote(partition, _) => {
@@ -279,15 +281,30 @@ impl RegisterCoordinator {
 /// Returns whether this owner should forward a request that it could coordinate.
 ///
 /// It does so if its clock is wrong, because revisions follow the clock. It also routes the requests of its own HTTP
-/// and S3 APIs, which would otherwise make every owner a coordinator.
-fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, header: &Header) -> bool {
+/// and S3 APIs, which would otherwise make every owner in this site a coordinator. A request leaves the site only if
+/// other sites compete for its key.
+fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, key: KeyHash, header: &Header) -> bool {
     let (env, now) = (cx.env(), cx.now());
     if header.forwarded() {
         false
     } else if env.clock_skew_ms(now).is_some() {
         env.coordinators(partition).any(|peer| env.peers.is_up(peer))
     } else {
-        header.is_unrouted() && earlier_owners(cx, partition).any(|it| env.peers.rank(it, now.instant) < PeerRank::Slow)
+        let is_contended = env.contention.is_contended(key, now.instant);
+        let is_better = |peer| {
+            (is_contended || header.is_unrouted() && env.peers.is_nearby(peer))
+                && env.peers.rank(peer, now.instant) < PeerRank::Slow
+        };
+        earlier_owners(cx, partition).any(is_better)
+    }
+}
+
+/// Records that a round for the item at `address` was outbid, if the item's first owner is in another site.
+fn record_outbid(cx: &mut ShardContext<'_>, partition: PartitionId, address: &Address) {
+    if earlier_owners(cx, partition).next().is_some_and(|first| !cx.env().peers.is_nearby(first)) {
+        let key = cx.env().key_hash(address);
+        let now = cx.now().instant;
+        cx.env_mut().contention.record_outbid(key, now);
     }
 }
 

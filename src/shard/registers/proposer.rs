@@ -454,10 +454,13 @@ impl Proposer {
 
     fn reply(&mut self, cx: &mut RoundContext<'_, '_>, chosen: ProposalId, votes: &VoteCollector) {
         let has_writes = self.batch.iter().any(|request| request.verb() == Verb::Put);
+        let env = cx.shard.env();
         let summary = RoundSummary {
             dot: chosen.dot(),
             voters: if has_writes { votes.voters(cx.shard.env()) } else { Vec::new() },
             contended: self.refusals > 0 || self.batch.iter().chain(&self.queue).any(RegisterRequest::is_competing),
+            prefers_first_owner: !env.contention.is_empty()
+                && env.contention.is_contended(env.key_hash(&self.address), cx.shard.now().instant),
         };
         (self.refusals, self.expiry_deadline) = (0, None);
         cx.monitor.stats.registers.batch_size.record(self.batch.len() as u64);
@@ -492,6 +495,7 @@ impl Proposer {
     fn back_off(&mut self, cx: &mut RoundContext<'_, '_>) {
         cx.shard.env_mut().counters.cas_refusals += 1;
         self.refusals += 1;
+        super::record_outbid(cx.shard, self.partition, &self.address);
         let vote_time = cx.shared.vote_time.max(VOTE_TIME.0);
         self.pause(cx.shard, Duration::ZERO, backoff(vote_time, self.refusals, BACKOFF_MAX.max(vote_time * 4)));
     }

@@ -34,6 +34,8 @@ pub(super) struct RoundSummary {
     pub(super) dot: Dot,
     pub(super) voters: Vec<NodeId>,
     pub(super) contended: bool,
+    /// Whether other sites compete for the item, so that new requests should go to its first owner.
+    pub(super) prefers_first_owner: bool,
 }
 
 impl RegisterRequest {
@@ -110,7 +112,12 @@ impl RegisterRequest {
 
     /// Sends the result of the last evaluation, which a quorum has confirmed.
     pub(super) fn reply(mut self, cx: &mut ShardContext<'_>, monitor: &mut RequestMonitor, round: &RoundSummary) {
-        let header = |kind| cx.env().response_header(kind, self.frame.header.correlation);
+        // A forwarded request is not forwarded again, so the flag tells its sender to use the first owner next time.
+        let redirects = round.prefers_first_owner && self.frame.header.forwarded();
+        let header = |kind| {
+            let header = cx.env().response_header(kind, self.frame.header.correlation);
+            if redirects { header.as_forwarded() } else { header }
+        };
         let Some(evaluation) = self.evaluation else {
             let read = self.read.as_ref().expect("a round replies only to the requests that it has evaluated");
             let bytes = Frame::encode(header(Kind::GetReply), read);

@@ -76,7 +76,7 @@ impl VoteCollector {
         self.missing_proposer.take_if(|(missing, _)| *missing == proposer);
     }
 
-    /// Sends the request to as many more owners as a quorum needs, most responsive first.
+    /// Sends the request to as many more owners as a quorum needs, most responsive and nearest first.
     pub(super) fn ask_enough(&mut self, cx: &mut ShardContext<'_>) {
         let (now, failed) = (cx.now().instant, self.refused.union(self.unavailable));
         let candidates = self.missing_proposer.map_or(SlotSet::default(), |(_, candidates)| candidates);
@@ -115,7 +115,17 @@ impl VoteCollector {
 
     /// Asks the remaining owners because the vote is taking longer than usual.
     pub(super) fn handle_timeout(&mut self, cx: &mut ShardContext<'_>) {
-        let (now, waited) = (cx.now().instant, cx.now().instant.since(self.started_at));
+        let now = cx.now().instant;
+        let latency = &cx.env().peers.latency;
+        // The wait begins when the reply of the farthest owner that was asked could have arrived.
+        let pending = self.contacted.difference(self.granted.union(self.refused).union(self.unavailable));
+        let due = self.started_at.after(latency.round_trip(pending.iter().map(|slot| self.owners.peer(slot))));
+        let late_at = due.after(latency.hedge_check_delay(Duration::ZERO));
+        if now < late_at {
+            self.timeout_at = late_at;
+            return;
+        }
+        let waited = now.since(due);
         if let Some((_, candidates)) = self.missing_proposer.as_mut().filter(|_| waited >= PROPOSER_WAIT) {
             *candidates = SlotSet::default();
         }

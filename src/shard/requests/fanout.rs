@@ -88,7 +88,8 @@ pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<
     let now = cx.now().instant;
     let Some(operation) = replicator.operation(id) else { return };
     let Some(read) = &operation.read else { return };
-    let hedge_at = now.after(cx.env().peers.latency.hedge_delay());
+    let contacted = read.contacted.iter().map(|slot| operation.owners.peer(slot));
+    let hedge_at = now.after(cx.env().peers.latency.hedge_delay(contacted));
     let has_candidates = operation.owners.slots().any(|slot| !read.contacted.contains(slot));
     if read.purpose == ReadPurpose::FetchContext {
         let half_remaining = operation.deadline.since(now) / 2;

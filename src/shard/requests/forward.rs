@@ -4,8 +4,8 @@
 //! another owner is better placed to coordinate it, for example because this one is still joining. It also forwards a
 //! request that it has failed to coordinate (see [`may_forward_after`]): I23 (a healthy majority serves).
 //!
-//! 1. The node lists the other owners in the current replica set, and sends the request to the most responsive one with
-//!    the `forwarded` flag set. The flag prevents loops: the receiver does not forward the request again.
+//! 1. The node lists the other owners in the current replica set, and sends the request to the nearest responsive one
+//!    with the `forwarded` flag set. The flag prevents loops: the receiver does not forward the request again.
 //! 2. That owner coordinates the request. The forwarding node relays the reply to the client.
 //! 3. If the owner is down, is slow, or returns a retryable error, the node tries the next owner. Even a missed quorum
 //!    may be true only for that owner. The node still accepts a late reply from an earlier one.
@@ -25,10 +25,13 @@
 //! configuration, because the two nodes disagree about the owners. If no other owner serves the request, the request
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
+use bytes::Bytes;
+use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Consistency, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{
-    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, ReplicaConfigReply, decode_control, encode_control,
+    Body, Failure, FailureCode, Frame, GetRequest, Header, Kind, ReplicaConfigReply, UpdateRequest, decode_control,
+    encode_control,
 };
 
 use super::operation::{ClientRequest, ForwardedRequest, Operation};
@@ -189,7 +192,10 @@ impl Forwarder {
             // Split the remaining time evenly among this owner, the remaining candidates and fallback coordination.
             let shares = u32::try_from(forward.candidates.len()).unwrap_or(u32::MAX).saturating_add(2);
             let share = forward.deadline.since(now.instant) / shares;
-            let peer_timeout = cx.env().peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, now.instant);
+            // A nearby owner also needs round trips to the other sites.
+            let quorum_time = cx.env().peers.latency.round_trip(cx.env().owners(partition).peers());
+            let peer_timeout = cx.env().peers.fallback_delay(peer, FORWARD_TIMEOUT_FACTOR, now.instant)
+                + quorum_time * FORWARD_TIMEOUT_FACTOR;
             let overload_timeout = cx.env().peers.latency.timeout_min() * FORWARD_TIMEOUT_FACTOR;
             let timeout = peer_timeout.max(overload_timeout).min(share).max(FORWARD_TIMEOUT_MIN);
             cx.env_mut().peers.record_request(peer, now.instant);
@@ -269,8 +275,17 @@ impl Forwarder {
         let Some(forward) = replicator.in_flight.remove_forward(id) else { return };
         replicator.monitor.slow_log.record_forward(cx, &forward, code);
         let body = failure.map_or(frame.body, |failure| encode_control(&forward.final_failure(failure)));
-        // The `forwarded` flag tells the client that it should send such requests to another node in the future.
-        let header = Header { correlation: forward.correlation, ..frame.header }.as_forwarded();
+        let now = cx.now().instant;
+        if frame.header.forwarded()
+            && let Some(key) = register_key(cx, forward.kind, &forward.body)
+        {
+            cx.env_mut().contention.record_outbid(key, now);
+        }
+        // The `forwarded` flag tells the client to send all requests for this partition to another node in the future.
+        // One contended item is no reason for that.
+        let keeps_client = cx.env().owns(forward.partition) && is_contended(cx, forward.kind, &forward.body);
+        let header = Header { correlation: forward.correlation, ..frame.header };
+        let header = if keeps_client { header } else { header.as_forwarded() };
         cx.env_mut().reply(forward.source, Frame::new(header, body).to_bytes());
     }
 
@@ -363,7 +378,7 @@ pub(super) fn forward_of_frame(
 ) -> ForwardedRequest {
     let kind = frame.kind().expect("the request kind is validated before routing");
     let Frame { header, body } = frame;
-    let candidates = forward_candidates(cx, partition);
+    let candidates = forward_candidates(cx, partition, kind, &body);
     let deadline = deadline_of(source, &header);
     let mut forward = ForwardedRequest::new(source, header.correlation, kind, body, partition, candidates, deadline);
     forward.attempted = header.is_repeat();
@@ -389,9 +404,17 @@ pub(super) fn forward_of_operation(cx: &ShardContext<'_>, operation: Operation) 
 ///
 /// These are the other owners in the partition's current replica set. Owners announce a move only to each other, so a
 /// node without a copy can have an outdated set. Its last resort are the owners that the layout assigns.
-pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) -> Vec<PeerIndex> {
+pub(super) fn forward_candidates(
+    cx: &ShardContext<'_>,
+    partition: PartitionId,
+    kind: Kind,
+    body: &Bytes,
+) -> Vec<PeerIndex> {
     let mut candidates: Vec<PeerIndex> = cx.env().coordinators(partition).collect();
-    candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant));
+    match is_contended(cx, kind, body) {
+        true => candidates.sort_by_key(|peer| cx.env().peers.rank(*peer, cx.now().instant)),
+        false => candidates.sort_by_key(|peer| cx.env().peers.preference(*peer, cx.now().instant)),
+    }
     if !cx.env().owns(partition) {
         let view = &cx.env().view;
         for peer in view.layout.owners(partition).filter_map(|node| view.peer_of(node)) {
@@ -402,4 +425,21 @@ pub(super) fn forward_candidates(cx: &ShardContext<'_>, partition: PartitionId) 
     }
     candidates.reverse();
     candidates
+}
+
+/// Returns whether a request is for a linearizable item for which several sites compete.
+fn is_contended(cx: &ShardContext<'_>, kind: Kind, body: &Bytes) -> bool {
+    let contention = &cx.env().contention;
+    !contention.is_empty()
+        && register_key(cx, kind, body).is_some_and(|key| contention.is_contended(key, cx.now().instant))
+}
+
+/// Returns the hash of the key that a request addresses, if the request can be for a linearizable item.
+fn register_key(cx: &ShardContext<'_>, kind: Kind, body: &Bytes) -> Option<KeyHash> {
+    let address = match kind {
+        Kind::Get => GetRequest::decode(body.clone()).ok()?.address,
+        Kind::Update => UpdateRequest::decode(body.clone()).ok()?.address,
+        _ => return None,
+    };
+    Some(cx.env().key_hash(&address))
 }

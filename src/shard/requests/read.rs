@@ -239,7 +239,9 @@ impl ReadCoordinator {
         // Only owners have a slot, so `None` means that the peer is a fallback.
         let slot = operation.owners.slot_of(peer);
         if let Some(slot) = slot.filter(|_| operation.write.is_none()) {
-            replicator.monitor.stats.record_round_trip(peer, operation.elapsed_since_sent(slot, now.instant));
+            let latency = operation.elapsed_since_sent(slot, now.instant);
+            replicator.monitor.stats.record_round_trip(peer, latency);
+            cx.env_mut().peers.record_round_trip(peer, latency);
             operation.timings.record_reply(slot, now);
             if let Some(read) = &mut operation.read {
                 read.owners_answered.insert(slot);
@@ -517,7 +519,7 @@ impl ReadCoordinator {
             let request = ReadRequest { address: operation.address.clone(), dots: wanted };
             let header = operation.request_header(cx, Kind::Read);
             operation.send(cx, peer, Frame::encode(header, &request));
-            let delay = cx.env().peers.latency.hedge_delay();
+            let delay = cx.env().peers.latency.hedge_delay([peer]);
             replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
         }
         NextStep::Wait

@@ -210,6 +210,7 @@ impl Replicator {
             return;
         };
         self.monitor.stats.record_round_trip(peer, latency);
+        cx.env_mut().peers.record_round_trip(peer, latency);
         operation.timings.record_reply(slot, cx.now());
         write.add_result(slot, ReplicaAck::Stored { fsynced: reply.fsynced });
         self.poll_write(cx, id);

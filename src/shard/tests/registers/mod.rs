@@ -8,6 +8,7 @@ mod retries;
 mod revision_floor;
 mod rounds;
 mod settling;
+mod sites;
 
 use std::fmt::Debug;
 use std::time::Duration;
