@@ -31,6 +31,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | [`settings`] | QUIC parameters, with the reason for each value |
+//! | `congestion` | Cubic with an initial window that suits the path, and measurements of the link |
 //! | [`endpoint`], `udp_socket` | Binding of UDP ports, and socket I/O |
 //! | [`dial`] | Host name lookups, and attempts on each IP address of a host |
 //! | [`handshake`] | TLS, authorization and the hello exchange, which turn a connection into a session |
@@ -52,6 +53,7 @@ pub mod backpressure;
 pub mod client_quota;
 pub mod client_session;
 pub mod close_code;
+mod congestion;
 pub mod dial;
 pub mod endpoint;
 pub mod frame_stream;

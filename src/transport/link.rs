@@ -33,6 +33,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{FusedFuture as _, FutureExt as _};
 use quorate_pki::CredentialsWatch;
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::types::{HostPort, NodeId};
 use quorate_protocol::wire::{Frame, Hello, ProcessId};
 use rustls_pki_types::CertificateDer;
@@ -196,6 +197,12 @@ impl Link {
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
         self.0.lock().up.as_ref().map(|(_, peer)| peer.clone())
+    }
+
+    /// Returns the measurements of the current connection, or `None` while disconnected.
+    #[must_use]
+    pub fn link_stats(&self) -> Option<LinkStats> {
+        self.0.lock().up.as_ref().map(|(_, peer)| peer.link_stats())
     }
 
     /// Returns whether the connection to the node is currently established.

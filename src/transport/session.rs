@@ -8,12 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_pki::tls::peer_chain;
 use quorate_pki::{CertTime, CredentialsWatch, Identity, PeerError, Role, Validity};
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::types::NodeId;
 use quorate_protocol::types::limits::{CLIENT_FRAME_BYTES_MAX, CONTROL_FRAME_BYTES_MAX, FRAME_BYTES_MAX};
 use quorate_protocol::wire::{Hello, SenderRole};
 use rustls_pki_types::CertificateDer;
 
 use crate::close_code::{CloseCode, close, describe_close};
+use crate::congestion::LinkMeter;
 use crate::frame_stream::SendError;
 use crate::memory_budget::{ClientQuota, MemoryBudget};
 use crate::settings::{ConnectionPurpose, enlarge_windows};
@@ -91,6 +93,7 @@ impl WeakPeer {
 /// The connection and handshake results shared by the clones of a `Peer`.
 struct PeerInner {
     connection: quinn::Connection,
+    meter: Arc<LinkMeter>,
     chain: Vec<CertificateDer<'static>>,
     identity: Identity,
     not_after: CertTime,
@@ -107,7 +110,8 @@ impl Peer {
             Role::Client(_) => SenderRole::Client,
             Role::Admin(_) => SenderRole::Admin,
         };
-        Self(Arc::new(PeerInner { connection, chain, identity, not_after, sender, hello, version }))
+        let meter = LinkMeter::of(&connection);
+        Self(Arc::new(PeerInner { connection, meter, chain, identity, not_after, sender, hello, version }))
     }
 
     /// Returns a handle that does not keep the connection open.
@@ -120,6 +124,12 @@ impl Peer {
     #[must_use]
     pub fn connection(&self) -> &quinn::Connection {
         &self.0.connection
+    }
+
+    /// Returns the measurements of the link to the peer. This takes no lock.
+    #[must_use]
+    pub fn link_stats(&self) -> LinkStats {
+        self.0.meter.stats()
     }
 
     /// Returns the peer's socket address. An IPv4 peer has an IPv4 address, even on a dual-stack socket.

@@ -1,8 +1,8 @@
 //! QUIC transport parameters, with the reason for each value.
 //!
-//! quinn's defaults suit a few large transfers over the internet. Quorate sends many small frames within a data center,
-//! and bounds the memory that any peer can use. Two pitfalls are described at their constants: segmentation offload
-//! fails above an MTU of about 6,550 bytes, and the default initial window is only eight packets.
+//! quinn's defaults suit a few large transfers over the internet. Quorate sends many small frames, and bounds the
+//! memory that any peer can use. One pitfall is described at its constant: segmentation offload fails above an MTU of
+//! about 6,550 bytes. The initial congestion window is chosen in `congestion`.
 //!
 //! The connection window bounds a receiver's memory regardless of the stream windows, and flow control credit cannot be
 //! revoked. An accepted connection therefore starts with windows just large enough for a `Hello`, and `enlarge_windows`
@@ -11,10 +11,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quorate_protocol::wire::SenderRole;
+
+use crate::congestion::MeasuredCubicFactory;
 
 /// The kind of traffic that a connection carries, which determines its QUIC settings and frame size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -46,9 +47,6 @@ pub const UDP_PAYLOAD_BYTES_MAX: u16 = 6500;
 /// Maximum number of GSO segments that quinn passes to the kernel in one call.
 const SEGMENTS_MAX: u32 = 10;
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as u32 * SEGMENTS_MAX < 65_536);
-/// Initial congestion window, large enough to send a shard's burst of frames immediately. With quinn's default of
-/// 12,000 bytes, the ninth packet would wait for a round trip.
-const INITIAL_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 /// Number of received packets whose acknowledgment may be delayed so that it can be piggybacked on a reply.
 ///
 /// With QUIC's default of one, the second packet of a burst triggers a separate acknowledgment just before the reply.
@@ -60,7 +58,7 @@ const _: () = assert!((UNACKNOWLEDGED_PACKETS_MAX + 1) * (UDP_PAYLOAD_BYTES_MAX 
 /// Under heavy loss, the congestion window falls below `UNACKNOWLEDGED_PACKETS_MAX` and the sender stalls for this long
 /// per window; the default of 25 ms halved the throughput of large values. With 5 ms, a timer is always about to fire,
 /// which adds overhead at low load. A shorter delay also makes the sender retransmit a lost tail packet sooner.
-const ACK_DELAY_MAX: Duration = Duration::from_millis(10);
+pub(crate) const ACK_DELAY_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent streams per QUIC connection. This is twice what a connection needs: one stream for
 /// ordinary frames and one for large ones.
 pub const STREAMS_MAX: u32 = 4;
@@ -163,8 +161,6 @@ pub(crate) fn enlarge_windows(connection: &quinn::Connection, purpose: Connectio
 
 fn transport_config(purpose: ConnectionPurpose, side: Side, offload: SegmentationOffload) -> TransportConfig {
     let mut config = TransportConfig::default();
-    let mut congestion = CubicConfig::default();
-    congestion.initial_window(INITIAL_WINDOW_BYTES);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut ack_frequency = AckFrequencyConfig::default();
@@ -180,7 +176,7 @@ fn transport_config(purpose: ConnectionPurpose, side: Side, offload: Segmentatio
         .initial_rtt(INITIAL_RTT)
         .ack_frequency_config(Some(ack_frequency))
         .mtu_discovery_config(Some(discovery))
-        .congestion_controller_factory(Arc::new(congestion))
+        .congestion_controller_factory(Arc::new(MeasuredCubicFactory))
         .enable_segmentation_offload(offload == SegmentationOffload::On);
     // Only the connecting side opens streams.
     let streams = match side {

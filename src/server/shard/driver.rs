@@ -45,6 +45,9 @@ const INPUTS_PER_TURN: usize = 512;
 /// for one peer. Without it, an iteration with maximum-size values could reach 512 MiB.
 const TURN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// The interval at which an active shard is given new measurements of its links. A rate sample takes as long.
+const LINK_STATS_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The reason that a shard's event loop exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardExit {
@@ -86,6 +89,8 @@ pub(crate) struct ShardDriver<'db> {
     report_stale: bool,
     /// The purge progress that the shard last published to the other threads.
     purge_progress: Option<ShardProgress>,
+    /// The time at which the shard was last given the measurements of its links.
+    link_stats_at: Instant,
     failed_sends: Vec<(PeerIndex, u64)>,
 }
 
@@ -131,6 +136,7 @@ impl<'db> ShardDriver<'db> {
             published_conditions: [false; 3],
             report_stale: true,
             purge_progress: None,
+            link_stats_at: Instant::default(),
             failed_sends: Vec::new(),
         }
     }
@@ -147,6 +153,7 @@ impl<'db> ShardDriver<'db> {
             let mut rest = inputs.drain(..);
             loop {
                 let now = self.clock.now();
+                self.refresh_link_stats(now.instant);
                 let mut handled = self.poll_queue(now);
                 self.report_stale |= handled > 0;
                 for input in rest.by_ref().take(INPUTS_PER_TURN) {
@@ -195,6 +202,13 @@ impl<'db> ShardDriver<'db> {
             biased;
             () = self.inbox.notified() => {}
             () = timer => {}
+        }
+    }
+
+    fn refresh_link_stats(&mut self, now: Instant) {
+        if now.since(self.link_stats_at) >= LINK_STATS_INTERVAL {
+            self.link_stats_at = now;
+            self.links.all_link_stats().for_each(|(peer, stats)| self.shard.set_link_stats(peer, stats));
         }
     }
 
@@ -339,6 +353,9 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Durable(sequence) => self.shard.handle_durable(now, sequence, &mut self.storage),
             ShardInput::Failed(reason) => return Err(ShardExit::DiskFailed(reason)),
             ShardInput::Link { peer, shard, up } => {
+                if let Some(stats) = self.links.link_stats(peer) {
+                    self.shard.set_link_stats(peer, stats);
+                }
                 if let Some(up) = self.links.set_link_state(peer, shard, up) {
                     self.shard.handle_peer(now, peer, up, &mut self.storage);
                 }

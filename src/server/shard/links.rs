@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_pki::tls::quic_client_config;
 use quorate_pki::verifier::ExpectedNode;
 use quorate_pki::{CredentialsWatch, ReloadableCredentials};
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::types::{NodeId, PartitionId};
 use quorate_protocol::view::{PeerIndex, View};
 use quorate_protocol::wire::{Frame, ProcessId};
@@ -114,6 +115,22 @@ impl ShardLinks {
         state.was_up = now_up;
         self.cx.reachability.set(state.id, self.cx.shard, now_up);
         changed.then_some(now_up)
+    }
+
+    /// Returns the measurements of the connections to `peer`, or `None` if all are down. They share one path, so this
+    /// is their shortest round trip and their highest rate.
+    pub(crate) fn link_stats(&self, peer: PeerIndex) -> Option<LinkStats> {
+        let links = &self.peers.get(peer.as_index())?.links;
+        links.iter().filter_map(Link::link_stats).reduce(|one, other| LinkStats {
+            min_rtt: one.min_rtt.min(other.min_rtt),
+            bytes_per_second: one.bytes_per_second.max(other.bytes_per_second),
+        })
+    }
+
+    /// Returns the measurements of the links to all connected peers.
+    pub(crate) fn all_link_stats(&self) -> impl Iterator<Item = (PeerIndex, LinkStats)> {
+        let peers = (0..=u16::MAX).map(PeerIndex::new).take(self.peers.len());
+        peers.filter_map(|peer| Some((peer, self.link_stats(peer)?)))
     }
 
     /// Queues a frame for the peer's shard that handles `partition`, without blocking.
