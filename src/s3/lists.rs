@@ -142,16 +142,16 @@ pub(super) async fn objects_v2(request: &S3Request) -> S3Result<Response> {
         .parse()
         .map_err(|_| invalid_argument("fetch-owner", &fetch_owner, "invalid fetch-owner; use true or false"))?;
     let (encoding, size) = (KeyEncoding::parse(query)?, PageSize::parse(query, "max-keys")?);
-    let (page, token) = (list_page(request, size, query.get("start-after")).await?, query.get("continuation-token"));
+    let page = list_page(request, size, query.get("start-after")).await?;
     Ok(response::xml(&ListObjectsV2Output {
         name: Some(request.bucket().to_string()),
         prefix: Some(encoding.parameter(query, "prefix").unwrap_or_default()),
         delimiter: encoding.parameter(query, "delimiter"),
-        start_after: encoding.parameter(query, "start-after").filter(|_| token.is_none()),
+        start_after: query.sent("start-after").map(|key| encoding.encode(key)),
         encoding_type: encoding.element(),
         max_keys: Some(size.requested),
         key_count: i32::try_from(page.objects.len() + page.common_prefixes.len()).ok(),
-        continuation_token: token.map(str::to_owned),
+        continuation_token: query.sent("continuation-token").map(str::to_owned),
         is_truncated: Some(page.next.is_some()),
         next_continuation_token: page
             .next

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use s3s::{S3Error, S3Result, s3_error};
 
 use crate::address::{ADDRESSING_HINT, S3Address};
-use crate::buckets::{acl, cors, lifecycle, policy, unconfigured};
+use crate::buckets::{OWNER, acl, cors, lifecycle, policy, unconfigured};
 use crate::checksum::validate_checksum_headers;
 use crate::error::invalid_argument;
 use crate::objects::COPY_SOURCE;
@@ -114,7 +114,7 @@ operations! {
     ListMultipartUploads: GET Bucket "uploads", Read, multipart::list_uploads,
         ["delimiter", "encoding-type", "key-marker", "max-uploads", "prefix", "upload-id-marker"], [];
 
-    ListBuckets: GET Service "", Filtered, buckets::list, ["continuation-token", "max-buckets", "prefix"], [];
+    ListBuckets: GET Service "", Filtered, buckets::list, buckets::LIST_PARAMETERS, [];
     CreateBucket: PUT Bucket "", Write, buckets::create, [], [BODY, ACL];
     HeadBucket: HEAD Bucket "", ReadOrPublic, buckets::head, [], [];
     DeleteBucket: DELETE Bucket "", Write, buckets::delete, [], [];
@@ -152,6 +152,12 @@ operations! {
     ListBucketIntelligentTieringConfigurations: GET Bucket "intelligent-tiering", Read, unconfigured::get, ["id"], [];
     ListBucketInventoryConfigurations: GET Bucket "inventory", Read, unconfigured::get, ["id"], [];
     ListBucketMetricsConfigurations: GET Bucket "metrics", Read, unconfigured::get, ["id"], [];
+    DeleteBucketEncryption: DELETE Bucket "encryption", Admin, unconfigured::delete, [], [];
+    DeleteBucketOwnershipControls: DELETE Bucket "ownershipControls", Admin, unconfigured::delete, [], [];
+    DeleteBucketReplication: DELETE Bucket "replication", Admin, unconfigured::delete, [], [];
+    DeleteBucketTagging: DELETE Bucket "tagging", Admin, unconfigured::delete, [], [];
+    DeleteBucketWebsite: DELETE Bucket "website", Admin, unconfigured::delete, [], [];
+    DeletePublicAccessBlock: DELETE Bucket "publicAccessBlock", Admin, unconfigured::delete, [], [];
     GetObjectLegalHold: GET Object "legal-hold", Read, unconfigured::object_lock, ["versionId"], [];
     GetObjectRetention: GET Object "retention", Read, unconfigured::object_lock, ["versionId"], [];
 }
@@ -191,15 +197,23 @@ const COMMON_HEADERS: &[&str] = &[
     "x-amz-user-agent",
 ];
 /// The header values that every operation accepts, because they ask for what the server does anyway.
-const DEFAULT_VALUES: [(&str, &[&str]); 10] = [
+const DEFAULT_VALUES: &[(&str, &[&str])] = &[
     ("x-amz-acl", &["private", "bucket-owner-full-control", "bucket-owner-read"]),
     ("x-amz-bucket-namespace", &["global"]),
     ("x-amz-bucket-object-lock-enabled", &["false"]),
-    ("x-amz-bypass-governance-retention", &["false"]),
+    ("x-amz-bypass-governance-retention", &["false", "true"]),
     ("x-amz-checksum-mode", &["ENABLED"]),
-    ("x-amz-confirm-remove-self-bucket-access", &["false"]),
-    ("x-amz-object-ownership", &["ObjectWriter", "BucketOwnerPreferred"]),
+    ("x-amz-confirm-remove-self-bucket-access", &["false", "true"]),
+    ("x-amz-expected-bucket-owner", &[OWNER]),
+    (acl::GRANT_FULL_CONTROL, &["id=quorate", "id=\"quorate\""]),
+    ("x-amz-object-annotation-directive", &["COPY", "EXCLUDE"]),
+    ("x-amz-object-lock-event-hold", &["OFF"]),
+    ("x-amz-object-lock-legal-hold", &["OFF"]),
+    ("x-amz-object-ownership", &["ObjectWriter", "BucketOwnerPreferred", "BucketOwnerEnforced"]),
+    ("x-amz-optional-object-attributes", &["RestoreStatus"]),
     ("x-amz-request-payer", &["requester"]),
+    ("x-amz-server-side-encryption-bucket-key-enabled", &["false"]),
+    ("x-amz-source-expected-bucket-owner", &[OWNER]),
     ("x-amz-storage-class", &["STANDARD"]),
     (lifecycle::TRANSITION_SIZE, &[lifecycle::TRANSITION_SIZE_DEFAULT]),
 ];

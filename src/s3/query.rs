@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::str::FromStr;
 
 use percent_encoding::percent_decode_str;
+use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 
 use crate::error::invalid_argument;
@@ -45,12 +46,17 @@ impl Query {
 
     /// Returns whether a parameter is present, with or without a value.
     pub(super) fn contains(&self, wanted: &str) -> bool {
-        self.iter().any(|(name, _)| name == wanted)
+        self.sent(wanted).is_some()
+    }
+
+    /// Returns the value of a parameter, even if it is empty.
+    pub(super) fn sent(&self, wanted: &str) -> Option<&str> {
+        self.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value)
     }
 
     /// Returns the value of a parameter, or `None` if it is absent or empty. Clients send empty values for defaults.
     pub(super) fn get(&self, wanted: &str) -> Option<&str> {
-        self.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value).filter(|value| !value.is_empty())
+        self.sent(wanted).filter(|value| !value.is_empty())
     }
 
     /// Parses the value of an optional integer parameter.
@@ -67,6 +73,11 @@ impl Query {
 pub(super) fn parse_integer<T: FromStr>(name: &str, text: &str) -> S3Result<T> {
     text.parse()
         .map_err(|_| invalid_argument(name, text, &format!("Provided {name} not an integer or within integer range")))
+}
+
+/// Parses an ISO 8601 time. The parser of `s3s` alone would accept any character in place of the `T`.
+pub(super) fn parse_iso_time(text: &str) -> Option<Timestamp> {
+    Timestamp::parse(TimestampFormat::DateTime, text).ok().filter(|_| text.contains('T'))
 }
 
 /// Decodes the percent escapes of a URL component.

@@ -18,6 +18,7 @@ use s3s::{S3Result, s3_error};
 
 use crate::address::{HostNameGuard, S3Address};
 use crate::auth::{self, S3Caller, SignatureVerifier};
+use crate::buckets::REGION;
 use crate::buckets::cors::{self, CorsRequest};
 use crate::error_xml::{error_response, listener_error};
 use crate::operations::Operation;
@@ -96,6 +97,10 @@ async fn serve(service: Arc<S3Service>, peer: HttpPeer, request: Request) -> Res
     });
     if let Some(cors) = context.cors {
         cors.add_headers(&service.shared, response.headers_mut()).await;
+    }
+    // SDKs find the region of a bucket with an unsigned `HeadBucket`, and take it from the denial.
+    if context.route == "s3 HeadBucket" && response.status() != StatusCode::NOT_FOUND {
+        set_header(response.headers_mut(), "x-amz-bucket-region", REGION);
     }
     cors::add_vary(response.headers_mut());
     set_header(response.headers_mut(), "x-amz-request-id", id);

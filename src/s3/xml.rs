@@ -152,6 +152,14 @@ impl XmlFields {
             None => Ok(()),
         }
     }
+
+    /// Like [`Self::refuse`], but takes those children that are empty. Filters and conditions must not use this method,
+    /// because their absence widens a request.
+    pub(super) fn refuse_unless_empty(&mut self, names: &[&str]) -> S3Result<()> {
+        let is_empty = |child: &XmlElement| child.children.is_empty() && child.text.trim_ascii().is_empty();
+        self.0.children.retain(|child| !(names.contains(&&*child.name) && is_empty(child)));
+        self.refuse(names)
+    }
 }
 
 /// Returns whether an XML parser would reject this character, or could normalize it as whitespace or a line end.

@@ -10,11 +10,13 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use multer::{Field, Multipart};
 use quorate_frontend::sigv4::SigningKey;
 use quorate_frontend::system::wall_clock;
-use s3s::post_policy::{PostPolicy, PostPolicyCondition};
+use s3s::post_policy::{PostPolicy, PostPolicyCondition, PostPolicyError};
 use s3s::{S3Error, S3Result, s3_error};
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_128;
@@ -23,7 +25,7 @@ use super::signature::{AMZ_PREFIX, VerifiedRequest, add_header, wrong_signature}
 use super::{find_key, presigned_v2, unsigned};
 use crate::address::{S3Address, object_name};
 use crate::objects::STORED_HEADERS;
-use crate::query::Query;
+use crate::query::{Query, parse_iso_time};
 use crate::request::{BodyStream, header_text};
 use crate::response::to_timestamp;
 use crate::state::S3Shared;
@@ -51,21 +53,22 @@ pub(crate) async fn verify_form(
     let (mut fields, file) = read_form(request).await?;
     let key_id = verify_signature(shared, &fields)?;
     let encoded = required(&fields, "policy")?;
-    let (presigned, policy) = (Some(xxh3_128(encoded.as_bytes())), PostPolicy::from_base64(encoded));
-    let policy = policy.map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
+    let presigned = Some(xxh3_128(encoded.as_bytes()));
+    let policy = parse_policy(encoded).map_err(|error| s3_error!(InvalidPolicyDocument, "Invalid Policy: {error}"))?;
     if policy.expiration <= to_timestamp(wall_clock()) {
         return Err(s3_error!(AccessDenied, "Invalid according to Policy: Policy expired."));
     }
 
     let bucket = address.bucket.as_ref().expect("PostObject is routed only for a bucket").to_string();
-    if fields.get("bucket").is_some_and(|field| field != bucket) {
-        return Err(s3_error!(InvalidArgument, "the form field bucket differs from the bucket in the URL"));
-    }
+    let names_other_bucket = fields.get("bucket").is_some_and(|field| field != bucket);
     fields.remove_if(|name| name == "bucket" || SIGNATURE_FIELDS.contains(&name) || name.starts_with("x-ignore-"));
     fields.insert("bucket".to_owned(), bucket)?;
     let fields = expand_file_name(&fields, file.file_name().unwrap_or_default())?;
     address.key = Some(object_name(required(&fields, "key")?)?);
     check_conditions(&policy, &fields)?;
+    if names_other_bucket {
+        return Err(s3_error!(InvalidArgument, "the form field bucket differs from the bucket in the URL"));
+    }
 
     for (name, value) in fields.iter() {
         match name {
@@ -78,6 +81,14 @@ pub(crate) async fn verify_form(
         }
     }
     Ok(VerifiedRequest { key_id: Some(key_id), presigned, headers, body: limit_length(&policy, file), trailers: None })
+}
+
+fn parse_policy(encoded: &str) -> Result<PostPolicy, PostPolicyError> {
+    let policy = PostPolicy::from_base64(encoded)?;
+    let document: serde_json::Value = serde_json::from_slice(&STANDARD.decode(encoded).unwrap_or_default())?;
+    let expiration = document["expiration"].as_str().unwrap_or_default();
+    let invalid = || PostPolicyError::InvalidExpiration(format!("{expiration}; use 2026-11-02T08:00:00Z"));
+    parse_iso_time(expiration).map(|_| policy).ok_or_else(invalid)
 }
 
 /// Returns the headers that describe the endpoint. Refuses options outside the form, which the policy does not cover.
@@ -101,6 +112,9 @@ fn malformed(error: impl std::fmt::Display) -> S3Error {
 
 /// Reads the fields up to the file, with their names in lower case.
 async fn read_form(request: Request) -> S3Result<(Query, Field<'static>)> {
+    if !has_form(request.headers()) {
+        return Err(s3_error!(RequestIsNotMultiPartContent, "a POST to a bucket must be a multipart/form-data form"));
+    }
     let content_type = header_text(request.headers(), CONTENT_TYPE).unwrap_or_default();
     let boundary = multer::parse_boundary(content_type).map_err(malformed)?;
     let (mut body, mut start) = (request.into_body().into_data_stream().fuse(), bytes::BytesMut::new());

@@ -1,7 +1,7 @@
 //! Authentication and authorization of S3 requests.
 //!
-//! A denial does not reveal whether a bucket, object or upload exists. The bucket's configuration is consulted only for
-//! a read whose sender has no grant.
+//! A denial does not reveal whether a bucket, object or upload exists, unless anyone may list the bucket. The bucket's
+//! configuration is consulted only for a read whose sender has no grant.
 
 mod aws_chunked;
 mod form;
@@ -27,7 +27,7 @@ use self::public::PublicAccess;
 pub(super) use self::signature::{SignatureVerifier, copy_query_headers, join_repeated_headers};
 use crate::address::S3Address;
 use crate::buckets::acl::canned_acl;
-use crate::objects::{COPY_SOURCE, CopySource};
+use crate::objects::{COPY_SOURCE, CopySource, open};
 use crate::operations::{AccessRule, Operation};
 use crate::query::Query;
 use crate::request::S3Request;
@@ -94,6 +94,10 @@ impl S3Caller {
         if let Some(public) = &self.public {
             return public.renew(&self.shared).await;
         }
+        self.check_grants()
+    }
+
+    fn check_grants(&self) -> S3Result<()> {
         let (_, principal) = self.signer.as_ref().ok_or_else(unsigned)?;
         self.grants.iter().try_for_each(|(bucket, level)| {
             let result = self.shared.backend.authorize(principal, Resource::bucket(bucket.as_str()), *level);
@@ -122,11 +126,16 @@ impl S3Caller {
 
     /// Runs the handler of an operation, and withholds what the sender may not see.
     pub(super) async fn run(&self, operation: &Operation, request: &S3Request) -> S3Result<Response> {
-        let result = (operation.handler)(request).await;
-        match &self.public {
-            Some(public) => Box::pin(public.filter(request, result)).await,
-            None => result,
-        }
+        let Some(public) = &self.public else { return (operation.handler)(request).await };
+        Box::pin(async {
+            // A caller that may only list the bucket learns whether the key exists, but not the result of a condition.
+            let result = match public.covers(request) {
+                true => (operation.handler)(request).await,
+                false => open(request).await.and_then(|_| self.check_grants()).and_then(|()| Err(unsigned())),
+            };
+            public.filter(request, result).await
+        })
+        .await
     }
 
     pub(super) const fn is_anonymous(&self) -> bool {

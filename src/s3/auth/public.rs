@@ -29,17 +29,23 @@ fn is_public(config: &BucketConfig, key: Option<&ObjectName>) -> bool {
 }
 
 impl PublicAccess {
-    /// Returns the permission if the bucket's configuration gives it.
+    /// Returns the permission if the bucket's configuration gives it. For a private key, that is at most the permission
+    /// to list the bucket.
     pub(super) async fn find(
         shared: &Arc<S3Shared>,
         bucket: &BucketName,
         key: Option<&ObjectName>,
     ) -> S3Result<Option<Self>> {
         let cached = cached_config(shared, bucket).await?;
-        let Some((generation, config)) = cached.as_deref().filter(|(_, config)| is_public(config, key)) else {
-            return Ok(None);
-        };
-        Ok(Some(Self { bucket: bucket.clone(), key: key.cloned(), generation: *generation, acl: config.acl }))
+        let Some((generation, config)) = cached.as_deref() else { return Ok(None) };
+        let key = key.filter(|key| is_public(config, Some(key)));
+        let access = || Self { bucket: bucket.clone(), key: key.cloned(), generation: *generation, acl: config.acl };
+        Ok(is_public(config, key).then(access))
+    }
+
+    /// Returns whether the permission covers the object or listing that `request` reads.
+    pub(super) fn covers(&self, request: &S3Request) -> bool {
+        self.key == request.address.key
     }
 
     /// Fails if the permission has been withdrawn.

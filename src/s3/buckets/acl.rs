@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use quorate_model::objects::BucketAcl;
 use s3s::dto::{AccessControlPolicy, Grant, Grantee, Owner, Permission, Type};
-use s3s::{S3Error, S3Result, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::{configure, owner, read_config};
 use crate::error::{invalid_argument, to_s3_error};
@@ -15,6 +15,8 @@ use crate::response;
 use crate::xml::XmlFields;
 
 const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+/// A header that the operation table accepts only if it names the owner, so that it is equivalent to `private`.
+pub(crate) const GRANT_FULL_CONTROL: &str = "x-amz-grant-full-control";
 
 pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     Ok(describe(read_config(request).await?.acl))
@@ -43,10 +45,12 @@ pub(crate) async fn put_for_object(request: &S3Request) -> S3Result<Response> {
     Ok(response::empty(StatusCode::OK))
 }
 
-/// Parses the `x-amz-acl` header.
+/// Parses the ACL in the headers.
 pub(crate) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
+    let has_grant = header_text(headers, GRANT_FULL_CONTROL).is_some();
     match header_text(headers, "x-amz-acl") {
-        None => Ok(None),
+        None => Ok(has_grant.then_some(BucketAcl::Private)),
+        Some(_) if has_grant => Err(s3_error!(InvalidRequest, "specify either x-amz-acl or {GRANT_FULL_CONTROL}")),
         Some("private" | "bucket-owner-full-control" | "bucket-owner-read") => Ok(Some(BucketAcl::Private)),
         Some("public-read") => Ok(Some(BucketAcl::PublicRead)),
         Some(other @ ("public-read-write" | "authenticated-read" | "aws-exec-read" | "log-delivery-write")) => {
@@ -57,6 +61,15 @@ pub(crate) fn canned_acl(headers: &HeaderMap) -> S3Result<Option<BucketAcl>> {
 }
 
 async fn requested_acl(request: &S3Request) -> S3Result<BucketAcl> {
+    read_acl(request).await.map_err(|mut error| {
+        if *error.code() == S3ErrorCode::MalformedXML {
+            error.set_code(S3ErrorCode::MalformedACLError);
+        }
+        error
+    })
+}
+
+async fn read_acl(request: &S3Request) -> S3Result<BucketAcl> {
     match (canned_acl(&request.headers)?, request.optional_xml("AccessControlPolicy").await?) {
         (Some(acl), None) => Ok(acl),
         (None, Some(document)) => document.fields(parse_policy),
@@ -77,11 +90,12 @@ fn parse_policy(policy: &mut XmlFields) -> S3Result<BucketAcl> {
         let (id, uri) = grantee.fields(|grantee| Ok((parse_id(grantee)?, grantee.text("URI")?)))?;
         match (permission.as_str(), uri.as_deref()) {
             ("FULL_CONTROL", None) if id == owner().id => has_owner = true,
+            ("READ" | "READ_ACP" | "WRITE" | "WRITE_ACP", None) if id == owner().id => {}
             ("READ", Some(ALL_USERS)) if id.is_none() => acl = BucketAcl::PublicRead,
             _ => return Err(unsupported(&format!("a Grant of {permission} to {}", uri.or(id).unwrap_or_default()))),
         }
     }
-    if has_owner { Ok(acl) } else { Err(unsupported("an ACL without FULL_CONTROL for the owner")) }
+    if has_owner { Ok(acl) } else { Err(unsupported("an AccessControlList without FULL_CONTROL for the owner")) }
 }
 
 fn parse_id(user: &mut XmlFields) -> S3Result<Option<String>> {

@@ -13,6 +13,7 @@ use s3s::{S3Result, s3_error};
 
 use super::{configure, not_configured, read_config};
 use crate::error::invalid_argument;
+use crate::query::parse_iso_time;
 use crate::request::S3Request;
 use crate::response::{self, set_header, to_i64, to_timestamp};
 use crate::xml::{XmlElement, XmlFields, malformed};
@@ -29,7 +30,9 @@ pub(crate) async fn put(request: &S3Request) -> S3Result<Response> {
     let rules = parse_rules(request.xml("LifecycleConfiguration").await?)?;
     configure(request, "bucket.lifecycle", summarize(&rules), |config| config.lifecycle.clone_from(&rules)).await?;
     request.shared.lifecycle_changed.send_replace(Some(request.bucket().clone()));
-    Ok(response::empty(StatusCode::OK))
+    let mut response = response::empty(StatusCode::OK);
+    set_header(response.headers_mut(), TRANSITION_SIZE, TRANSITION_SIZE_DEFAULT);
+    Ok(response)
 }
 
 pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
@@ -144,7 +147,7 @@ fn parse_expiration(fields: &mut XmlFields) -> S3Result<Expiration> {
         return Err(s3_error!(NotImplemented, "ExpiredObjectDeleteMarker is not supported; nothing was changed"));
     }
     let Some(text) = fields.value::<String>("Date")? else { return parse_days(fields, "Days").map(Expiration::Days) };
-    let date = Timestamp::parse(TimestampFormat::DateTime, &text).map_err(|_| malformed("invalid value in Date"))?;
+    let date = parse_iso_time(&text).ok_or_else(|| malformed("invalid value in Date"))?;
     let midnight = epoch_seconds(&date).filter(|seconds| seconds.is_multiple_of(DAY_SECONDS));
     let seconds = midnight.ok_or_else(|| invalid_argument("Date", &text, "'Date' must be at midnight GMT"))?;
     Ok(Expiration::Date(WallTime::from_millis(seconds * 1_000)))

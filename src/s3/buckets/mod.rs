@@ -16,7 +16,7 @@ use quorate_frontend::audit::{AuditOutcome, PendingActions};
 use quorate_model::objects::{BucketAcl, BucketConfig, ObjectError};
 use quorate_protocol::wire::Failure;
 use s3s::dto::{Bucket, GetBucketLocationOutput, GetBucketVersioningOutput, ListBucketsOutput, Owner};
-use s3s::{S3Error, S3ErrorCode, S3Result};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 pub(crate) use self::cache::BucketConfigCache;
 pub(super) use self::cache::cached_config;
@@ -26,13 +26,22 @@ use crate::request::S3Request;
 use crate::response::{self, set_header, to_timestamp};
 
 /// The region that is reported for all buckets. Requests can name any region.
-const REGION: &str = "us-east-1";
+pub(super) const REGION: &str = "us-east-1";
+/// The ID and name of the only account, which owns all buckets and objects.
+pub(super) const OWNER: &str = "quorate";
+/// The parameters of `ListBuckets`.
+pub(super) const LIST_PARAMETERS: [&str; 4] = ["bucket-region", "continuation-token", "max-buckets", "prefix"];
 
 pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
     let acl = acl::canned_acl(&request.headers)?;
+    let ownership = request.header("x-amz-object-ownership").unwrap_or_default();
+    if acl == Some(BucketAcl::PublicRead) && ownership.eq_ignore_ascii_case("BucketOwnerEnforced") {
+        let message = "BucketOwnerEnforced disables ACLs; omit either it or public-read";
+        return Err(custom_error(StatusCode::BAD_REQUEST, "InvalidBucketAclWithObjectOwnership", message, &[]));
+    }
     let region = match request.optional_xml("CreateBucketConfiguration").await? {
         Some(document) => document.fields(|configuration| {
-            configuration.refuse(&["Bucket", "Location", "Tags"])?;
+            configuration.refuse_unless_empty(&["Bucket", "Location", "Tags"])?;
             configuration.text("LocationConstraint")
         })?,
         None => None,
@@ -55,7 +64,7 @@ pub(super) async fn create(request: &S3Request) -> S3Result<Response> {
 pub(super) async fn head(request: &S3Request) -> S3Result<Response> {
     require_bucket(request).await?;
     let mut response = response::empty(StatusCode::OK);
-    set_header(response.headers_mut(), "x-amz-bucket-region", REGION);
+    set_header(response.headers_mut(), "x-amz-access-point-alias", "false");
     set_header(response.headers_mut(), CONTENT_TYPE, "application/xml");
     Ok(response)
 }
@@ -84,6 +93,11 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     if limit == 0 {
         return Err(invalid_argument("max-buckets", limit, "max-buckets must be at least 1"));
     }
+    if request.query.get("bucket-region").is_some_and(|region| region != REGION) {
+        return Err(s3_error!(NotImplemented, "a bucket-region other than {REGION} is not supported"));
+    }
+    // As at AWS, only a request with a parameter gets the regions.
+    let has_parameter = LIST_PARAMETERS.iter().any(|name| request.query.contains(name));
     // The continuation token is the last bucket name of the previous page.
     let (prefix, start_after) = (request.query.get("prefix"), request.query.get("continuation-token"));
     let mut rest = request.objects().buckets().await.map_err(to_s3_error)?.into_iter().filter(|bucket| {
@@ -97,12 +111,12 @@ pub(super) async fn list(request: &S3Request) -> S3Result<Response> {
     let entries = page.into_iter().map(|bucket| Bucket {
         name: Some(bucket.name.to_string()),
         creation_date: Some(to_timestamp(bucket.created)),
-        ..Default::default()
+        bucket_region: has_parameter.then(|| REGION.to_owned()),
     });
     Ok(response::xml(&ListBucketsOutput {
         buckets: Some(entries.collect()),
         owner: Some(owner()),
-        prefix: prefix.map(str::to_owned),
+        prefix: request.query.sent("prefix").map(str::to_owned),
         continuation_token: last,
     }))
 }
@@ -157,5 +171,5 @@ fn audited(action: PendingActions, result: Result<(), ObjectError<Failure>>) -> 
 
 /// Returns the fixed owner that is reported for all buckets and objects.
 pub(super) fn owner() -> Owner {
-    Owner { display_name: Some("quorate".to_owned()), id: Some("quorate".to_owned()) }
+    Owner { display_name: Some(OWNER.to_owned()), id: Some(OWNER.to_owned()) }
 }

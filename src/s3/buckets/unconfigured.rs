@@ -1,5 +1,7 @@
-//! Queries for features that cannot be enabled. They get the answer of Amazon S3 for a bucket without the feature.
+//! Requests to read or remove features that cannot be enabled. They get the response of Amazon S3 for a bucket without
+//! the feature.
 
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use s3s::{S3Result, s3_error};
@@ -7,7 +9,7 @@ use s3s::{S3Result, s3_error};
 use super::{not_configured, require_bucket};
 use crate::error::to_s3_error;
 use crate::request::S3Request;
-use crate::response::set_header;
+use crate::response::{self, set_header};
 
 /// The subresources that do not exist, each with its error code and message.
 #[rustfmt::skip]
@@ -51,6 +53,11 @@ pub(crate) async fn get(request: &S3Request) -> S3Result<Response> {
     let mut response = Response::new(document.into());
     set_header(response.headers_mut(), CONTENT_TYPE, "application/xml");
     Ok(response)
+}
+
+pub(crate) async fn delete(request: &S3Request) -> S3Result<Response> {
+    require_bucket(request).await?;
+    Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
 /// Handles `GetObjectLegalHold` and `GetObjectRetention`.

@@ -25,6 +25,8 @@ use crate::response;
 use crate::xml::{XmlElement, malformed};
 
 const SIZE_HEADER: &str = "x-amz-mp-object-size";
+const UNSUPPORTED_CHECKSUMS: [&str; 5] =
+    ["ChecksumMD5", "ChecksumSHA512", "ChecksumXXHASH3", "ChecksumXXHASH64", "ChecksumXXHASH128"];
 
 /// The algorithms and values of the checksums that a request lists for one part.
 type DeclaredChecksums = Vec<(&'static str, String)>;
@@ -83,7 +85,7 @@ fn parse_part(element: XmlElement) -> S3Result<(PartSelection, DeclaredChecksums
             let value = part.text(&format!("Checksum{}", algorithm.to_uppercase()))?;
             checksums.extend(value.filter(|value| !value.is_empty()).map(|value| (algorithm, value)));
         }
-        part.refuse(&["ChecksumMD5", "ChecksumSHA512", "ChecksumXXHASH3", "ChecksumXXHASH64", "ChecksumXXHASH128"])?;
+        part.refuse_unless_empty(&UNSUPPORTED_CHECKSUMS)?;
         Ok((PartSelection { number, etag }, checksums))
     })
 }

@@ -54,7 +54,7 @@ async fn require_upload(request: &S3Request) -> S3Result<Upload> {
     find_upload(request).await?.ok_or_else(|| no_such_upload(requested_id(request)))
 }
 
-fn part_number(text: &str) -> S3Result<u16> {
+pub(super) fn part_number(text: &str) -> S3Result<u16> {
     text.parse().ok().filter(|number| (1..=PARTS_MAX).contains(number)).ok_or_else(|| {
         let message = format!("Part number must be an integer between 1 and {PARTS_MAX}, inclusive");
         invalid_argument("partNumber", text, &message)

@@ -36,14 +36,19 @@ pub(crate) fn parse_labels(headers: &HeaderMap) -> S3Result<ObjectLabels> {
             labels.metadata.insert(metadata.to_owned(), text.to_owned());
             continue;
         }
-        let parts = text.split(',').map(str::trim).filter(|part| *part != AWS_CHUNKED && !part.is_empty());
-        let stored = if name == "content-encoding" { parts.collect::<Vec<_>>().join(",") } else { text.to_owned() };
+        let stored = if name == "content-encoding" { without_aws_chunked(text) } else { text.to_owned() };
         if !stored.is_empty() {
             labels.headers.insert(name.to_owned(), stored);
         }
     }
     labels.validate().map_err(|error| to_s3_error(error.into()))?;
     Ok(labels)
+}
+
+/// Removes [`AWS_CHUNKED`] from a list of codings, and keeps the others as they were written.
+fn without_aws_chunked(codings: &str) -> String {
+    let others: Vec<_> = codings.split(',').filter(|it| !it.trim().eq_ignore_ascii_case(AWS_CHUNKED)).collect();
+    others.join(",").trim_matches([' ', '\t', ',']).to_owned()
 }
 
 /// Returns an object's stored headers and metadata as response headers. Omits its checksum.
@@ -56,7 +61,11 @@ pub(super) fn response_headers(labels: &ObjectLabels) -> HeaderMap {
     let header = |(name, value): (String, Cow<'_, str>)| {
         Some((HeaderName::try_from(name).ok()?, HeaderValue::from_bytes(value.as_bytes()).ok()?))
     };
-    let mut headers: HeaderMap = stored.chain(metadata).filter_map(header).collect();
+    let mut headers: HeaderMap = metadata.filter_map(header).collect();
+    if let missing @ 1.. = labels.metadata.len() - headers.len() {
+        headers.insert("x-amz-missing-meta", missing.into());
+    }
+    headers.extend(stored.filter_map(header));
     headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(DEFAULT_CONTENT_TYPE));
     headers
 }
@@ -82,5 +91,20 @@ mod tests {
         let checksum = ("x-amz-checksum-crc32".to_owned(), "NhCmhg==".to_owned());
         let labels = ObjectLabels { headers: [checksum].into(), ..ObjectLabels::default() };
         assert_eq!(response_headers(&labels).keys().collect::<Vec<_>>(), [CONTENT_TYPE]);
+    }
+
+    #[test]
+    fn other_codings_are_stored_as_they_were_written() {
+        for sent in ["br, gzip", "aws-chunked, br, gzip", "br,AWS-Chunked, gzip", "br, gzip,aws-chunked"] {
+            assert_eq!(without_aws_chunked(sent), "br, gzip");
+        }
+        assert_eq!(without_aws_chunked("aws-chunked, aws-chunked,"), "");
+    }
+
+    #[test]
+    fn metadata_that_cannot_be_a_header_is_counted() {
+        let metadata = [("a b", "1"), ("c", "\n"), ("d", "1")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let headers = response_headers(&ObjectLabels { metadata: metadata.into(), ..ObjectLabels::default() });
+        assert_eq!(headers["x-amz-missing-meta"], "2");
     }
 }

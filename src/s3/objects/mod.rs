@@ -17,7 +17,7 @@ pub(super) use copy::{COPY_SOURCE, CopySource, copy, open_copy_source};
 pub(super) use delete::{delete, delete_many};
 pub(super) use labels::{STORED_HEADERS, parse_labels};
 pub(super) use put::{post, put, require_length};
-pub(super) use read::{body_stream, get, head};
+pub(super) use read::{body_stream, get, head, open};
 pub(super) use tags::{delete_tags, get_tags, parse_tags, put_tags};
 
 use crate::error::invalid_argument;

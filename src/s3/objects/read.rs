@@ -18,6 +18,7 @@ use super::ranges::ObjectRange;
 use crate::auth::S3Caller;
 use crate::checksum::{Checksum, TYPE_HEADER};
 use crate::error::{invalid_argument, precondition_failed, to_s3_error};
+use crate::multipart::part_number;
 use crate::request::{BodyStream, S3Request};
 use crate::response::{self, set_etag, set_header, to_system_time};
 
@@ -33,18 +34,19 @@ pub(crate) async fn head(request: &S3Request) -> S3Result<Response> {
     Ok(describe(request, &open(request).await?)?.map(|_| Body::empty()))
 }
 
-pub(super) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
+pub(crate) async fn open(request: &S3Request) -> S3Result<Object<NodeItemStore>> {
     request.objects().open(request.bucket(), request.key()).await.map_err(to_s3_error)
 }
 
 /// Returns the status and headers of a read, with the selected byte range in place of the body.
 fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Response<Range<u64>>> {
     let info = object.info();
+    let part = request.query.get("partNumber").map(part_number).transpose()?;
     let range = match evaluate_read(&request.headers, info) {
         ReadCondition::Failed(header) => return Err(precondition_failed(header)),
         ReadCondition::NotModified(_) => None,
         ReadCondition::Satisfied => {
-            Some(ObjectRange::resolve(request.query.integer("partNumber")?, &request.headers, info, object.parts())?)
+            Some(ObjectRange::resolve(part.map(i32::from), &request.headers, info, object.parts())?)
         }
     };
     let mut headers = response_headers(&info.labels);
@@ -62,7 +64,7 @@ fn describe(request: &S3Request, object: &Object<NodeItemStore>) -> S3Result<Res
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers.insert(CONTENT_LENGTH, (range.bytes.end - range.bytes.start).into());
     if request.header("x-amz-checksum-mode").is_some() {
-        add_checksum(&mut headers, object, request.query.integer("partNumber")?, &range.bytes);
+        add_checksum(&mut headers, object, part.map(usize::from), &range.bytes);
     }
     // Public read access does not include tags.
     if !info.labels.tags.is_empty() && request.caller.may_read(request.bucket()) {
