@@ -11,7 +11,9 @@ use quorate_protocol::ring::{Layout, Roster};
 use quorate_protocol::types::{HostPort, NodeId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus, ViewReply};
 use quorate_report::condition::NodeCondition;
-use quorate_report::findings::{Finding, Observation, Placement, Severity, expiring_credentials, findings, groups};
+use quorate_report::findings::{
+    Finding, Observation, Placement, Severity, expiring_credentials, findings, groups, zone_losses,
+};
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use quorate_report::status_lines::{
@@ -66,16 +68,18 @@ pub(crate) fn run(args: &StatusArgs, connector: &Connector) -> anyhow::Result<Co
     let timeout = args.timeout.unwrap_or(NODE_TIMEOUT);
     let Survey { ring, rows, reports, credential_names } =
         block_on(async { Ok(query_cluster(&options, timeout).await) })?;
-    let found = findings(&Observation {
+    let observation = Observation {
         cluster: ring.as_ref().map(|(view, layout)| (&view.roster, Placement::of_reply(view, layout))),
         own_certificate_expires_in: Some(expires_in(&options.credentials)),
         credential_names: &credential_names,
         ..Observation::new(&rows, &reports)
-    });
+    };
+    let found = findings(&observation);
     let view = ring.as_ref().map(|(view, _)| view);
     if args.json {
         let mut json = to_json(view, &rows);
         json["findings"] = json!(found);
+        json["zones"] = json!(zone_losses(&observation));
         output::print_json(&json)?;
     } else {
         let width = output::terminal_width();

@@ -164,8 +164,11 @@ fn loss_of_one_of_two_zones_is_predicted_and_reported() {
     cluster.wait_all_ready();
     wait_for_agreement(&cluster, "client.toml", &[0, 1, 2, 3], TWO_ZONES);
     cluster.quorate().args(["status", "--check"]).run().expect_code(0);
+    let zone = &cluster.quorate().args(["status", "--json"]).run().json()["zones"][0];
+    assert!(zone["name"] == "a" && zone["can_be_lost"] == false, "{zone}");
+    assert_eq!(format!("{} of 4 partitions", zone["partitions_without_quorum"]), predicted);
     let plan = admin(&cluster, "cluster change --zone n1=c").run().expect_code(0).text();
-    assert!(plan.contains("any 1 node or any 1 zone") && !plan.contains("the loss of zone"), "{plan}");
+    assert!(plan.contains("any 1 node or any 1 zone (a, b, c)") && !plan.contains("the loss of zone"), "{plan}");
 
     (0..2).for_each(|node| cluster.nodes[node].kill());
     let status = wait_for_agreement(&cluster, "client.toml", &[2, 3], LOST_ZONE);

@@ -30,6 +30,7 @@ mod settings;
 pub use kinds::FindingKind;
 pub use maintenance::{BACKUP_LATE_AGE, expiring_credentials};
 pub(crate) use nodes::removal_advice;
+pub use partitions::{ZoneLoss, zone_losses};
 
 /// The time in which a node that has started or joined normally connects to all running members.
 pub const CONNECT_GRACE: Duration = Duration::from_secs(10);
@@ -161,6 +162,11 @@ impl<'a> Observation<'a> {
             own_certificate_expires_in: None,
             credential_names: &[],
         }
+    }
+
+    /// Returns the planned placement, or else the present one.
+    fn placement(&self) -> Option<Placement<'a>> {
+        self.planned.or(self.cluster.map(|(_, placement)| placement))
     }
 
     /// Returns the nodes that responded, with their reports.

@@ -6,14 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::ring::is_too_coarse;
-use quorate_protocol::types::{NodeId, plural};
+use quorate_protocol::ring::{Layout, is_too_coarse};
+use quorate_protocol::types::{NodeId, PartitionId, plural};
 use quorate_protocol::wire::{NodeStatus, PeerStatus};
+use serde::Serialize;
 
 use super::{CONNECT_GRACE, Finding, FindingKind, Observation, Placement};
 
 /// Maximum number of unreachable members that a finding names.
 const PEER_NAMES_MAX: usize = 4;
+/// Maximum number of zones that a finding lists. `quorate status --json` has all of them.
+const ZONE_NAMES_MAX: usize = 8;
 /// The names of the entries of [`MissingQuorums`].
 const QUORUM_NAMES: [&str; 3] = ["no read quorum", "no write quorum", "no majority"];
 
@@ -21,12 +24,11 @@ const QUORUM_NAMES: [&str; 3] = ["no read quorum", "no write quorum", "no majori
 type MissingQuorums = [bool; 3];
 
 pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
-    let current = observation.cluster.map(|(_, placement)| placement);
-    if let Some(placement) = current {
+    if let Some((_, placement)) = observation.cluster {
         check_quorums(observation, placement, found);
     }
-    if let Some(placement) = observation.planned.or(current) {
-        check_tolerance(placement, found);
+    if let Some(placement) = observation.placement() {
+        check_tolerance(observation, placement, found);
         check_size(placement, found);
     }
 }
@@ -199,12 +201,103 @@ fn no_quorum(states: &[MissingQuorums]) -> Option<Finding> {
         .then(|| Finding::new(FindingKind::NoQuorum, format!("data is unavailable in {}", parts.join("; "))))
 }
 
+/// The effect of losing one zone while all other nodes are healthy, as in `quorate status --json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ZoneLoss {
+    /// The name of the zone.
+    pub name: String,
+    /// Whether every partition would keep its read quorum, its write quorum and a majority.
+    pub can_be_lost: bool,
+    /// The number of partitions that would lack one of them.
+    pub partitions_without_quorum: usize,
+}
+
+/// The known owners in one replica set of a partition, and the size of that set.
+#[derive(Debug, Default)]
+struct OwnerSet {
+    owners: Vec<NodeId>,
+    size: usize,
+}
+
+/// Returns the current owners of the partitions that are moving. A plan is assessed by its result, so it has none.
+fn moving_owners(observation: &Observation<'_>, placement: Placement<'_>) -> BTreeMap<PartitionId, OwnerSet> {
+    let mut moving = BTreeMap::<_, OwnerSet>::new();
+    for (member, status) in observation.responding().filter(|_| observation.planned.is_none()) {
+        let report = observation.serving(member).and_then(|_| observation.reports.get(&status.node));
+        let copies = report.and_then(|report| report.moves.as_ref()).into_iter().flat_map(|moves| &moves.copies);
+        let size = status.health.moving_replica_set_size.map_or(placement.layout.replica_set_size(), usize::from);
+        for copy in copies.filter(|copy| copy.role == "owner" && copy.is_moving) {
+            let set = moving.entry(copy.partition).or_default();
+            set.owners.push(status.node);
+            set.size = set.size.max(size);
+        }
+    }
+    moving
+}
+
+/// Returns the zone of each node in the layout that has one.
+fn layout_zones(layout: &Layout) -> BTreeMap<NodeId, &str> {
+    let placed = layout.layout_nodes().iter().filter(|node| !node.zone.is_empty());
+    placed.map(|node| (node.node, node.zone.as_str())).collect()
+}
+
+/// Counts the owners in each zone.
+fn owners_by_zone<'a>(
+    owners: impl Iterator<Item = NodeId>,
+    zones: &BTreeMap<NodeId, &'a str>,
+) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
+    for zone in owners.filter_map(|node| zones.get(&node)) {
+        *counts.entry(*zone).or_default() += 1;
+    }
+    counts
+}
+
+/// Returns the effect of losing each zone, in the order of their names. A partition that is moving needs quorums of
+/// both its current and its future owners.
+#[must_use]
+pub fn zone_losses(observation: &Observation<'_>) -> Vec<ZoneLoss> {
+    let Some(placement) = observation.placement() else { return Vec::new() };
+    let layout = placement.layout;
+    let moving = moving_owners(observation, placement);
+    let mut zones = layout_zones(layout);
+    // The layout has no zones for the members that are being drained.
+    let members = observation.cluster.iter().flat_map(|(roster, _)| roster.members());
+    for member in members.filter(|member| observation.planned.is_none() && !member.zone.is_empty()) {
+        zones.entry(member.id).or_insert(member.zone.as_str());
+    }
+    let mut unavailable: BTreeMap<&str, usize> = zones.values().map(|zone| (*zone, 0)).collect();
+    for partition in layout.partitions() {
+        let future = OwnerSet { owners: layout.owners(partition).collect(), size: layout.replica_set_size() };
+        let mut needed = BTreeSet::new();
+        for set in moving.get(&partition).into_iter().chain([&future]) {
+            let spare = spare_owners(placement, set.size);
+            let counts = owners_by_zone(set.owners.iter().copied(), &zones);
+            needed.extend(counts.into_iter().filter(|(_, owners)| *owners > spare).map(|(zone, _)| zone));
+        }
+        for zone in needed {
+            *unavailable.entry(zone).or_default() += 1;
+        }
+    }
+    let loss = |(name, partitions): (&str, usize)| ZoneLoss {
+        name: name.to_owned(),
+        can_be_lost: partitions == 0,
+        partitions_without_quorum: partitions,
+    };
+    unavailable.into_iter().map(loss).collect()
+}
+
+/// Returns the number of owners that a replica set of `size` can lose without losing a quorum.
+fn spare_owners(placement: Placement<'_>, size: usize) -> usize {
+    let Quorums { read, write, majority } = Quorums::new(placement, size);
+    size.saturating_sub(read.max(write).max(majority))
+}
+
 /// Reports the failures of nodes and zones through which every partition keeps all of its quorums.
-fn check_tolerance(placement: Placement<'_>, found: &mut Vec<Finding>) {
+fn check_tolerance(observation: &Observation<'_>, placement: Placement<'_>, found: &mut Vec<Finding>) {
     let layout = placement.layout;
     let size = layout.replica_set_size();
-    let Quorums { read, write, majority } = Quorums::new(placement, size);
-    let spare = size.saturating_sub(read.max(write).max(majority));
+    let spare = spare_owners(placement, size);
     if spare == 0 {
         let summary = format!(
             "the layout does not survive the loss of a node or zone: each partition has {} and needs {size}",
@@ -212,46 +305,51 @@ fn check_tolerance(placement: Placement<'_>, found: &mut Vec<Finding>) {
         );
         return found.push(Finding::new(FindingKind::NodeFailureNotSurvived, summary));
     }
-    let placed = layout.layout_nodes().iter().filter(|node| !node.zone.is_empty());
-    let zones: BTreeMap<NodeId, &str> = placed.map(|node| (node.node, node.zone.as_str())).collect();
+    let when = if moving_owners(observation, placement).is_empty() { "" } else { "after rebalancing, " };
+    let about_zones = describe_zones(layout, spare);
+    let summary = format!("{when}the layout survives the loss of any {}{about_zones}", plural(spare, "node"));
+    found.push(Finding::new(FindingKind::FailureTolerance, summary));
+    let losses = zone_losses(observation);
+    // An operator who names a single zone knows that it holds everything.
+    if losses.len() == 1 && layout.layout_nodes().iter().all(|node| !node.zone.is_empty()) {
+        return;
+    }
+    let total = plural(layout.parameters().partitions, "partition");
+    for ZoneLoss { name, partitions_without_quorum: lost, .. } in losses.into_iter().filter(|zone| !zone.can_be_lost) {
+        let summary = format!("the loss of zone {name} would leave {lost} of {total} without a quorum");
+        found.push(Finding::new(FindingKind::ZoneFailureNotSurvived, summary));
+    }
+}
+
+/// Returns the end of the sentence about the failures that `layout` survives, given `spare` owners per partition.
+fn describe_zones(layout: &Layout, spare: usize) -> String {
+    let zones = layout_zones(layout);
     let unzoned = layout.layout_nodes().len() - zones.len();
     let names: BTreeSet<&str> = zones.values().copied().collect();
-    let mut spare_zones = spare;
-    let mut unavailable = BTreeMap::<&str, usize>::new();
+    let mut spare_zones = spare.min(names.len());
+    let mut needed = BTreeSet::new();
     for partition in layout.partitions() {
-        let mut owners = BTreeMap::<&str, usize>::new();
-        for zone in layout.owners(partition).filter_map(|node| zones.get(&node).copied()) {
-            *owners.entry(zone).or_default() += 1;
-        }
-        for (zone, _) in owners.iter().filter(|(_, owners)| **owners > spare) {
-            *unavailable.entry(*zone).or_default() += 1;
-        }
+        let owners = owners_by_zone(layout.owners(partition), &zones);
+        needed.extend(owners.iter().filter(|(_, owners)| **owners > spare).map(|(zone, _)| *zone));
         let mut owners: Vec<usize> = owners.into_values().collect();
         owners.sort_unstable();
         // The zones with the most owners are the worst to lose.
         let is_survived = |lost: &usize| owners.iter().rev().take(*lost).sum::<usize>() <= spare;
         spare_zones = (1..=spare_zones).take_while(is_survived).count();
     }
-    let about_zones = match names.first() {
-        None => "; no zones are set".to_owned(),
-        // An operator who names a single zone knows that it holds everything.
-        Some(zone) if names.len() == 1 && unzoned == 0 => {
-            unavailable.clear();
-            format!(", but not of zone {zone}, which has all nodes")
-        }
-        Some(_) if spare_zones == 0 => ", but not of every zone".to_owned(),
-        Some(_) if unzoned > 0 => {
-            format!(" or any {}; no zone is set for {}", plural(spare_zones, "zone"), plural(unzoned, "node"))
-        }
-        Some(_) => format!(" or any {}", plural(spare_zones, "zone")),
+    let list = |names: &BTreeSet<&str>, separator: &str| {
+        let shown: Vec<_> = names.iter().copied().take(ZONE_NAMES_MAX).collect();
+        shown.join(separator) + if shown.len() < names.len() { ", ..." } else { "" }
     };
-    let summary = format!("the layout survives the loss of any {}{about_zones}", plural(spare, "node"));
-    found.push(Finding::new(FindingKind::FailureTolerance, summary));
-    let total = plural(layout.parameters().partitions, "partition");
-    for (zone, partitions) in unavailable {
-        let summary = format!("the loss of zone {zone} would leave {partitions} of {total} without a quorum");
-        found.push(Finding::new(FindingKind::ZoneFailureNotSurvived, summary));
-    }
+    let optional = &names - &needed;
+    let text = match names.first() {
+        None => return "; no zones are set".to_owned(),
+        Some(zone) if names.len() == 1 && unzoned == 0 => format!(", but not of zone {zone}, which has all nodes"),
+        Some(_) if needed.is_empty() => format!(" or any {} ({})", plural(spare_zones, "zone"), list(&names, ", ")),
+        Some(_) if optional.is_empty() => format!(", but not of zone {}", list(&needed, " or ")),
+        Some(_) => format!(" or of zone {}, but not of zone {}", list(&optional, " or "), list(&needed, " or ")),
+    };
+    if unzoned == 0 { text } else { format!("{text}; no zone is set for {}", plural(unzoned, "node")) }
 }
 
 fn check_size(Placement { layout, .. }: Placement<'_>, found: &mut Vec<Finding>) {

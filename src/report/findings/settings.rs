@@ -16,8 +16,7 @@ pub(super) fn check(observation: &Observation<'_>, found: &mut Vec<Finding>) {
     let nodes = observation.responding().filter(|&(member, status)| is_member(member) || is_planned(status));
     let mut nodes: Vec<_> = nodes.collect();
     nodes.sort_by_key(|(_, status)| &status.name);
-    let placement = observation.planned.or(observation.cluster.map(|(_, placement)| placement));
-    found.extend(placement.and_then(|placement| overlap(placement, &nodes)));
+    found.extend(observation.placement().and_then(|placement| overlap(placement, &nodes)));
     let compared = compare(nodes.iter().map(|&(member, status)| (name(member, status), status)));
     for setting in compared.into_iter().filter(ComparedSetting::differs) {
         found.push(Finding::new(FindingKind::SettingsDiffer, format!("{} is {setting}", setting.name)));

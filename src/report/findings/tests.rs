@@ -79,12 +79,14 @@ fn tolerance_counts_the_nodes_and_zones_that_may_fail() {
     for (zones, replicas, survived, fatal_zones) in [
         ("---", 3, "1 node; no zones are set", 0),
         ("aaa", 3, "1 node, but not of zone a, which has all nodes", 0),
-        ("aabb", 3, "1 node, but not of every zone", 2),
-        ("aab", 3, "1 node, but not of every zone", 1),
-        ("aabbcc", 3, "1 node or any 1 zone", 0),
-        ("ab-", 3, "1 node or any 1 zone; no zone is set for 1 node", 0),
-        ("aabbc", 5, "2 nodes or any 1 zone", 0),
-        ("abcde", 5, "2 nodes or any 2 zones", 0),
+        ("aabb", 3, "1 node, but not of zone a or b", 2),
+        ("aab", 3, "1 node or of zone b, but not of zone a", 1),
+        ("aabbcc", 3, "1 node or any 1 zone (a, b, c)", 0),
+        ("ab-", 3, "1 node or any 1 zone (a, b); no zone is set for 1 node", 0),
+        ("aabbc", 5, "2 nodes or any 1 zone (a, b, c)", 0),
+        ("abcde", 5, "2 nodes or any 2 zones (a, b, c, d, e)", 0),
+        ("a----", 5, "2 nodes or any 1 zone (a); no zone is set for 4 nodes", 0),
+        ("abcdefghi", 3, "1 node or any 1 zone (a, b, c, d, e, f, g, h, ...)", 0),
     ] {
         let sample = Sample::new(zones, replicas);
         let expected = format!("the layout survives the loss of any {survived}");
@@ -108,6 +110,19 @@ fn lost_zone_costs_the_partitions_that_were_predicted() {
     let expected =
         format!("data is unavailable in {count} of 64 partitions: no read quorum, no write quorum, no majority");
     assert_eq!(sample.summaries(FindingKind::NoQuorum), [expected]);
+}
+
+#[test]
+fn zone_cannot_be_lost_until_its_partitions_have_moved() {
+    let mut sample = Sample::new("aabc", 3);
+    let lost = |sample: &Sample| sample.summaries(FindingKind::ZoneFailureNotSurvived);
+    assert_eq!(lost(&sample), [""; 0]);
+    // One partition of n1 is still on n2 as well.
+    sample.copies(1)[0].is_moving = true;
+    let copy = sample.copies(1)[0].clone();
+    sample.copies(2).push(copy);
+    assert_eq!(lost(&sample), ["the loss of zone a would leave 1 of 64 partitions without a quorum"]);
+    assert!(sample.summaries(FindingKind::FailureTolerance)[0].starts_with("after rebalancing, the layout survives"));
 }
 
 #[test]
