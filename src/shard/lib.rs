@@ -87,7 +87,7 @@ use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::merkle::{MerkleTree, Usage};
 use quorate_protocol::purge::{PurgeState, ShardProgress};
 use quorate_protocol::replica::{
-    Batch, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage, StoredFeedRow,
+    Batch, FileOutcome, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, Storage, StoredFeedRow,
 };
 use quorate_protocol::ring::ReplicaConfig;
 use quorate_protocol::types::{Instant, PartitionId};
@@ -336,6 +336,13 @@ impl Shard {
         self.local.set_disk_level(level, space);
     }
 
+    /// Records the latest measurement of the chunk directory, which decides whether values that need a file are
+    /// accepted. The caller reports it even if the directory shares the disk of the data directory, and includes free
+    /// inodes in `level`.
+    pub fn set_chunk_dir_level(&mut self, level: DiskLevel, space: DiskSpace) {
+        let _ = (level, space);
+    }
+
     /// Returns the level of free disk space that the shard currently applies to writes.
     #[must_use]
     pub fn disk_level(&self) -> DiskLevel {
@@ -422,6 +429,11 @@ impl Shard {
         storage: &mut dyn Storage,
     ) {
         self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_read(cx, id, result));
+    }
+
+    /// Handles the outcome of a `Storage::start_file_job` call.
+    pub fn handle_file_job(&mut self, now: Now, id: ReadId, outcome: FileOutcome, storage: &mut dyn Storage) {
+        self.with_context(now, storage, |_, _| drop((id, outcome)));
     }
 
     /// Handles a page of keys that the storage has read for a partition scan.

@@ -741,6 +741,8 @@ impl Storage for ShardDisk<'_> {
         self.queue_read(DiskRead::Scan(id, partition, range));
     }
 
+    fn start_file_job(&mut self, _: ReadId, _: quorate_protocol::replica::FileJob) {}
+
     fn list_items(&mut self, id: ReadId, range: ItemRange) {
         self.queue_read(DiskRead::Items(id, range));
     }

@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow};
+use quorate_protocol::replica::{
+    FileOutcome, HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow,
+};
 use quorate_protocol::types::PartitionId;
 
 /// The callbacks that notify a shard of completed reads, completed fsyncs and disk failure.
@@ -31,6 +33,13 @@ impl fmt::Debug for ShardCallbacks {
 pub enum ReadCompletion {
     /// The column family that the shard requested for a partition now exists.
     PartitionCreated(PartitionId),
+    /// The result of a job on chunk files.
+    File {
+        /// The ID that the shard assigned to the job.
+        id: ReadId,
+        /// The result.
+        outcome: FileOutcome,
+    },
     /// The result of a point lookup.
     Read {
         /// The ID that the shard assigned to the read.

@@ -26,7 +26,7 @@
 use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use quorate_protocol::replica::{HEADER_THRESHOLD_BYTES, KeyKind, Mutation, RecordDigest, verified_header};
+use quorate_protocol::replica::{FileRow, HEADER_THRESHOLD_BYTES, KeyKind, Mutation, RecordDigest, verified_header};
 use quorate_protocol::types::PartitionId;
 use quorate_protocol::version::ItemHeader;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -277,7 +277,7 @@ impl<'a> CacheKey<'a> {
 
 /// Returns the version metadata of the encoded item `record` if its values are large enough to be cached separately.
 fn header_if_large(record: &Bytes) -> Option<Bytes> {
-    if record.len() <= HEADER_THRESHOLD_BYTES {
+    if record.len() <= HEADER_THRESHOLD_BYTES || FileRow::is_row(record) {
         return None;
     }
     ItemHeader::extract(record).ok().filter(|header| record.len() - header.len() > HEADER_THRESHOLD_BYTES)

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError};
+use quorate_protocol::replica::{FileRow, ItemPage, ItemRange, KeyKind, ReadError};
 use quorate_protocol::types::PartitionId;
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 use rocksdb::{DBRawIterator, ReadOptions};
@@ -65,13 +65,14 @@ pub(crate) fn read_item_page(database: &Database, range: &ItemRange) -> Result<I
     let mut page = ItemPage::default();
     let mut bytes = 0;
     while let Some((key, record)) = iter.item() {
-        let is_full = range.record_bytes > 0 && bytes > 0 && bytes + record.len() > range.record_bytes;
+        let record_bytes = FileRow::decode(key, record).map_or(record.len(), |row| row.digest().bytes);
+        let is_full = range.record_bytes > 0 && bytes > 0 && bytes + record_bytes > range.record_bytes;
         if page.items.len() == range.limit || bytes > ITEM_PAGE_BYTES || is_full {
             page.more = true;
             break;
         }
         if key > range.after.as_ref() {
-            bytes += record.len();
+            bytes += record_bytes;
             if range.record_bytes > 0 {
                 page.records.push(Bytes::copy_from_slice(record));
             }

@@ -26,9 +26,9 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use quorate_protocol::replica::{
-    Batch, DigestRange, FeedRange, FeedSeek, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup, Mutation,
-    PartitionImage, ReadError, ReadId, RecordDigest, ScanRange, ScrubRange, Storage, StoredFeedRow, is_in_hints_family,
-    log_entry_sequence,
+    Batch, DigestRange, FeedRange, FeedSeek, FileJob, HintRange, ItemKey, ItemRange, KeyKind, KeyRange, Lookup,
+    Mutation, PartitionImage, ReadError, ReadId, RecordDigest, ScanRange, ScrubRange, Storage, StoredFeedRow,
+    is_in_hints_family, log_entry_sequence,
 };
 use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
@@ -312,6 +312,11 @@ impl Storage for ShardStorage<'_> {
 
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)> {
         self.item_cache.header(partition, key.as_bytes())
+    }
+
+    fn start_file_job(&mut self, id: ReadId, job: FileJob) {
+        let outcome = job.reject("this node has no chunk directory".to_owned());
+        (self.callbacks.completed)(ReadCompletion::File { id, outcome });
     }
 
     fn invalidate_cache(&mut self) {

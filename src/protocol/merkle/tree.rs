@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use super::delta::{ItemSummary, TreeDelta};
 use super::usage::PartitionUsage;
+use crate::replica::{FileRow, RecordDigest};
 use crate::types::WallTime;
 use crate::version::{has_no_live_value, verify_header};
 
@@ -37,10 +38,13 @@ pub struct ListedItem {
 }
 
 impl ListedItem {
-    /// Describes the record that is stored under `key`, even if it is corrupt.
+    /// Describes the record that is stored under `key`, even if it is corrupt. A file row stands for its full record.
     #[must_use]
-    pub fn of(key: Bytes, record: &[u8]) -> Self {
-        let (hash, bytes) = (item_hash(&key, record), u32::try_from(record.len()).unwrap_or(u32::MAX));
+    pub fn of(key: Bytes, stored: &[u8]) -> Self {
+        let row = FileRow::decode(&key, stored);
+        let record = row.as_ref().map_or(stored, |row| row.header());
+        let RecordDigest { hash, bytes } = row.as_ref().map_or_else(|| RecordDigest::of(&key, stored), FileRow::digest);
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         // A flipped bit can make a value look like a tombstone, which a backup would skip.
         let is_deleted = has_no_live_value(record, WallTime::from_millis(0)) && verify_header(record).is_ok();
         Self { key, hash, bytes, live: !is_deleted }

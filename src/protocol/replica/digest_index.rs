@@ -25,7 +25,7 @@ use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
+use super::{FileRow, ItemPage, KeyKind, Mutation, ScanPage, ScanRange};
 use crate::merkle::{LeafSet, ListedItem, index_order};
 use crate::types::{PartitionId, TableOwner};
 
@@ -37,6 +37,8 @@ const BUFFER_BYTES: usize = 4096;
 const SCRUB_KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of mismatches in a scrub page, which bounds the batch that corrects them.
 const MISMATCHES_MAX: usize = 1_024;
+/// The factor by which a scrub page of file rows covers more bytes than one of records, since few files are read.
+const FILE_BYTES_FACTOR: u64 = 32;
 
 /// An ordered cursor over a snapshot of one partition's rows.
 ///
@@ -295,6 +297,10 @@ pub struct ScrubPage {
     /// The item key after which to continue, or `None` at the end of the partition. A page with too many mismatches
     /// does not advance, and is read again when those are corrected.
     pub next: Option<Bytes>,
+    /// The key and value of each file row in the page, including corrupt ones.
+    pub file_rows: Vec<(Bytes, Bytes)>,
+    /// Whether an item after the page has the key hash of `next`.
+    pub splits_hash: bool,
 }
 
 impl ScrubRange {
@@ -302,14 +308,20 @@ impl ScrubRange {
     /// snapshot, so a concurrent write cannot cause a mismatch.
     pub fn read(&self, cursor: &mut impl RowCursor) -> ScrubPage {
         let (mut page, mut records, mut key_bytes) = (ScrubPage::default(), BTreeMap::new(), 0);
+        let mut cost = 0;
         cursor.seek(&[&self.after[..], &[0]].concat().max(vec![KeyKind::Item as u8]));
         while let Some((key, record)) = cursor.row().filter(|(key, _)| key.first() == Some(&(KeyKind::Item as u8))) {
             let key = Bytes::copy_from_slice(key);
-            records.insert(key.clone(), ListedItem::of(key.clone(), record));
-            page.bytes += record.len() as u64;
+            let item = ListedItem::of(key.clone(), record);
+            page.bytes += u64::from(item.bytes);
+            cost += (record.len() as u64).max(u64::from(item.bytes) / FILE_BYTES_FACTOR);
+            records.insert(key.clone(), item);
+            if FileRow::is_row(record) {
+                page.file_rows.push((key.clone(), Bytes::copy_from_slice(record)));
+            }
             key_bytes += key.len();
             // Stop before advancing, which would read the next value.
-            if page.bytes >= self.bytes || key_bytes >= SCRUB_KEY_BYTES_MAX {
+            if cost >= self.bytes || key_bytes >= SCRUB_KEY_BYTES_MAX {
                 page.next = Some(key);
                 break;
             }
@@ -322,7 +334,8 @@ impl ScrubRange {
             if row.key <= self.after {
                 let target = self.first_row_in_table(key, &row.key);
                 cursor.seek(&target);
-            } else if page.next.as_ref().is_some_and(|last| row.key > last) {
+            } else if let Some(last) = page.next.as_ref().filter(|last| row.key > last) {
+                page.splits_hash |= row.key.get(..=HASH_BYTES) == last.get(..=HASH_BYTES);
                 let target = key.next_table();
                 cursor.seek(&target);
             } else {

@@ -5,6 +5,8 @@ mod actors;
 mod copy;
 mod digest_index;
 mod feed_row;
+mod file_job;
+mod file_row;
 pub mod inspection;
 mod key;
 mod listing;
@@ -18,6 +20,8 @@ pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor
 pub use feed_row::{
     FeedEntry, FeedRange, FeedRow, FeedRowHeader, FeedRowId, FeedSeek, FeedState, FeedWrites, StoredFeedRow,
 };
+pub use file_job::{ChunkDir, FileCheck, FileFindings, FileJob, FileOutcome, FileTask, UnverifiedValues};
+pub use file_row::{ChunkFile, FileName, FileRow};
 pub(crate) use key::address_at_position;
 pub use key::{
     DueIndex, HintId, HintKind, ITEM_KEY_BYTES_MAX, ItemKey, KeyKind, TRANSFER_COMPLETE, TRANSFER_UNVERIFIED,

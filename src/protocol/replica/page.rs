@@ -11,7 +11,7 @@
 use bytes::Bytes;
 
 use super::key::group_end;
-use super::{KeyRange, RANGE_ROWS_MAX};
+use super::{FileRow, KeyRange, RANGE_ROWS_MAX};
 use crate::merkle::encode_and_hash_item;
 use crate::types::WallTime;
 use crate::version::has_no_live_value;
@@ -23,7 +23,7 @@ pub struct RangeRow<'a> {
     pub key: &'a [u8],
     /// The [`item_hash`](crate::merkle::item_hash) of the key and record.
     pub hash: u64,
-    /// The item record, or empty if only hashes were requested.
+    /// The item record or file row, or empty if only hashes were requested.
     pub record: &'a [u8],
 }
 
@@ -89,6 +89,7 @@ impl RangePage {
         }
         let start = self.bytes.len();
         let hash = encode_and_hash_item(key, record, &mut self.bytes);
+        let hash = FileRow::decode(key, record).map_or(hash, |row| row.digest().hash);
         let key_end = start + LENGTH_BYTES + key.len();
         if only_hash {
             self.bytes.truncate(key_end);

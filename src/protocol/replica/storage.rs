@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{DigestRange, FeedRange, FeedSeek, FeedWrites, HintKind, ItemKey, ScrubRange, StoredFeedRow};
+use super::{DigestRange, FeedRange, FeedSeek, FeedWrites, FileJob, HintKind, ItemKey, ScrubRange, StoredFeedRow};
 use crate::merkle::{ListedItem, item_hash};
 use crate::types::{Grouping, NodeId, PartitionId, WallTime};
 
@@ -125,7 +125,7 @@ pub struct ItemRange {
     pub until: Option<Bytes>,
     /// The maximum number of items.
     pub limit: usize,
-    /// The approximate limit on the total record size in bytes, or 0 to return only keys and hashes.
+    /// The approximate limit on the total [`ListedItem::bytes`], or 0 to return only keys and hashes.
     pub record_bytes: usize,
 }
 
@@ -134,7 +134,7 @@ pub struct ItemRange {
 pub struct ItemPage {
     /// The key and hash of each item.
     pub items: Vec<ListedItem>,
-    /// The record of each item, if records were requested.
+    /// The record or file row of each item, if records were requested.
     pub records: Vec<Bytes>,
     /// Whether more items may follow this page.
     pub more: bool,
@@ -221,15 +221,19 @@ impl Batch {
 /// A shard's read interface to local storage. Writes are returned as a [`Batch`], which the shard's driver commits.
 pub trait Storage {
     /// Looks up an item or a hint without blocking. On a cache miss, returns [`Lookup::Pending`] and reads in the
-    /// background.
+    /// background. An item is returned as it is stored: as a record or as a [`FileRow`](super::FileRow).
     fn read(&mut self, id: ReadId, partition: PartitionId, key: &ItemKey) -> Lookup;
 
     /// Returns the version metadata, hash and size of an item as last committed, if they are cached. `None` does not
     /// mean that the item is absent.
     ///
     /// The item's values were intact when last written or read, but may have been corrupted since. A lookup that
-    /// detects the corruption evicts the cache entry.
+    /// detects the corruption evicts the cache entry. Returns `None` for an item that is stored as a file row.
     fn cached_header(&mut self, partition: PartitionId, key: &ItemKey) -> Option<(Bytes, RecordDigest)>;
+
+    /// Starts [`FileJob::run`] in the background. Its outcome is passed to `Shard::handle_file_job` with `id`, exactly
+    /// once. Jobs may run in any order, and must not delay the other reads.
+    fn start_file_job(&mut self, id: ReadId, job: FileJob);
 
     /// Drops cached data after disk corruption was detected, so that reads hit the corrupt records and trigger their
     /// repair.

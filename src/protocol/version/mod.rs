@@ -43,7 +43,7 @@ pub use fingerprint::RequestFingerprint;
 pub use key_rotation::KeyRotation;
 pub use purge::DueTimes;
 pub use receipts::{EvictedReceipts, Receipt, Receipts};
-pub(crate) use record::verify_header;
+pub(crate) use record::{FORMAT, verify_header};
 pub use record::{ItemHeader, RecordError, has_no_live_value};
 pub use register::RegisterHeader;
 pub use siblings::{Siblings, Version, VisibleItem, checksum};

@@ -28,7 +28,7 @@ use super::{
 use crate::types::limits::{MERGED_VERSIONS_MAX, RECEIPTS_MAX, VALUE_BYTES_MAX, VECTOR_ENTRIES_MAX};
 use crate::types::{Expiry, Hlc, WallTime, WriteId};
 
-const FORMAT: u8 = 2;
+pub(crate) const FORMAT: u8 = 2;
 /// The format of a linearizable item, whose header ends with a [`super::RegisterHeader`] instead of receipts.
 const FORMAT_REGISTER: u8 = 3;
 const PREFIX_BYTES: usize = 13;

@@ -327,6 +327,9 @@ impl<'db> ShardDriver<'db> {
             ShardInput::Completed(ReadCompletion::Read { id, result }) => {
                 self.shard.handle_read(now, id, result, &mut self.storage);
             }
+            ShardInput::Completed(ReadCompletion::File { id, outcome }) => {
+                self.shard.handle_file_job(now, id, outcome, &mut self.storage);
+            }
             ShardInput::Completed(ReadCompletion::Scan { id, result }) => {
                 self.shard.handle_scan(now, id, result, &mut self.storage);
             }

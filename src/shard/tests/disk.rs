@@ -173,6 +173,8 @@ impl Storage for TestDisk {
         Some((verified_header(key.as_bytes(), record)?, RecordDigest::of(key.as_bytes(), record)))
     }
 
+    fn start_file_job(&mut self, _: ReadId, _: quorate_protocol::replica::FileJob) {}
+
     fn invalidate_cache(&mut self) {
         self.cache_invalidations += 1;
     }
