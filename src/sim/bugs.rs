@@ -129,11 +129,13 @@ pub enum SimBug {
     SkipFormatGate,
     /// Violates I34 (ordered scans are sorted): a scan omits the items on which the replicas differ.
     ScanOmitsDisputed,
+    /// Shards take every peer to be nearby.
+    IgnoreDistance,
 }
 
 impl SimBug {
     /// The bugs that are implemented in the simulator itself.
-    const HARNESS_BUGS: [Self; 47] = [
+    const HARNESS_BUGS: [Self; 48] = [
         Self::IgnoreWalCorruption,
         Self::ReuseActor,
         Self::NewIdOnRetry,
@@ -181,6 +183,7 @@ impl SimBug {
         Self::EnableBeforeAllPrepared,
         Self::SkipFormatGate,
         Self::ScanOmitsDisputed,
+        Self::IgnoreDistance,
     ];
 
     /// Returns all bugs that can be injected.

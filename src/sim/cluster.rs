@@ -33,10 +33,12 @@ use crate::node::{GossipInput, SimNode, WALL_START_MS, node_id, shard_of};
 use crate::options::{Fault, SimOptions};
 use crate::report::SimStats;
 use crate::rng::SimRng;
+use crate::sites::client::CHUNK_BYTES;
+use crate::sites::wan::Wan;
 use crate::upgrades::Upgrade;
 use crate::workload::feed::requests::FeedRequests;
 use crate::workload::registers::attempts::RegisterRequests;
-use crate::workload::sessions::Workload;
+use crate::workload::sessions::{VALUE_BYTES_LIMIT, Workload};
 
 /// The maximum drift of a wall clock, in microseconds per second. It adds to the clock's offset.
 const DRIFT_US: u64 = 200;
@@ -130,7 +132,7 @@ impl SimCluster {
                 }
                 let registry = MemberRegistry::default().with_roster(layout.id(), &spec.roster);
                 view.formats = ClusterFormats::at(FormatLevel::LATEST);
-                view.value_bytes_max = crate::workload::sessions::VALUE_BYTES_LIMIT;
+                view.value_bytes_max = if options.sites.is_scripted() { CHUNK_BYTES } else { VALUE_BYTES_LIMIT };
                 let metadata = ClusterMetadata::new(registry, view.layout.clone())
                     .expect("the layout contains only members")
                     .with_formats(view.formats);
@@ -140,6 +142,7 @@ impl SimCluster {
         let is_in_order = |node: &SimNode| node.view.nodes().iter().copied().eq((0..options.nodes).map(node_id));
         assert!(nodes.iter().all(is_in_order), "peer indices must equal node indices");
         let process_slots = options.nodes + u16::from(options.nemesis.kinds.contains(&Fault::CloneNode));
+        let wan = Wan::new(&options.sites);
         let rebalancing = options.has_rebalancing();
         let remembered_quorum = options.quorums_remember_writes().then_some(usize::from(options.w));
         Self {
@@ -148,7 +151,7 @@ impl SimCluster {
             addresses: (0..).zip(&nodes).map(|(at, node)| NodeAddress::new(at, &node.metadata)).collect(),
             nodes,
             upgrade: Upgrade::new(seed),
-            network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), seed),
+            network: SimNetwork::new(process_slots, options.network.clone(), options.gossip.clone(), wan, seed),
             workload: Workload::new(&options.load, options.nodes, seed),
             oracle: Oracle::new(remembered_quorum, rebalancing, options.has_table_changes()),
             register_requests: RegisterRequests::default(),
@@ -371,7 +374,7 @@ fn cluster_spec(options: &SimOptions) -> (ClusterSpec, Layout) {
     let member = |node_idx: u16| Member {
         id: NodeId::new(u128::from(node_idx) + 1),
         name: format!("n{}", node_idx + 1),
-        zone: String::new(),
+        zone: options.sites.zone_of(node_idx),
         weight: 1,
         address: nth_address(node_idx),
     };

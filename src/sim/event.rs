@@ -20,6 +20,8 @@ pub(crate) enum SimEvent {
     Turn { shard_id: SimShardId, incarnation: u32 },
     /// A frame arrives on a data connection.
     Deliver(InFlightFrame),
+    /// A link between two sites has sent a burst of bytes.
+    BurstSent { pipe: usize },
     /// An asynchronous disk read completes.
     ReadDone { shard_id: SimShardId, incarnation: u32, read: Box<PendingRead> },
     /// An fsync completes or fails.
@@ -122,6 +124,7 @@ impl SimEvent {
             Self::WatcherStep { watcher } => (27, *watcher as u64, 0, &[]),
             Self::FeedScriptStep => (28, 0, 0, &[]),
             Self::OrderedScanStep => (29, 0, 0, &[]),
+            Self::BurstSent { pipe } => (40, *pipe as u64, 0, &[]),
             Self::InjectFault => (13, 0, 0, &[]),
             Self::RevertFault(_) => (14, 0, 0, &[]),
             Self::Start { node } => (15, u64::from(*node), 0, &[]),

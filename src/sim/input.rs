@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
+use quorate_protocol::latency::LinkStats;
 use quorate_protocol::purge::PurgeState;
 use quorate_protocol::replica::{HintPage, ItemPage, RangePage, ReadError, ReadId, ScanPage, ScrubPage, StoredFeedRow};
 use quorate_protocol::types::{Instant, PartitionId};
@@ -69,6 +70,10 @@ pub(crate) enum ShardInput {
     Link {
         peer: u16,
         up: bool,
+    },
+    LinkStats {
+        peer: u16,
+        stats: LinkStats,
     },
     Reachability {
         peer: u16,

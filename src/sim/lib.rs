@@ -36,6 +36,7 @@
 //! | `nemesis`, `cloned_node` | Fault injection, including two processes that run on copies of one disk |
 //! | `addresses` | Nodes that restart on other addresses, and their discovery |
 //! | `upgrades` | Nodes of two releases, rollbacks, and the enabling of a format level |
+//! | `sites` | Links between sites with distance, rate and queues, and the scenarios that measure their cost |
 //! | `degraded` | The limit on faults that destroy data, and the detection of their repair |
 //! | `workload` | Simulated clients and administrators |
 //! | `process`, `gossip`, `epoch`, `purge`, `links` | Counterparts of the server's shard driver and control thread |
@@ -79,6 +80,7 @@ mod rng;
 mod run;
 pub mod scale;
 mod scenarios;
+mod sites;
 mod trace;
 mod upgrades;
 mod workload;
@@ -90,6 +92,8 @@ pub use options::{
     DiskOptions, Fault, FaultSet, GossipOptions, LoadOptions, NemesisOptions, NetworkOptions, Overrides, SimOptions,
 };
 pub use report::{DynamoDbStats, FeedStats, RunReport, SimStats};
+pub use sites::options::{SiteOptions, SiteScenario};
+pub use sites::script::SiteStats;
 pub use workload::dynamodb::changes::options::{ChangeOptions, Lifetime};
 pub use workload::dynamodb::options::{DynamoDbOptions, DynamoDbScenario};
 pub use workload::feed::options::{FeedOptions, FeedScript};

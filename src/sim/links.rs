@@ -1,11 +1,16 @@
 //! Frame delivery between simulated nodes, and the loss and reconnection of their links.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::FRAME_BYTES_MAX;
 use quorate_protocol::types::{ActorId, Durability, Instant, PartitionId};
 use quorate_protocol::version::{Dot, Siblings, VersionVector};
 use quorate_protocol::view::PeerIndex;
-use quorate_protocol::wire::{Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any};
+use quorate_protocol::wire::{
+    Failure, FailureCode, Frame, FrameDecoder, Header, Kind, MergeReply, MergeRequest, decode_any, encode_control,
+};
 
 use crate::bugs::SimBug;
 use crate::checkers::violation::Checker;
@@ -16,6 +21,7 @@ use crate::input::{Requester, ShardInput, SimShardId};
 use crate::network::{CLIENT_LATENCY_NS_MAX, Delivery, InFlightFrame, LinkId, LinkKind, NOTICE_NS_MAX, parse_frame};
 use crate::node::{GossipInput, node_id};
 use crate::options::Fault;
+use crate::sites::wan;
 use crate::{addresses, recheck_script, trace, upgrades};
 
 /// The number of old replication requests that are redelivered each time the simulator injects a replay fault.
@@ -76,6 +82,10 @@ pub(crate) fn send(
         bytes,
         garbage: false,
     };
+    if !sim.network.wan.has_room(&in_flight) {
+        sim.stats.sites.refused_frames += 1;
+        return false;
+    }
     if sim.options.bug.is_some() && inject_bug(sim, &mut in_flight) {
         return true;
     }
@@ -106,9 +116,9 @@ pub(crate) fn replay(sim: &mut SimCluster, to: u16) {
 pub(crate) fn respond(sim: &mut SimCluster, shard_id: SimShardId, requester: Requester, bytes: Bytes) {
     match requester {
         Requester::Client { operation, attempt } => respond_to_client(sim, operation, attempt, bytes),
-        Requester::Peer { node, shard, epoch } => transmit(
+        Requester::Peer { node, shard, epoch } => send_reply(
             sim,
-            &InFlightFrame {
+            InFlightFrame {
                 from: shard_id.node,
                 to: node,
                 from_shard: shard_id.shard,
@@ -122,6 +132,23 @@ pub(crate) fn respond(sim: &mut SimCluster, shard_id: SimShardId, requester: Req
     }
 }
 
+/// Sends a reply to a peer. Like the server, it sends a short error instead if the reply does not fit its queue.
+fn send_reply(sim: &mut SimCluster, mut in_flight: InFlightFrame) {
+    if !sim.network.wan.has_room(&in_flight) {
+        sim.stats.sites.refused_frames += 1;
+        let reply = parse_frame(&in_flight.bytes);
+        let mut failure = Failure::overloaded("too many replies are queued", Duration::from_millis(500));
+        if matches!(reply.kind(), Some(Kind::UpdateReply | Kind::Error)) {
+            failure.code = FailureCode::TimedOut;
+        }
+        let header = Header::new(Kind::Error, reply.header.correlation, 0, LayoutId::default());
+        in_flight.bytes = Frame::new(header, encode_control(&failure)).to_bytes();
+    }
+    if sim.network.wan.has_room(&in_flight) {
+        transmit(sim, &in_flight);
+    }
+}
+
 fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     if sim.options.nemesis.scripted && recheck_script::drops(sim, in_flight) {
         return;
@@ -132,6 +159,20 @@ fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
         let message = format!("n{} sent an oversized frame of {} bytes", in_flight.from + 1, in_flight.bytes.len());
         sim.report_violation(Checker::Bounds, message);
     }
+    if !wan::enqueue(sim, in_flight) {
+        propagate(sim, in_flight);
+    }
+}
+
+/// Sends the frames on their way whose last byte a link between sites has sent.
+pub(crate) fn handle_burst_sent(sim: &mut SimCluster, pipe: usize) {
+    for in_flight in wan::finish_burst(sim, pipe) {
+        propagate(sim, &in_flight);
+    }
+}
+
+/// Schedules the arrival of a frame that has left its sender, and applies the faults of the network.
+fn propagate(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     let garbage = sim.network.garbage_frame(&in_flight.bytes);
     match sim.network.frame_delivery(sim.now, in_flight) {
         Delivery::Lost => {}
@@ -151,11 +192,7 @@ fn transmit(sim: &mut SimCluster, in_flight: &InFlightFrame) {
 
 /// Delivers a frame to its destination shard, sometimes decoding it from two fragments.
 pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
-    let (requester, responder) =
-        if in_flight.is_response { (in_flight.to, in_flight.from) } else { (in_flight.from, in_flight.to) };
-    let route = LinkId::data(requester, responder);
-    let link = *sim.network.link(route);
-    if !link.alive || link.epoch != in_flight.epoch {
+    if !sim.network.is_open(in_flight) {
         return sim.network.maybe_queue_resend(in_flight);
     }
     let split_at = sim.network.split_point(in_flight.bytes.len());
@@ -163,7 +200,7 @@ pub(crate) fn deliver(sim: &mut SimCluster, in_flight: &InFlightFrame) {
     let frame =
         if is_plain { Some(parse_frame(&in_flight.bytes)) } else { decode_split(in_flight.bytes.split_at(split_at)) };
     // A malformed frame closes the connection.
-    let Some(frame) = frame else { return break_link(sim, route, MS) };
+    let Some(frame) = frame else { return break_link(sim, in_flight.route(), MS) };
     if in_flight.garbage && sim.options.bug == Some(SimBug::PanicOnGarbage) {
         assert!(decode_any(&frame.body) > 0, "injected panic on a malformed frame");
     }
@@ -259,6 +296,9 @@ fn notify_link(sim: &mut SimCluster, route: LinkId, up: bool) {
     let LinkId { requester, responder, kind: purpose } = route;
     if purpose == LinkKind::Control {
         return sim.push_gossip_input(requester, GossipInput::Link { peer: responder, up });
+    }
+    if up {
+        wan::report_new_link(sim, requester, responder);
     }
     sim.push_input_all(requester, || ShardInput::Link { peer: responder, up });
 }

@@ -17,7 +17,7 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
-use crate::{addresses, cloned_node, degraded, links, lost_votes, process, purge, recheck_script, upgrades};
+use crate::{addresses, cloned_node, degraded, links, lost_votes, process, purge, recheck_script, sites, upgrades};
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
 const RECONNECT_MS_MAX: u64 = 500;
@@ -33,7 +33,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
     }
     let options = &sim.options.nemesis;
     let (interval_ms, duration) = (options.interval_ms, options.duration_ms_max);
-    if options.kinds.is_empty() || sim.options.feed.script.is_some() {
+    if options.kinds.is_empty() || sim.options.feed.script.is_some() || sim.options.sites.is_scripted() {
         return;
     }
     disk_state::check_hint_usage(sim);
@@ -54,6 +54,7 @@ pub(crate) fn inject_random_fault(sim: &mut SimCluster, admins: &mut AdminWorklo
                 | Fault::ClusterPowerLoss
                 | Fault::DisableFeedLog
                 | Fault::ChangeShards
+                | Fault::LoseSite
         ))
     {
         inject_fault(sim, admins, kind, node_idx, duration_ns);
@@ -149,6 +150,8 @@ pub(crate) fn inject_fault(
         Fault::ShortRollback => lost_votes::start_short_rollback(sim, duration_ns),
         Fault::DisableFeedLog => feed::faults::disable_log(sim, node_idx, duration_ns),
         Fault::ChangeShards => feed::faults::change_shards(sim, node_idx),
+        Fault::LoseSite => sites::lose_site(sim, node_idx, duration_ns),
+        Fault::ChangeSiteLink => sites::change_link(sim, node_idx, other),
         Fault::CloneNode => cloned_node::start(sim, node_idx, duration_ns),
         Fault::CorruptHeader | Fault::CorruptState | Fault::CorruptValue => corrupt_disk(sim, kind, node_idx),
         Fault::ReadErrors => {
@@ -317,6 +320,7 @@ pub(crate) fn heal(sim: &mut SimCluster) {
     let clocks = sim.nodes.iter().map(|node| Hlc::at(node.clocks(sim.now).wall_time));
     sim.required_horizon = clocks.min().unwrap_or_default();
     sim.network.disable_faults();
+    sites::heal(sim);
     cloned_node::stop(sim, false);
     upgrades::heal(sim);
     // Without an administrator's changes, the nodes must learn each other's addresses by themselves.

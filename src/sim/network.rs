@@ -18,6 +18,7 @@ use quorate_protocol::wire::{Frame, HEADER_BYTES, Header, Kind};
 
 use crate::options::{GossipOptions, NetworkOptions};
 use crate::rng::SimRng;
+use crate::sites::wan::Wan;
 
 /// A frame in transit between shards of two simulated nodes.
 #[derive(Debug, Clone)]
@@ -32,6 +33,13 @@ pub(crate) struct InFlightFrame {
     pub(crate) bytes: Bytes,
     /// Whether the frame is injected garbage that the receiver is not expected to understand.
     pub(crate) garbage: bool,
+}
+
+impl InFlightFrame {
+    /// Returns the connection that carries the frame.
+    pub(crate) fn route(&self) -> LinkId {
+        if self.is_response { LinkId::data(self.to, self.from) } else { LinkId::data(self.from, self.to) }
+    }
 }
 
 /// A gossip datagram or control frame in transit between two simulated nodes.
@@ -104,6 +112,7 @@ pub(crate) struct SimNetwork {
     options: NetworkOptions,
     gossip: GossipOptions,
     paths: Vec<NetworkPath>,
+    pub(crate) wan: Wan,
     links: Vec<SimLink>,
     /// The arrival time of the latest frame on each stream, used to preserve order.
     stream_arrivals: Vec<u64>,
@@ -138,7 +147,7 @@ const STREAMS_PER_PAIR: usize = SHARDS_MAX * SHARDS_MAX * 4;
 const US: u64 = 1_000;
 
 impl SimNetwork {
-    pub(crate) fn new(nodes: u16, options: NetworkOptions, gossip: GossipOptions, seed: u64) -> Self {
+    pub(crate) fn new(nodes: u16, options: NetworkOptions, gossip: GossipOptions, wan: Wan, seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "network");
         let nodes = usize::from(nodes);
         let mut path = || {
@@ -151,6 +160,7 @@ impl SimNetwork {
             options,
             gossip,
             paths,
+            wan,
             links: vec![SimLink::default(); nodes * nodes * 2],
             stream_arrivals: vec![0; nodes * nodes * STREAMS_PER_PAIR],
             resend_queue: Vec::new(),
@@ -167,6 +177,17 @@ impl SimNetwork {
     pub(crate) fn link(&mut self, route: LinkId) -> &mut SimLink {
         let at = self.path_index(route.requester, route.responder) * 2 + usize::from(route.kind == LinkKind::Control);
         &mut self.links[at]
+    }
+
+    /// Returns whether the connection on which a frame was sent is still established.
+    pub(crate) fn is_open(&mut self, in_flight: &InFlightFrame) -> bool {
+        let link = self.link(in_flight.route());
+        link.alive && link.epoch == in_flight.epoch
+    }
+
+    /// Returns the round-trip time between two nodes without jitter, queues and faults.
+    pub(crate) fn min_rtt(&self, a: u16, b: u16) -> u64 {
+        self.paths[self.path_index(a, b)].latency + self.paths[self.path_index(b, a)].latency + 2 * self.wan.delay(a, b)
     }
 
     /// Blocks traffic from one node to another, or removes one such block. Several blocks can apply at the same time.
@@ -244,9 +265,7 @@ impl SimNetwork {
     pub(crate) fn frame_delivery(&mut self, now: u64, in_flight: &InFlightFrame) -> Delivery {
         let (from, to) = (in_flight.from, in_flight.to);
         let path = self.paths[self.path_index(from, to)];
-        let (requester, responder) = if in_flight.is_response { (to, from) } else { (from, to) };
-        let link = *self.link(LinkId::data(requester, responder));
-        if path.cuts > 0 || !link.alive || link.epoch != in_flight.epoch || self.rng.chance(self.options.loss) {
+        if path.cuts > 0 || !self.is_open(in_flight) || self.rng.chance(self.options.loss) {
             return Delivery::Lost;
         }
         // Model 1 Gbit/s, up to 25% jitter and an occasional retransmission.
@@ -255,7 +274,7 @@ impl SimNetwork {
         if self.rng.chance(self.options.tail) {
             latency += path.latency * 10 + 20_000_000;
         }
-        let arrival = now + latency;
+        let arrival = now + latency + self.wan.delay(from, to);
         if self.rng.chance(self.options.reorder) {
             return Delivery::Arrives(arrival + self.rng.below(path.latency * 20 + 1));
         }
@@ -289,6 +308,7 @@ impl SimNetwork {
         let rng = &mut self.datagram_rng;
         let mut latency =
             path.latency + rng.below(path.latency / 4 + 1) + control_msg.bytes.len() as u64 * 8 + path.extra_delay;
+        latency += self.wan.delay(from, to);
         if !control_msg.is_datagram {
             return Delivery::Arrives(now + latency);
         }

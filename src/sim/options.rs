@@ -15,6 +15,7 @@ use quorate_protocol::types::limits::HLC_AHEAD_MAX;
 use crate::bugs::SimBug;
 use crate::delayed_attempts;
 use crate::rng::{MILLION, SimRng};
+use crate::sites::options::{SiteOptions, SiteScenario};
 use crate::workload::dynamodb::{self, options::DynamoDbOptions, options::DynamoDbScenario};
 use crate::workload::feed::{self, options::FeedOptions};
 use crate::workload::http::HttpOptions;
@@ -45,6 +46,8 @@ pub struct Overrides {
     pub retries: bool,
     /// The number of clients that watch a table.
     pub watchers: Option<u16>,
+    /// The scenario of a run with several sites.
+    pub sites: Option<SiteScenario>,
     /// Whether the checkers also report the results that a documented limit explains, which they otherwise only count.
     pub no_excuses: bool,
     /// The bug to inject.
@@ -93,6 +96,8 @@ pub struct SimOptions {
     pub feed: FeedOptions,
     /// The network's latency and fault rates.
     pub network: NetworkOptions,
+    /// The sites and the links between them.
+    pub sites: SiteOptions,
     /// The speed of the failure detectors and the fault rates of their datagrams.
     pub gossip: GossipOptions,
     /// The latencies of the disks.
@@ -368,11 +373,15 @@ pub enum Fault {
     DisableFeedLog,
     /// A node restarts with a random number of shards.
     ChangeShards,
+    /// A site is cut off from the others, or all its processes are killed.
+    LoseSite,
+    /// The link between two sites gets another rate and distance, until the next such change.
+    ChangeSiteLink,
 }
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 41] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -412,6 +421,8 @@ impl Fault {
         Self::Disconnect,
         Self::DisableFeedLog,
         Self::ChangeShards,
+        Self::LoseSite,
+        Self::ChangeSiteLink,
     ];
 }
 
@@ -507,6 +518,7 @@ impl SimOptions {
             load: random_load(&mut rng, seed),
             feed: FeedOptions::default(),
             network: random_network(&mut rng, seed),
+            sites: SiteOptions::default(),
             gossip: GossipOptions { speed: 1, loss: 0, late: 0, duplicate: 0 },
             disk: DiskOptions {
                 async_read: rng.pick(&[0, 10_000, 200_000, 600_000]),
@@ -564,6 +576,7 @@ impl SimOptions {
             options.initial_nodes =
                 u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("at most the number of nodes");
         }
+        crate::sites::options::adjust_options(&mut options, overrides);
         options
     }
 
@@ -626,6 +639,8 @@ impl SimOptions {
     pub(crate) fn quorums_remember_writes(&self) -> bool {
         let trimmed = self.log_bytes_max < LOG_BYTES_MAX || 2 * self.nemesis.clock_skew_ms_max >= RETRY_WINDOW_MS;
         let fails = self.network.stream_full > 0 || self.network.garbage > 0 || !self.nemesis.kinds.is_empty();
+        // A link between sites can be too slow for a quorum.
+        let fails = fails || self.sites.count > 0;
         let false_positives = self.gossip.loss > 0 || self.gossip.late > 0;
         self.reads_see_writes() && !trimmed && !fails && !false_positives
     }
@@ -813,7 +828,12 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         // These residues include no older regression seed, so those runs are unchanged.
         Fault::ChangeAddress => seed % 11 == 2,
         Fault::RollBack => seed % 14 == 8,
-        Fault::LoseMajority | Fault::ShortRollback | Fault::DisableFeedLog | Fault::ChangeShards => false,
+        Fault::LoseMajority
+        | Fault::ShortRollback
+        | Fault::DisableFeedLog
+        | Fault::ChangeShards
+        | Fault::LoseSite
+        | Fault::ChangeSiteLink => false,
         _ => rng.chance(chance),
     };
     let kinds: Vec<Fault> = Fault::ALL.into_iter().filter(is_enabled).collect();

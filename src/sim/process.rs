@@ -62,6 +62,7 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
     node.disk.corrupt_checkpoints(&mut SimRng::new(sim.now, "checkpoints"));
     // Key hints would hide the faults of anti-entropy, so a third of the seeds drop all of them and a third drop some.
     node.disk.key_hint_errors = match sim.options.seed % 3 {
+        _ if sim.options.sites.is_scripted() => 0,
         0 => 0,
         1 => 200_000,
         _ => 1_000_000,
@@ -273,6 +274,7 @@ fn handle_inputs(sim: &mut SimCluster, shard_id: SimShardId, now: Now, reads: &m
             ShardInput::FeedRows { id, rows } => shard.handle_feed_rows(now, id, rows, &mut shard_disk),
             ShardInput::Durable(sequence) => shard.handle_durable(now, sequence, &mut shard_disk),
             ShardInput::Link { peer, up } => shard.handle_peer(now, PeerIndex::new(peer), up, &mut shard_disk),
+            ShardInput::LinkStats { peer, stats } => shard.set_link_stats(PeerIndex::new(peer), stats),
             ShardInput::Reachability { peer, reachable } => {
                 shard.handle_reachability(now, PeerIndex::new(peer), reachable, &mut shard_disk);
             }

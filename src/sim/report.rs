@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use crate::checkers::excuses::Excuse;
 use crate::checkers::violation::Violation;
 use crate::options::{Overrides, SimOptions};
+use crate::sites::script::SiteStats;
 use crate::workload::models::options::Model;
 
 /// The counters collected during a simulation run.
@@ -61,6 +62,8 @@ pub struct SimStats {
     pub dynamodb: DynamoDbStats,
     /// The events of the watchers, and the audits of their mirrors.
     pub feed: FeedStats,
+    /// The traffic between sites, and the results of a scripted scenario.
+    pub sites: SiteStats,
     /// The number of results that a checker accepted only because of a documented limit, for each of [`Excuse::ALL`].
     pub excuses: [u64; Excuse::ALL.len()],
     /// The number of writes of items by HTTP clients that were acknowledged on a retry.
@@ -263,6 +266,7 @@ impl SimStats {
         self.excuses.iter_mut().zip(run.excuses).for_each(|(total, count)| *total += count);
         self.dynamodb.add(&run.dynamodb);
         self.feed.add(&run.feed);
+        self.sites.add(&run.sites);
         self.http_retries += run.http_retries;
         self.model_client_crashes += run.model_client_crashes;
         self.patches += run.patches;
@@ -336,6 +340,7 @@ impl RunReport {
             dynamodb_scenario,
             retries,
             watchers,
+            sites,
             no_excuses,
             bug,
             control,
@@ -348,6 +353,7 @@ impl RunReport {
         command.push_str(&faults.map(|faults| format!(" --faults {faults}")).unwrap_or_default());
         command.push_str(&bug.map(|bug| format!(" --inject-bug {bug}")).unwrap_or_default());
         command.push_str(&dynamodb_scenario.map(|it| format!(" --scenario {}", it.name())).unwrap_or_default());
+        command.push_str(&sites.map(|it| format!(" --sites {}", it.name())).unwrap_or_default());
         let flags = [
             (registers, " --registers"),
             (models, " --models"),
@@ -382,6 +388,7 @@ impl RunReport {
             load,
             feed,
             network,
+            sites,
             gossip,
             disk,
             nemesis,
@@ -398,6 +405,7 @@ impl RunReport {
         append_wrapped(&mut text, "load", &debug_fields(&format!("{load:?}")));
         append_wrapped(&mut text, "feed", &debug_fields(&format!("{feed:?}")));
         append_wrapped(&mut text, "network", &debug_fields(&format!("{network:?}")));
+        append_wrapped(&mut text, "sites", &debug_fields(&format!("{sites:?}")));
         append_wrapped(&mut text, "gossip", &debug_fields(&format!("{gossip:?}")));
         append_wrapped(&mut text, "disks", &debug_fields(&format!("{disk:?}")));
         append_wrapped(&mut text, "nemesis", &debug_fields(&format!("{nemesis:?}")));

@@ -19,6 +19,8 @@ use crate::cluster::{RunPhase, SimCluster};
 use crate::event::{MS, SimEvent};
 use crate::options::SimOptions;
 use crate::report::SimStats;
+use crate::sites::client::FIRST_ID as FIRST_SITE_ID;
+use crate::sites::script::SiteScript;
 use crate::workload::dynamodb::DynamoDbWorkload;
 use crate::workload::feed::requests::FIRST_ID as FIRST_FEED_ID;
 use crate::workload::feed::{AUDIT_INTERVAL_NS, FeedWorkload};
@@ -57,6 +59,7 @@ pub(crate) struct Simulation {
     dynamodb_workload: DynamoDbWorkload,
     feed_workload: FeedWorkload,
     ordered_scanner: OrderedScanner,
+    site_script: SiteScript,
     probes: LivenessProbes,
     /// The hash of all simulation events so far in order, used to check that a seed replays identically.
     pub(crate) hash: u64,
@@ -76,6 +79,7 @@ impl Simulation {
             dynamodb_workload: DynamoDbWorkload::new(options.seed, &options.load.dynamodb),
             feed_workload: FeedWorkload::default(),
             ordered_scanner: OrderedScanner::new(options.seed),
+            site_script: SiteScript::default(),
             probes: LivenessProbes::default(),
             hash: options.seed,
             stats_at_convergence: SimStats::default(),
@@ -98,6 +102,7 @@ impl Simulation {
         self.model_workload.start(&mut self.sim);
         self.dynamodb_workload.start(&mut self.sim);
         self.feed_workload.start(&mut self.sim);
+        self.site_script.start(&mut self.sim);
         if self.sim.options.load.ordered_tables {
             self.sim.events.push(50 * MS, SimEvent::OrderedScanStep);
         }
@@ -167,6 +172,7 @@ impl Simulation {
             | SimEvent::SyncTick { .. }
             | SimEvent::Gossip { .. } => {}
             SimEvent::Deliver(in_flight) => links::deliver(sim, &in_flight),
+            SimEvent::BurstSent { pipe } => links::handle_burst_sent(sim, pipe),
             SimEvent::LinkDown { route, epoch } => links::handle_link_down(sim, route, epoch),
             SimEvent::Dial { route } => links::dial(sim, route),
             SimEvent::LinkIdle { route, epoch } => links::handle_idle_timeout(sim, route, epoch),
@@ -186,6 +192,12 @@ impl Simulation {
             SimEvent::FeedScriptStep => self.feed_workload.step_script(sim, &mut self.admins),
             SimEvent::OrderedScanStep => self.ordered_scanner.step(sim),
             SimEvent::RegisterStep { client } => self.register_workload.step(sim, client),
+            SimEvent::Response { operation: id @ FIRST_SITE_ID.., attempt, bytes } => {
+                self.site_script.handle_response(sim, id, attempt, &bytes);
+            }
+            SimEvent::Timeout { operation: id @ FIRST_SITE_ID.., attempt } => {
+                self.site_script.handle_timeout(sim, id, attempt);
+            }
             SimEvent::Response { operation: id @ liveness::FIRST_ID.., attempt, bytes } => {
                 self.probes.handle_response(sim, id, attempt, &bytes);
             }
@@ -263,7 +275,7 @@ impl Simulation {
             RunPhase::Load => {
                 let done = sim.workload.has_started(sim.options.load.operations) && sim.workload.operations.is_empty();
                 let done = done && !objects::is_object_load_active(sim) && !is_busy;
-                let done = done && self.feed_workload.finish_load(sim);
+                let done = done && self.feed_workload.finish_load(sim) && self.site_script.poll(sim, &mut self.admins);
                 if !done && sim.now < LOAD_NS_MAX {
                     50 * MS
                 } else {

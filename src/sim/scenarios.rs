@@ -14,6 +14,7 @@ use quorate_shard::InjectedBug;
 use crate::bugs::SimBug;
 use crate::delayed_attempts::add_http_clients;
 use crate::options::{Fault, Overrides, SimOptions};
+use crate::sites::{self, options::SiteScenario};
 use crate::workload::dynamodb::options::DynamoDbScenario;
 use crate::workload::feed::options::{FeedOptions, FeedScript, use_script};
 use crate::workload::http::{HttpOptions, IdStyle};
@@ -59,6 +60,9 @@ pub(crate) fn apply_scenario(options: &mut SimOptions, overrides: &Overrides) {
         SimBug::ScanOmitsDisputed => {
             with_faults(options, &[Fault::Partition], options.durability);
             options.load.ordered_tables = true;
+        }
+        SimBug::IgnoreDistance => {
+            sites::options::use_script(options, overrides.sites.unwrap_or(SiteScenario::RoundTrips))
         }
         SimBug::PatchAsOverwrite => with_model(options, Model::Record),
         SimBug::KeepRemovedValue => with_model(options, Model::Set),

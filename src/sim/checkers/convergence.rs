@@ -232,7 +232,8 @@ pub(crate) fn check_quiet(sim: &mut SimCluster, before: &SimStats) {
         u64::from(sim.options.partitions) * u64::from(sim.options.nodes) * u64::from(sim.options.has_rebalancing());
     let frames_max = FRAMES_SLACK + (exchanges + config_updates) * FRAMES_PER_EXCHANGE;
     let bytes_max = (FRAMES_SLACK + exchanges + config_updates) * BYTES_PER_EXCHANGE;
-    let requests = (sim.workload.started + sim.register_requests.started + sim.feed_requests.started).max(1);
+    let requests = sim.workload.started + sim.register_requests.started + sim.feed_requests.started;
+    let requests = (requests + sim.stats.sites.requests).max(1);
     // A node that starts contacts the owners of each partition, however few requests the run has.
     let startup_bytes = sim.stats.starts * u64::from(sim.options.partitions) * n * BYTES_PER_EXCHANGE;
     let message = match busy {

@@ -96,6 +96,14 @@ pub enum Checker {
     DynamoDbTtl,
     /// Checker 30: a watch delivers every promised write or fails, and one node neither delays nor ends it.
     Feed,
+    /// Checker 31: without other faults, congestion fails no request, and each byte crosses a link about once.
+    ///
+    /// Scope: the scenario `uploads` of runs with sites.
+    Congestion,
+    /// Checker 32: requests and repairs use the nearest replicas, in no more round trips than documented.
+    ///
+    /// Scope: the other scripted scenarios of runs with sites.
+    Distance,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -154,6 +162,8 @@ impl Checker {
             Self::DynamoDbStreams => "a DynamoDB stream has each change once and in order when its write is answered",
             Self::DynamoDbTtl => "the TTL of a DynamoDB table deletes all items that have expired, and no others",
             Self::Feed => "a watch delivers every promised write or fails, and one node neither delays nor ends it",
+            Self::Congestion => "congestion fails no request, and each byte crosses a link about once",
+            Self::Distance => "requests and repairs use the nearest replicas, in no more round trips than documented",
         }
     }
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::bail;
 use clap::Parser;
 use quorate_protocol::types::plural;
-use quorate_sim::{DynamoDbScenario, FaultSet, Overrides, SimBug, run as run_seed};
+use quorate_sim::{DynamoDbScenario, FaultSet, Overrides, SimBug, SiteScenario, run as run_seed};
 
 mod detector;
 mod output;
@@ -92,6 +92,10 @@ struct SimArgs {
     #[arg(long, value_name = "N", conflicts_with_all = ["detector", "dynamodb"])]
     #[arg(value_parser = clap::value_parser!(u16).range(..=64))]
     watchers: Option<u16>,
+    /// Spread the nodes over sites: mixed keeps the load of the seed; uploads, round-trips, outage, new-node and
+    /// rebuild replace it with a script [default: mixed in some seeds].
+    #[arg(long, value_name = "SCENARIO", conflicts_with = "detector", value_parser = parse_site_scenario)]
+    sites: Option<SiteScenario>,
     /// Also fail on results that a documented limit explains. They are otherwise only counted.
     #[arg(long, conflicts_with = "detector")]
     no_excuses: bool,
@@ -137,6 +141,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         dynamodb_scenario,
         retries,
         watchers,
+        sites,
         no_excuses,
         bug,
         control,
@@ -154,6 +159,7 @@ fn run(args: &SimArgs) -> anyhow::Result<()> {
         dynamodb_scenario,
         retries,
         watchers,
+        sites,
         no_excuses,
         bug,
         control,
@@ -210,6 +216,12 @@ fn parse_scenario(name: &str) -> Result<DynamoDbScenario, String> {
     let names = || DynamoDbScenario::ALL.iter().map(|scenario| scenario.name()).collect::<Vec<_>>().join(", ");
     let found = DynamoDbScenario::ALL.iter().find(|scenario| scenario.name() == name);
     found.copied().ok_or_else(|| format!("unknown scenario; use one of {}", names()))
+}
+
+fn parse_site_scenario(name: &str) -> Result<SiteScenario, String> {
+    let found = SiteScenario::ALL.into_iter().find(|scenario| scenario.name() == name);
+    found
+        .ok_or_else(|| format!("unknown scenario; use one of {}", SiteScenario::ALL.map(SiteScenario::name).join(", ")))
 }
 
 fn parse_bug(text: &str) -> Result<SimBug, String> {

@@ -601,6 +601,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),
     (SimBug::Shard(InjectedBug::GroupEndsAtTombstone), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::GroupIgnoresPeerRows), &[Checker::AckedWrites], 101, 400),
+    (SimBug::IgnoreDistance, &[Checker::Distance], 0, 10),
     (SimBug::IgnoreQueueTime, &[Checker::Termination], 0, 60),
     (SimBug::NeverProbeUnreachable, &[Checker::Detector], 9, 400),
     (SimBug::AnnounceAddressOnce, &[Checker::Detector], 1, 100),

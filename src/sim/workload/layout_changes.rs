@@ -238,7 +238,13 @@ impl AdminWorkload {
     /// Returns the nodes that no administrator has removed or decommissioned.
     fn remaining_nodes(&self, sim: &SimCluster) -> Vec<LayoutNode> {
         let remaining = (0..sim.options.nodes).filter(|node_idx| !self.removed.contains(node_idx));
-        remaining.map(|node_idx| LayoutNode { node: node_id(node_idx), zone: String::new(), weight: 1 }).collect()
+        remaining
+            .map(|node_idx| LayoutNode {
+                node: node_id(node_idx),
+                zone: sim.options.sites.zone_of(node_idx),
+                weight: 1,
+            })
+            .collect()
     }
 
     fn commit_layout(

@@ -27,7 +27,7 @@ use crate::node::owners_of;
 use crate::rng::SimRng;
 use crate::{links, nemesis, process};
 
-/// The lowest operation ID of a probe, which is above those of all other requests.
+/// The lowest operation ID of a probe, which is above those of the load.
 pub(crate) const FIRST_ID: u64 = 1 << 40;
 /// The size of the largest cluster that is probed. In a larger one, few items have an impaired owner.
 const NODES_MAX: u16 = 7;

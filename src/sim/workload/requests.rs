@@ -25,7 +25,7 @@ use crate::rng::SimRng;
 use crate::trace;
 
 /// The time that a client keeps waiting for a response after the request's time budget has run out.
-pub(super) const TIMEOUT_SLACK_NS: u64 = 200 * MS;
+pub(crate) const TIMEOUT_SLACK_NS: u64 = 200 * MS;
 /// The maximum delay before a simulated client resends an already completed write to test deduplication, in
 /// milliseconds.
 const LATE_RETRY_MS_MAX: u64 = 5_000;
