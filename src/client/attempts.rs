@@ -19,7 +19,7 @@ use quorate_transport::CallError;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster_map::Candidate;
-use crate::connection::{LivenessStatus, PendingRequest};
+use crate::connection::{LivenessStatus, NodeConnection, PendingRequest};
 
 /// Time without any packet from a node after which the request is also sent to another node.
 ///
@@ -69,9 +69,9 @@ impl Attempts {
         self.0.iter().any(|attempt| !attempt.unresponsive)
     }
 
-    /// Returns the node that the request is waiting for, if there is exactly one.
-    pub(crate) fn single(&self) -> Option<&Candidate> {
-        if let [attempt] = self.0.as_slice() { Some(&attempt.candidate) } else { None }
+    /// Returns the connection of the newest attempt in flight, and the state of that attempt.
+    pub(crate) fn newest(&self) -> Option<(&NodeConnection, &PendingRequest)> {
+        self.0.last().map(|attempt| (&*attempt.candidate.connection, &attempt.pending))
     }
 
     /// Waits until one of the concurrent attempts to send a request gets a reply, fails or times out. Returns `None`
@@ -84,7 +84,7 @@ impl Attempts {
                 return std::future::pending().await;
             };
             if let Ok((index, result)) = timeout_at(wake, self.next_reply()).await {
-                let Attempt { candidate, .. } = self.0.swap_remove(index);
+                let Attempt { candidate, .. } = self.0.remove(index);
                 return Some(FinishedAttempt { candidate, result });
             }
             if let Some(finished) = self.pop_expired() {
@@ -113,7 +113,7 @@ impl Attempts {
     fn pop_expired(&mut self) -> Option<FinishedAttempt> {
         let now = Instant::now();
         let index = self.0.iter().position(|attempt| attempt.pending.deadline <= now)?;
-        let Attempt { candidate, pending, .. } = self.0.swap_remove(index);
+        let Attempt { candidate, pending, .. } = self.0.remove(index);
         candidate.connection.mark_suspect();
         Some(FinishedAttempt { candidate, result: Err(CallError::TimedOut(pending.budget)) })
     }

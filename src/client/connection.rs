@@ -12,11 +12,11 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::{CredentialsWatch, ExpectedNode};
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::latency::{PING_CORRELATION, PeerRank};
+use quorate_protocol::latency::{PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
-use quorate_protocol::types::{HostPort, NodeId};
+use quorate_protocol::types::{HostPort, NodeId, PartitionId};
 use quorate_protocol::wire::{Body, ChangesRequest, Frame, Header, Hello, Kind};
 use quorate_transport::{
     CallError, ConnectOptions, ConnectionPurpose, Link, LinkOptions, LinkOwner, Peer, PendingCall, PendingCalls,
@@ -104,6 +104,15 @@ pub(crate) struct PendingRequest {
     pub(crate) budget: Duration,
     /// The number of packets received on the connection when the request was sent.
     pub(crate) packets_received: u32,
+    /// The size of the request's frame.
+    bytes: usize,
+}
+
+impl PendingRequest {
+    /// Returns the time since the request was sent.
+    pub(crate) fn waited(&self) -> Duration {
+        (self.deadline - self.budget).elapsed()
+    }
 }
 
 impl Drop for NodeConnection {
@@ -192,9 +201,22 @@ impl NodeConnection {
         self.latency.with(|tracker, now| tracker.rank(self.port, now))
     }
 
-    /// Takes one hedge from the client's budget if `other` ranks better than this connection.
-    pub(crate) fn try_hedge_to(&self, other: &Self) -> bool {
-        self.latency.with(|tracker, now| tracker.try_hedge_to(other.port, self.port, now))
+    /// Returns whether the node may have stopped.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.latency.with(|tracker, now| tracker.is_in_doubt(self.port, now))
+    }
+
+    /// Takes one hedge from the client's budget if a request that waits here should also be sent to `other`.
+    pub(crate) fn try_hedge_to(
+        &self,
+        other: &Self,
+        pending: &PendingRequest,
+        kind: Kind,
+        partition: PartitionId,
+    ) -> bool {
+        let request =
+            WaitingRequest { peer: self.port, waited: pending.waited(), kind, bytes: pending.bytes, partition };
+        self.latency.with(|tracker, now| tracker.try_hedge_to(other.port, request, now))
     }
 
     /// Measures the node's latency, unless it was pinged recently.
@@ -264,8 +286,9 @@ impl NodeConnection {
         if needs_ping {
             self.send_ping();
         }
+        let bytes = frame.len();
         self.send(class, frame)?;
-        Ok(PendingRequest { call, deadline, budget, packets_received })
+        Ok(PendingRequest { call, deadline, budget, packets_received, bytes })
     }
 
     /// Sends a request and waits for the reply until `deadline`.

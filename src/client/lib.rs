@@ -75,8 +75,8 @@
 //! client computes and verifies the end-to-end checksums.
 //!
 //! The client uses the first owner unless it has recently been much slower than the others. A read that waits for such
-//! an owner is also sent to a faster one, for at most 5% of reads. So is a write to a `.cas` table, without that
-//! limit. Other writes are not hedged.
+//! an owner is also sent to a faster one, for at most 5% of requests. If an owner stops answering while the others
+//! answer, as during a pause, all requests that wait for it go to another one after about 10 ms. Writes keep their IDs.
 //!
 //! Retryable failures are retried at another owner, with the same write ID, until the request times out. If a node
 //! sends no packets for 150 ms, not even QUIC acknowledgments, the client also tries the next owner. If no owner is

@@ -9,6 +9,7 @@
 //!     not supported by this node ........... the same, because another owner may run a newer release
 //!     connection lost, overloaded, stopping  try the next node; after the last, back off and start over
 //!     no packets at all .................... also try the next node; the first reply wins (`attempts`)
+//!     no replies, while others answer ...... also try an owner that answers, because the node has paused
 //!     a read waits for a slow node ......... also try an owner with a better rank, within the hedge budget
 //!     an update waits for a slow node ...... also try an owner with a better rank
 //! ```
@@ -42,7 +43,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::admin::request_name;
 use crate::attempts::{Attempts, FinishedAttempt, LIVENESS_CHECK_INTERVAL};
 use crate::cluster_map::{Candidate, ClusterMap, NodeChoice, NodeScope, TriedNodes};
-use crate::connection::{NodeConnection, RequestKind, random_seed};
+use crate::connection::{RequestKind, random_seed};
 use crate::error::ClientError;
 use crate::node::CONNECT_GRACE;
 use crate::shared::ClientInner;
@@ -88,8 +89,7 @@ pub(crate) struct RetryingRequest<'a> {
     /// The nodes to which the request has been sent in the current round of retries.
     tried: TriedNodes,
     in_flight: Attempts,
-    /// The time at which the request is next considered for a hedge. Always `None` for a `Put`, because executing it
-    /// twice can leave a sibling.
+    /// The time at which the request is next considered for a hedge.
     hedge_at: Option<Instant>,
     attempts: u32,
     rounds: u32,
@@ -223,15 +223,13 @@ impl<'a> RetryingRequest<'a> {
         }
     }
 
-    /// Schedules the first check for a hedge, and makes sure that the owners can be ranked.
+    /// Schedules an attempt's first check for a hedge, and makes sure that the owners can be ranked.
     fn prepare_hedge(&mut self, map: &ClusterMap, now: Instant) {
         let mut tracker = self.shared.dialer.latency.lock();
-        if self.request_kind.kind == Kind::Update {
-            self.hedge_at = Some(now + LIVENESS_CHECK_INTERVAL);
-        } else if !self.request_kind.kind.is_write() {
+        if self.attempts == 1 {
             tracker.add_hedge_token();
-            self.hedge_at = Some(now + tracker.hedge_check_delay(Duration::ZERO));
         }
+        self.hedge_at = Some(now + tracker.hedge_check_delay(Duration::ZERO));
         if tracker.lacks_comparison() && map.replicas() > 1 {
             drop(tracker);
             map.ping_owners(self.partition);
@@ -247,22 +245,23 @@ impl<'a> RetryingRequest<'a> {
 
     /// Returns the owner to which a waiting request should also be sent, or else schedules the next check.
     fn pick_hedge(&mut self, map: &ClusterMap, now: Instant) -> Option<Candidate> {
-        let current = &self.in_flight.single()?.connection;
-        let (rank, is_update) = (current.rank(), self.request_kind.kind == Kind::Update);
-        // Once other requests have moved, their coordinator outbids the slow one in every round. An update that stayed
-        // would only time out, so it moves regardless of the budget.
-        let should_hedge = |other: &NodeConnection| match is_update {
-            true => rank >= PeerRank::Slow && other.rank() < rank,
-            false => current.try_hedge_to(other),
-        };
-        if rank != PeerRank::Normal
+        let (current, pending) = self.in_flight.newest()?;
+        let kind = self.request_kind.kind;
+        let waited = pending.waited();
+        if current.is_in_doubt()
             && let NodeChoice::Ready(other) = map.pick(self.partition, &self.tried, NodeScope::Owners)
-            && should_hedge(&other.connection)
         {
-            return Some(other);
+            // Once other requests have moved, their coordinator outbids the slow one in every round. An update that
+            // stayed would only time out, so it moves regardless of the budget.
+            let is_outbid = |rank| rank >= PeerRank::Slow && other.connection.rank() < rank;
+            if kind == Kind::Update && waited >= LIVENESS_CHECK_INTERVAL && is_outbid(current.rank())
+                || current.try_hedge_to(&other.connection, pending, kind, self.partition)
+            {
+                return Some(other);
+            }
+            other.connection.ping_if_due();
         }
         current.ping_if_due();
-        let waited = self.timeout.saturating_sub(self.deadline - now);
         self.hedge_at = Some(now + self.shared.dialer.latency.lock().hedge_check_delay(waited));
         None
     }
@@ -284,9 +283,7 @@ impl<'a> RetryingRequest<'a> {
         }
         self.attempts += 1;
         let now = Instant::now();
-        if self.attempts == 1 {
-            self.prepare_hedge(map, now);
-        }
+        self.prepare_hedge(map, now);
         let remaining = self.deadline.saturating_duration_since(now);
         let until = if map.untried(&self.tried, self.scope(map)) <= 1 { self.deadline } else { now + remaining / 2 };
         self.tried.add(&candidate);

@@ -63,6 +63,26 @@ async fn late_reply_to_first_attempt_is_ignored_after_a_repeat() {
     assert!(requests.iter().any(|request| request.node == owners[0].id && request.is_repeat), "{requests:?}");
 }
 
+/// The owner still acknowledges packets and the timeout is an hour, so only a hedge can end the wait.
+#[tokio::test]
+async fn writes_that_wait_for_a_silent_owner_are_repeated_at_another() {
+    let cluster = FakeCluster::start().await;
+    let item = address("item");
+    let owners = cluster.owners(&item);
+    let client = connected_client(&cluster, &item).await;
+    owners[0].set_behavior(Behavior::Unresponsive);
+    // This is more than the budget for late reads.
+    let puts = (0..150).map(|_| client.put(item.clone(), "x").timeout(Duration::from_secs(3_600)).send());
+    let written = within("the hedges", futures_util::future::try_join_all(puts)).await.unwrap();
+    let requests = cluster.take_requests(Kind::Put);
+    let abandoned: Vec<_> = requests.iter().filter(|it| it.node == owners[0].id && !it.is_repeat).collect();
+    assert!(!abandoned.is_empty());
+    for first in abandoned {
+        assert!(written.iter().any(|written| Some(written.write_id) == first.write_id));
+        assert!(requests.iter().any(|it| it.write_id == first.write_id && it.is_repeat), "{first:?}");
+    }
+}
+
 #[tokio::test]
 async fn update_that_waits_for_a_slow_owner_is_repeated_at_another() {
     let cluster = FakeCluster::start().await;

@@ -93,7 +93,7 @@ async fn forwarding_owner_is_tried_last() {
     })
     .await;
     cluster.log.lock().unwrap().clear();
-    // Use writes, because a read may be hedged.
+    // Use writes, because a read is hedged as soon as it is late.
     for _ in 0..5 {
         client.put(item.clone(), "x").send().await.unwrap();
     }
@@ -214,7 +214,7 @@ async fn overloaded_rejection_is_retried() {
 }
 
 #[tokio::test]
-async fn owner_that_never_replies_times_out_early_and_is_then_avoided() {
+async fn owner_that_never_replies_is_left_and_then_avoided() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let item = address("item");

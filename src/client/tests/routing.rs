@@ -7,7 +7,6 @@ use quorate_protocol::types::NodeId;
 use quorate_protocol::wire::{FailureCode, Kind};
 use tokio::time::Instant;
 
-use crate::attempts::LIVENESS_CHECK_INTERVAL;
 use crate::test_util::*;
 use crate::*;
 
@@ -186,16 +185,6 @@ async fn slow_owner_is_hedged_for_reads_and_avoided_until_it_recovers() {
     assert!(!put_reaches_owner().await);
     owner.set_behavior(Behavior::Healthy);
     within("the first owner again", async { while !put_reaches_owner().await {} }).await;
-}
-
-#[tokio::test]
-async fn write_to_a_slow_owner_is_not_hedged() {
-    let (cluster, client) = five_nodes().await;
-    let item = address("item");
-    cluster.owners(&item)[0].set_behavior(Behavior::Unresponsive);
-    let began = Instant::now();
-    client.put(item, "y").timeout(Duration::from_secs(2)).send().await.unwrap();
-    assert!(began.elapsed() >= LIVENESS_CHECK_INTERVAL || contacted_nodes(&cluster, Kind::Put).len() == 1);
 }
 
 /// Pausing all owners simulates a network partition.

@@ -28,6 +28,9 @@
 //! A slow peer is tested with pings, for which no request waits. Pings do not reveal a slow disk, so a peer returns
 //! with its penalty still at the limit, and one late read makes it slow again.
 //!
+//! A peer that resumes after a pause answers its oldest requests first, while it still has a backlog. It therefore
+//! stays overdue for half as long as it was silent. The module `hedge` covers the requests that were sent to it.
+//!
 //! # Limitations
 //!
 //! The tracker has no timer, and learns only while there are requests. At a few requests per second, recovery takes
@@ -36,11 +39,14 @@
 //! The baseline includes idle peers. A client that saturates one partition can therefore rate its coordinator as slow,
 //! and then alternates between the owners.
 
+mod hedge;
 mod link;
 
 use core::time::Duration;
 use std::collections::BTreeMap;
 
+use self::hedge::HedgeBudgets;
+pub use self::hedge::WaitingRequest;
 pub use self::link::{Distance, LinkStats};
 use crate::types::Instant;
 use crate::types::limits::BULK_FRAME_BYTES;
@@ -77,17 +83,13 @@ const SLOW_EXPIRY: Duration = Duration::from_secs(60);
 
 /// Minimum delay before a read is hedged. Timers have a resolution of one millisecond.
 const HEDGE_MIN: Duration = Duration::from_millis(2);
-/// Tokens that one hedge costs. Each read earns one token, so 5% of reads can be hedged.
-const HEDGE_COST: u32 = 20;
-/// Maximum token balance. A burst of 100 hedges covers the reads in flight when a peer stops.
-const HEDGE_TOKENS_MAX: u32 = 100 * HEDGE_COST;
 
 /// The responsiveness of a peer. The smallest rank is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerRank {
     /// The peer is about as fast as the others, or has not been measured.
     Normal,
-    /// The peer is usually punctual, but an outstanding reply is late.
+    /// The peer is usually punctual, but an outstanding reply is late, or it has just resumed after a pause.
     Overdue,
     /// The peer has been late repeatedly and has not recovered yet.
     Slow,
@@ -101,7 +103,11 @@ pub struct LatencyTracker<P> {
     peers: BTreeMap<P, PeerLatency>,
     /// The baseline of each `SampleKind`.
     baselines: [Baseline; 2],
-    hedge_tokens: u32,
+    budgets: HedgeBudgets,
+    /// The time of the latest reply from any peer.
+    replied_at: Instant,
+    /// The time since which replies have arrived without a gap of `LATE_MIN`.
+    busy_since: Instant,
 }
 
 /// The kinds of requests that are timed. Each is compared only with its own kind.
@@ -130,6 +136,9 @@ struct PeerLatency {
     estimates: [Option<LatencyEstimate>; 2],
     pinged_at: Option<Instant>,
     sampled_at: Instant,
+    replied_at: Instant,
+    /// The time until which a peer that was silent is presumed to be working through its backlog.
+    backlog_until: Instant,
     /// The time by which the large frames sent to the peer should have been transferred.
     transfer_until: Instant,
     /// The punctual time that would make up for the peer's late replies. It does not change while the peer is slow.
@@ -156,7 +165,13 @@ struct LatencyEstimate {
 
 impl<P> Default for LatencyTracker<P> {
     fn default() -> Self {
-        Self { peers: BTreeMap::new(), baselines: Default::default(), hedge_tokens: HEDGE_TOKENS_MAX }
+        Self {
+            peers: BTreeMap::new(),
+            baselines: Default::default(),
+            budgets: HedgeBudgets::default(),
+            replied_at: Instant::default(),
+            busy_since: Instant::default(),
+        }
     }
 }
 
@@ -171,6 +186,7 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         let outstanding = state.timed.iter().zip(&self.baselines);
         let lateness = outstanding.filter_map(|(timed, baseline)| baseline.lateness(timed.as_ref()?, now)).max();
         match (state.is_slow(now), lateness) {
+            (false, None) if now < state.backlog_until => PeerRank::Overdue,
             (false, None) => PeerRank::Normal,
             (false, Some(lateness)) if lateness < STALL => PeerRank::Overdue,
             (true, None) => PeerRank::Slow,
@@ -246,7 +262,17 @@ impl<P: Ord + Copy> LatencyTracker<P> {
 
     /// Records a reply of any kind from `peer`, even if its request has already finished. `bytes` is its size.
     pub fn record_reply(&mut self, peer: P, correlation: u64, bytes: usize, now: Instant) {
+        if now.since(self.replied_at) >= LATE_MIN {
+            self.busy_since = now;
+        }
+        self.replied_at = now;
+        let silence = self.silence(peer, now);
         let Some(state) = self.peers.get_mut(&peer) else { return };
+        state.replied_at = now;
+        if let Some(silence) = silence.filter(|_| bytes <= BULK_FRAME_BYTES) {
+            // No backlog builds up while the sender is idle, or is paused itself.
+            state.backlog_until = now.after(silence.min(now.since(self.busy_since)).min(SAMPLE_MAX) / 2);
+        }
         if bytes > BULK_FRAME_BYTES {
             let time = state.link.transfer_time(bytes);
             state.timed.iter_mut().flatten().for_each(|timed| timed.counts_from = timed.counts_from.after(time));
@@ -298,32 +324,6 @@ impl<P: Ord + Copy> LatencyTracker<P> {
         let newest = self.baselines[0].update_at.max(self.baselines[1].update_at);
         let current = self.baselines.iter().filter(|baseline| newest.since(baseline.update_at) <= SAMPLE_MAX);
         current.filter_map(|baseline| baseline.latency).max().unwrap_or_default() * 2
-    }
-
-    /// Returns the delay before a read of unknown cost should next call [`Self::try_hedge_to`]. It grows with the time
-    /// that the read has `waited`.
-    #[must_use]
-    pub fn hedge_check_delay(&self, waited: Duration) -> Duration {
-        let [read, ping] = self.baselines.each_ref().map(Baseline::late_after);
-        read.min(ping).max(waited / 2)
-    }
-
-    /// Credits one read to the hedge budget.
-    pub fn add_hedge_token(&mut self) {
-        self.hedge_tokens = (self.hedge_tokens + 1).min(HEDGE_TOKENS_MAX);
-    }
-
-    /// Takes one hedge from the budget, or returns `false` if the budget is exhausted.
-    #[must_use]
-    pub fn try_hedge(&mut self) -> bool {
-        self.hedge_tokens.checked_sub(HEDGE_COST).inspect(|left| self.hedge_tokens = *left).is_some()
-    }
-
-    /// Takes one hedge from the budget if `other` ranks better than the peer that a read is `waiting_for`. A read that
-    /// is merely expensive is therefore not executed twice.
-    #[must_use]
-    pub fn try_hedge_to(&mut self, other: P, waiting_for: P, now: Instant) -> bool {
-        self.rank(other, now) < self.rank(waiting_for, now) && self.try_hedge()
     }
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use super::SampleKind::{Ping, Read};
 use super::*;
+use crate::types::PartitionId;
+use crate::wire::Kind;
 
 fn at(ms: u64) -> Instant {
     Instant::from_nanos(ms * 1_000_000)
@@ -96,10 +98,12 @@ fn comparable_peer_keeps_its_requests() {
 }
 
 #[test]
-fn single_pause_diverts_requests_at_once_and_only_while_it_lasts() {
+fn single_pause_diverts_requests_at_once_and_for_half_as_long_again() {
     let mut client = ModelClient::warmed_up(Read);
     let end = client.now + 150;
     assert_eq!(client.run(150, Read, |_, now| end - now), 2);
+    assert_eq!(client.run(60, Read, |_, _| 1), 0);
+    client.run(15, Read, |_, _| 1);
     assert_eq!(client.run(300, Read, |_, _| 1), 100);
 }
 
@@ -186,5 +190,76 @@ fn near_peer_is_kept_while_its_delay_is_small_against_the_distance_of_the_others
             }
         }
         assert_eq!(tracker.rank(0, at(5_000)), rank, "{delay} ms");
+    }
+}
+
+/// Returns a tracker that has pinged peer 0 at 400 ms without a reply, and has last heard from peer 1 at `answered`.
+fn with_unanswered_ping(answered: u64) -> LatencyTracker<u64> {
+    let mut client = ModelClient::warmed_up(Ping);
+    (0..3).for_each(|peer| client.tracker.record_reply(peer, PING_CORRELATION, 0, at(300)));
+    assert!(client.tracker.try_ping(0, at(400)));
+    client.tracker.record_reply(1, 0, 0, at(answered));
+    client.tracker
+}
+
+/// Returns whether a request that was sent to peer 0 at 400 ms is hedged to peer 1 at `now`.
+fn is_hedged(tracker: &mut LatencyTracker<u64>, kind: Kind, bytes: usize, now: u64) -> bool {
+    let waited = Duration::from_millis(now - 400);
+    tracker.try_hedge_to(1, WaitingRequest { peer: 0, waited, kind, bytes, partition: PartitionId::new(0) }, at(now))
+}
+
+#[test]
+fn write_is_hedged_only_if_its_peer_is_silent_while_another_answers() {
+    for kind in [Kind::Put, Kind::Update] {
+        assert!(is_hedged(&mut with_unanswered_ping(408), kind, 100, 410));
+        assert!(!is_hedged(&mut with_unanswered_ping(402), kind, 100, 403), "the ping is not late yet");
+        assert!(!is_hedged(&mut with_unanswered_ping(401), kind, 100, 450), "the sender itself may have paused");
+        let mut busy = with_unanswered_ping(408);
+        busy.record_reply(0, 0, 0, at(409));
+        assert!(!is_hedged(&mut busy, kind, 100, 410), "the peer still answers other requests");
+        assert!(is_hedged(&mut busy, Kind::Get, 100, 410));
+    }
+}
+
+#[test]
+fn pause_of_the_sender_does_not_divert_later_requests() {
+    let mut tracker = with_unanswered_ping(401);
+    tracker.record_reply(1, 0, 0, at(450));
+    tracker.record_reply(0, PING_CORRELATION, 0, at(450));
+    assert_eq!(tracker.rank(0, at(450)), PeerRank::Normal);
+}
+
+#[test]
+fn hedges_from_a_silent_peer_are_limited_to_10_percent_plus_a_burst() {
+    let mut tracker = with_unanswered_ping(408);
+    for (requests, hedges) in [(0, 4_096), (1_000, 100)] {
+        (0..requests).for_each(|_| tracker.add_hedge_token());
+        assert_eq!((0..5_000).filter(|_| is_hedged(&mut tracker, Kind::Update, 100, 410)).count(), hedges);
+    }
+}
+
+#[test]
+fn short_silence_adds_few_receipts_to_a_hot_item() {
+    let mut tracker = with_unanswered_ping(408);
+    assert_eq!((0..128).filter(|_| is_hedged(&mut tracker, Kind::Put, 100, 410)).count(), 16);
+    tracker.record_reply(1, 0, 0, at(434));
+    assert!((0..128).all(|_| is_hedged(&mut tracker, Kind::Put, 100, 435)));
+}
+
+#[test]
+fn hedge_waits_for_the_round_trip_of_a_far_owner() {
+    for (now, expected) in [(450, false), (480, true)] {
+        let mut tracker = with_unanswered_ping(now);
+        tracker.set_link(1, link(80));
+        assert_eq!(is_hedged(&mut tracker, Kind::Put, 100, now), expected);
+    }
+}
+
+#[test]
+fn large_write_is_hedged_only_on_a_link_that_is_known_to_be_fast() {
+    for (bytes_per_second, expected) in [(0, false), (2_500_000, false), (1_000_000_000, true)] {
+        let mut tracker = with_unanswered_ping(900);
+        (0..2).for_each(|peer| tracker.set_link(peer, LinkStats { bytes_per_second, ..link(0) }));
+        assert_eq!(is_hedged(&mut tracker, Kind::Put, 1 << 20, 900), expected, "{bytes_per_second} B/s");
     }
 }

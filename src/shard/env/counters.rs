@@ -66,6 +66,8 @@ counters! {
     range_point_reads: u64 => "quorate_range_point_reads_total",
     /// Number of reads that queried an additional replica because one was slow.
     hedges: u64 => "quorate_hedged_reads_total",
+    /// Number of forwarded writes that were repeated at another owner because the first one was silent.
+    hedged_writes: u64 => "quorate_hedged_writes_total",
     /// Number of writes whose coordinator first had to fetch versions that the client had already seen.
     fetches: u64 => "quorate_context_fetches_total",
     /// Number of read repairs sent to replicas that returned outdated data.

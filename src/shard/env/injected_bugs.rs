@@ -199,6 +199,8 @@ pub enum InjectedBug {
     RecoverFromLaterEpoch,
     /// Violates I23 (a healthy majority serves): a forwarding node relays the first owner's missed quorum.
     RelayMissedQuorum,
+    /// Violates I37 (pauses delay no other node): a forwarded write is not hedged.
+    WriteWaitsForPause,
     /// Violates I23 (a healthy majority serves): an owner that fails a request of its own APIs tries no other owner.
     FailWithoutForwarding,
     /// Violates I23 (a healthy majority serves): an owner with a wrong clock serves expired linearizable items, and the
@@ -218,7 +220,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 89] = [
+    pub const ALL: [Self; 90] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -301,6 +303,7 @@ impl InjectedBug {
         Self::ForgetPurgedRevision,
         Self::RecoverFromLaterEpoch,
         Self::RelayMissedQuorum,
+        Self::WriteWaitsForPause,
         Self::FailWithoutForwarding,
         Self::ExpiryNeedsFirstOwner,
         Self::ReadWithoutProposer,

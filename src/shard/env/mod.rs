@@ -34,7 +34,7 @@ use std::sync::Arc;
 
 use quorate_protocol::epoch::Verification;
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank};
+use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::membership::ClockBounds;
 use quorate_protocol::purge::{PurgeEpoch, PurgeState};
 use quorate_protocol::ring::{KeyHash, LayoutId, ReplicaConfig, ReplicaRole, partition_of};
@@ -501,6 +501,27 @@ impl ShardEnv {
             let bytes = Frame::new(header, bytes::Bytes::new()).to_bytes();
             self.outbox.push(Output::Send { peer, partition, correlation: PING_CORRELATION, bytes });
         }
+    }
+
+    /// Returns the best of `others` if `request` should be hedged to it. Otherwise sends the pings that the next check
+    /// needs.
+    pub(crate) fn choose_hedge(
+        &mut self,
+        request: WaitingRequest<PeerIndex>,
+        others: impl Iterator<Item = PeerIndex>,
+        now: Instant,
+    ) -> Option<PeerIndex> {
+        let others = others.filter(|peer| *peer != request.peer && self.peers.is_up(*peer));
+        let other = others.min_by_key(|peer| self.peers.preference(*peer, now))?;
+        let is_exempt = request.kind.is_write() && self.has_bug(InjectedBug::WriteWaitsForPause);
+        if !is_exempt && self.peers.latency.try_hedge_to(other, request, now) {
+            return Some(other);
+        }
+        if self.peers.latency.is_in_doubt(request.peer, now) {
+            self.ping(other, request.partition, now);
+        }
+        self.ping(request.peer, request.partition, now);
+        None
     }
 
     /// Credits a read or forwarded request for `partition` to the hedge budget. If an owner is being avoided

@@ -50,6 +50,7 @@ impl ShardContext<'_> {
             peer != self.env.view.my_index()
                 && (has_id(peer) || !is_known)
                 && self.env.peers.rank(peer, self.now.instant) < PeerRank::Slow
+                && self.env.peers.latency.silence(peer, self.now.instant).is_none()
         };
         owners.slots().filter(|slot| is_candidate(owners.peer(*slot))).collect()
     }

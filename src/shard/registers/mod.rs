@@ -293,7 +293,7 @@ fn prefers_other_owner(cx: &ShardContext<'_>, partition: PartitionId, key: KeyHa
         let is_contended = env.contention.is_contended(key, now.instant);
         let is_better = |peer| {
             (is_contended || header.is_unrouted() && env.peers.is_nearby(peer))
-                && env.peers.rank(peer, now.instant) < PeerRank::Slow
+                && env.peers.rank(peer, now.instant) == PeerRank::Normal
         };
         earlier_owners(cx, partition).any(is_better)
     }

@@ -12,7 +12,8 @@ use crate::quorum::{JointQuorum, QuorumStatus, Slot, SlotSet};
 
 /// Minimum time after which a request is sent again to the owners that have not voted. It doubles with each resend.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
-/// Time for which a `Peek` that has its quorum waits for the item's proposer. The alternative costs two fsyncs.
+/// Time for which a `Peek` that has its quorum waits for the item's proposer, unless that is silent. The alternative
+/// costs two fsyncs.
 const PROPOSER_WAIT: Duration = Duration::from_millis(50);
 
 /// The votes that a coordinator has requested and received for one message.
@@ -126,8 +127,16 @@ impl VoteCollector {
             return;
         }
         let waited = now.since(due);
-        if let Some((_, candidates)) = self.missing_proposer.as_mut().filter(|_| waited >= PROPOSER_WAIT) {
-            *candidates = SlotSet::default();
+        let has_quorum = self.lacks_only_proposer();
+        if let Some((_, candidates)) = &mut self.missing_proposer {
+            for slot in candidates.intersection(pending).iter() {
+                let peer = self.owners.peer(slot);
+                if waited >= PROPOSER_WAIT || has_quorum && cx.env().peers.latency.silence(peer, now).is_some() {
+                    candidates.remove(slot);
+                } else {
+                    cx.env_mut().ping(peer, self.partition, now);
+                }
+            }
         }
         if waited >= self.resend_after {
             (self.resend_after, self.contacted) = (waited * 2, self.granted.union(self.refused));

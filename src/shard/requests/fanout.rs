@@ -6,9 +6,10 @@
 //!
 //! Because no spare request is in flight, one slow replica would delay the whole read. The coordinator therefore sends
 //! a hedged request: when a replica takes longer than the faster peers usually do, one more replica is contacted (see
-//! `quorate_protocol::latency`). A budget limits hedging to about 5% of reads; see `ReadCoordinator::hedge` for the
-//! exception.
+//! `quorate_protocol::latency`). A budget limits hedging to about 5% of reads, apart from those that wait for a paused
+//! replica or for very long (`ReadCoordinator::hedge`).
 
+use quorate_protocol::latency::WaitingRequest;
 use quorate_protocol::wire::{Kind, ReadRequest};
 
 use super::fallback::send_fallback_read;
@@ -97,4 +98,26 @@ pub(super) fn schedule_hedge(replicator: &mut Replicator, cx: &mut ShardContext<
     } else if has_candidates && hedge_at < operation.deadline {
         replicator.in_flight.set_timer(hedge_at, id, TimerKind::Hedge);
     }
+}
+
+/// Takes a hedge from the budget for late reads, or else from that for silent peers if the read waits for one.
+pub(super) fn try_hedge_read(cx: &mut ShardContext<'_>, operation: &Operation) -> bool {
+    let now = cx.now().instant;
+    let env = cx.env_mut();
+    let Some(read) = &operation.read else { return false };
+    let is_awaited = |slot: &Slot| {
+        read.contacted.contains(*slot) && !read.quorum.has_replied(*slot)
+            || read.quorum.fetching().any(|it| it == *slot)
+    };
+    env.peers.latency.try_hedge()
+        || operation.remote_slots().filter(is_awaited).any(|slot| {
+            let request = WaitingRequest {
+                peer: operation.owners.peer(slot),
+                waited: operation.elapsed_since_sent(slot, now),
+                kind: Kind::Read,
+                bytes: 0,
+                partition: operation.partition,
+            };
+            env.choose_hedge(request, operation.owners.peers(), now).is_some()
+        })
 }

@@ -13,8 +13,8 @@
 //!    Any other request fails when all owners have failed or its deadline passes. Fallback coordination is only for
 //!    owners that cannot be reached, so it is ruled out once an owner has returned an error.
 //!
-//! A read is also hedged once, as soon as the next owner ranks better than the one that it waits for. A put is not,
-//! because executing it twice can leave a sibling.
+//! A request also moves on before its timeout if the owner has paused, and a read as soon as the next owner ranks
+//! better (see `quorate_protocol::latency`): I37 (pauses delay no other node).
 //!
 //! A put that is sent to several owners keeps its write ID, and every attempt after the first is marked as a repeat. A
 //! repeat leaves a receipt in the item, which keeps a delayed attempt from taking effect again: I3 (retries are
@@ -26,6 +26,7 @@
 //! waits for the configurations to converge and is then sent again (see `restart`).
 
 use bytes::Bytes;
+use quorate_protocol::latency::WaitingRequest;
 use quorate_protocol::ring::KeyHash;
 use quorate_protocol::types::{Consistency, PartitionId, Strictness};
 use quorate_protocol::view::PeerIndex;
@@ -159,15 +160,37 @@ impl Forwarder {
     /// Registers a forwarded request and sends it to the first owner. The caller must have checked the capacity.
     fn start(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, mut forward: ForwardedRequest) {
         cx.env_mut().counters.forwarded_to_owner += 1;
-        let (now, kind, partition) = (cx.now().instant, forward.kind, forward.partition);
+        let now = cx.now().instant;
+        let partition = forward.partition;
         forward.started_at = now;
         let id = replicator.in_flight.insert_forward(forward);
         self.try_next_owner(replicator, cx, id);
         cx.env_mut().track_request(partition, now);
-        if !kind.is_write() {
-            let delay = cx.env().peers.latency.hedge_check_delay(core::time::Duration::ZERO);
-            replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
+        let delay = cx.env().peers.latency.hedge_check_delay(core::time::Duration::ZERO);
+        replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
+    }
+
+    /// Also sends a waiting request to the best remaining owner if that should help, and schedules the next check.
+    pub(super) fn hedge(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
+        let now = cx.now().instant;
+        let env = cx.env_mut();
+        let Some(forward) = replicator.in_flight.forward_mut(id).filter(|it| !it.candidates.is_empty()) else { return };
+        let request = WaitingRequest {
+            peer: forward.peer,
+            waited: now.since(forward.sent_at),
+            kind: forward.kind,
+            bytes: forward.body.len(),
+            partition: forward.partition,
+        };
+        let mut waited = request.waited;
+        if let Some(peer) = env.choose_hedge(request, forward.candidates.iter().rev().copied(), now) {
+            *(if request.kind.is_write() { &mut env.counters.hedged_writes } else { &mut env.counters.hedges }) += 1;
+            forward.candidates.sort_by_key(|candidate| *candidate == peer);
+            waited = core::time::Duration::ZERO;
+            self.try_next_owner(replicator, cx, id);
         }
+        let delay = cx.env().peers.latency.hedge_check_delay(waited);
+        replicator.in_flight.set_timer(now.after(delay), id, TimerKind::Hedge);
     }
 
     /// Sends the request to the next owner that is up, and sets a timeout for its reply.
@@ -198,6 +221,7 @@ impl Forwarder {
                 + quorum_time * FORWARD_TIMEOUT_FACTOR;
             let overload_timeout = cx.env().peers.latency.timeout_min() * FORWARD_TIMEOUT_FACTOR;
             let timeout = peer_timeout.max(overload_timeout).min(share).max(FORWARD_TIMEOUT_MIN);
+            forward.timeout_at = now.instant.after(timeout);
             cx.env_mut().peers.record_request(peer, now.instant);
             cx.env_mut().peers.latency.record_transfer(peer, bytes.len(), now.instant);
             cx.env_mut().outbox.push(Output::Send { peer, partition, correlation: id, bytes });
@@ -238,9 +262,6 @@ impl Forwarder {
             cx.env_mut().counters.responses_ignored += 1;
             return;
         };
-        if forward.is_hedge(peer) && matches!(frame.kind(), Some(Kind::Error | Kind::ReplicaConfigReply)) {
-            return;
-        }
         forward.unanswered.retain(|owner| *owner != peer);
         if frame.kind() == Some(Kind::ReplicaConfigReply) {
             // With equal configurations, the peer is a future owner, and waiting would not help.
@@ -316,7 +337,8 @@ impl Forwarder {
     /// idempotent).
     pub(super) fn on_owner_timeout(&mut self, replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
         let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
-        if has_alternative(forward, cx) {
+        // The timer may be that of an earlier attempt.
+        if forward.timeout_at <= cx.now().instant && has_alternative(forward, cx) {
             self.try_next_owner(replicator, cx, id);
         }
     }
@@ -332,26 +354,6 @@ fn has_alternative(forward: &ForwardedRequest, cx: &ShardContext<'_>) -> bool {
 fn owners_unavailable(forward: &ForwardedRequest) -> Failure {
     let code = if forward.kind == Kind::Update { FailureCode::NotApplied } else { FailureCode::QuorumNotMet };
     Failure::new(code, format!("cannot reach any owner of partition {}", forward.partition))
-}
-
-/// Also sends a forwarded read to the next owner if that ranks better than the current one, or else checks again later.
-pub(super) fn hedge_forward(replicator: &mut Replicator, cx: &mut ShardContext<'_>, id: u64) {
-    let (now, env) = (cx.now(), cx.env_mut());
-    let Some(forward) = replicator.in_flight.forward_mut(id) else { return };
-    let candidates = forward.candidates.iter().rev().copied().filter(|peer| env.peers.is_up(*peer));
-    let Some(peer) = candidates.min_by_key(|peer| env.peers.preference(*peer, now.instant)) else { return };
-    if env.peers.latency.try_hedge_to(peer, forward.peer, now.instant) {
-        forward.hedged_to = Some(peer);
-        // If both time out, try the owners that do not have the request first.
-        forward.candidates.sort_by_key(|candidate| *candidate != peer);
-        env.counters.hedges += 1;
-        let bytes = Frame::new(forward.header(id, now, env).as_forwarded(), forward.body.clone()).to_bytes();
-        env.outbox.push(Output::Send { peer, partition: forward.partition, correlation: id, bytes });
-    } else {
-        env.ping(forward.peer, forward.partition, now.instant);
-        let delay = env.peers.latency.hedge_check_delay(now.instant.since(forward.started_at));
-        replicator.in_flight.set_timer(now.instant.after(delay), id, TimerKind::Hedge);
-    }
 }
 
 /// Fails a forwarded request whose deadline has passed. A put may still take effect, and the error says so.

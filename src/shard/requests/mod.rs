@@ -164,7 +164,7 @@ use quorate_protocol::version::Siblings;
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, GetRequest, Header, Kind, PutRequest};
 
-use self::forward::{Forwarder, forward_of_frame, hedge_forward, on_forward_deadline};
+use self::forward::{Forwarder, forward_of_frame, on_forward_deadline};
 use self::idempotency::try_handle_retry;
 use self::in_flight::is_forward_id;
 use self::lww::needs_clock;
@@ -518,10 +518,7 @@ impl RequestCoordinator {
     /// A coordinated request records the peer's result as unknown. A forwarded request moves on to the next owner.
     pub(crate) fn handle_peer_failure(&mut self, cx: &mut ShardContext<'_>, peer: PeerIndex, id: u64) {
         if is_forward_id(id) {
-            if self.replicator.in_flight.forward_mut(id).is_some_and(|forward| !forward.is_hedge(peer)) {
-                self.forwarder.on_owner_lost(&mut self.replicator, cx, peer, id);
-            }
-            return;
+            return self.forwarder.on_owner_lost(&mut self.replicator, cx, peer, id);
         }
         let next = self.reads.handle_peer_error(&mut self.replicator, cx, peer, id);
         self.advance(cx, next);
@@ -550,7 +547,7 @@ impl RequestCoordinator {
             match (timer, is_forward_id(id)) {
                 (TimerKind::Deadline, false) => replicator.on_deadline(cx, id),
                 (TimerKind::Deadline, true) => on_forward_deadline(replicator, cx, id),
-                (TimerKind::Hedge, true) => hedge_forward(replicator, cx, id),
+                (TimerKind::Hedge, true) => self.forwarder.hedge(replicator, cx, id),
                 (TimerKind::Hedge, false) => {
                     let next = self.reads.hedge(replicator, cx, id);
                     self.advance(cx, next);

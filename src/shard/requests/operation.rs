@@ -491,8 +491,6 @@ pub(crate) struct ForwardedRequest {
     pub(crate) partition: PartitionId,
     /// The owner that was tried last. Not a valid peer before the first attempt.
     pub(crate) peer: PeerIndex,
-    /// The owner to which a read was hedged. It remains in `candidates`.
-    pub(super) hedged_to: Option<PeerIndex>,
     /// The owners that were tried and may still reply, in the order of the attempts.
     pub(super) unanswered: Vec<PeerIndex>,
     /// The owners that have not been tried yet. The next one is at the end.
@@ -521,6 +519,8 @@ pub(crate) struct ForwardedRequest {
     pub(super) started_at: Instant,
     /// The time at which the request was sent to `peer`. Zero before the first attempt.
     pub(super) sent_at: Instant,
+    /// The time at which that attempt times out.
+    pub(super) timeout_at: Instant,
 }
 
 impl ForwardedRequest {
@@ -530,11 +530,6 @@ impl ForwardedRequest {
             Kind::Get | Kind::Range | Kind::Scan | Kind::Usage => Verb::Get,
             _ => Verb::Put,
         }
-    }
-
-    /// Returns whether `peer` has received the request only as a hedge. Its failure then does not affect the request.
-    pub(super) fn is_hedge(&self, peer: PeerIndex) -> bool {
-        self.hedged_to == Some(peer) && self.peer != peer
     }
 
     /// Returns a frame header for this request, with its remaining time as the budget.
@@ -599,7 +594,6 @@ impl ForwardedRequest {
             body,
             partition,
             peer,
-            hedged_to: None,
             unanswered: Vec::new(),
             candidates,
             deadline,
@@ -613,6 +607,7 @@ impl ForwardedRequest {
             last_failure: None,
             started_at,
             sent_at,
+            timeout_at: deadline,
         }
     }
 }

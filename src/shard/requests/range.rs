@@ -47,6 +47,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_protocol::latency::WaitingRequest;
 use quorate_protocol::merkle::running_hash;
 use quorate_protocol::register::Revision;
 use quorate_protocol::replica::{
@@ -637,16 +638,21 @@ impl RangeQuery {
     fn hedge(&mut self, cx: &mut ShardContext<'_>) {
         let (now, env, owners) = (cx.now().instant, cx.env_mut(), self.owners);
         self.hedge_at = now.after(env.peers.latency.hedge_check_delay(now.since(self.started_at)));
-        let unused = owners.slots().filter(|slot| !self.contacted.contains(*slot)).map(|slot| owners.peer(slot));
-        let best = unused.filter(|peer| env.peers.is_up(*peer)).min_by_key(|peer| env.peers.preference(*peer, now));
-        let Some(best) = best else { return };
-        for slot in self.contacted.difference(self.replied).difference(self.timed_out).iter() {
-            if env.peers.latency.try_hedge_to(best, owners.peer(slot), now) {
-                env.counters.hedges += 1;
-                self.timed_out.insert(slot);
-                return;
-            }
-            env.ping(owners.peer(slot), self.range.partition, now);
+        let waited = now.since(self.started_at);
+        let pending = self.contacted.difference(self.replied).difference(self.timed_out);
+        // A counted owner replaces a proposer, at the price of point reads.
+        let is_usable = |slot: &Slot| {
+            !self.contacted.contains(*slot) || self.counted.contains(*slot) && !self.missing_proposers.is_empty()
+        };
+        let others = || owners.slots().filter(is_usable).map(|slot| owners.peer(slot));
+        let partition = self.range.partition;
+        let hedged = pending.iter().find(|slot| {
+            let request = WaitingRequest { peer: owners.peer(*slot), waited, kind: Kind::Range, bytes: 0, partition };
+            env.choose_hedge(request, others(), now).is_some()
+        });
+        if let Some(slot) = hedged {
+            env.counters.hedges += 1;
+            self.timed_out.insert(slot);
         }
     }
 

@@ -17,8 +17,7 @@ use quorate_protocol::types::Instant;
 pub(super) enum TimerKind {
     /// The request's deadline has passed.
     Deadline,
-    /// A read is slow: a speculative read to another replica is due, or the quorum read that precedes a write has used
-    /// up its time.
+    /// A read or a forwarded request is slow and may need a hedge, or a pre-read has used up its time.
     Hedge,
     /// An owner has taken much longer than usual to answer a replicated write or a forwarded request.
     ReplicaTimeout,

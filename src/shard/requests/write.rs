@@ -301,8 +301,12 @@ pub(super) fn covers_context(
 /// A generous estimate of the bytes that a new version adds to a hint's record, excluding the value.
 const HINT_GROWTH_BYTES: usize = 256;
 
-/// Returns the number of versions that are neither tombstones nor expired, saturating at `u16::MAX`.
+/// Returns the number of values that a get would return, saturating at `u16::MAX`. The attempts of a write count once.
 pub(super) fn live_version_count(item: &Siblings, now: WallTime) -> u16 {
-    let live = item.versions().iter().filter(|version| version.is_live(now)).count();
+    let live_versions = || item.versions().iter().filter(|version| version.is_live(now));
+    let is_first = |(at, version): &(usize, &Version)| {
+        !live_versions().take(*at).any(|it| it.write_id == version.write_id && it.checksum == version.checksum)
+    };
+    let live = live_versions().enumerate().filter(is_first).count();
     u16::try_from(live).unwrap_or(u16::MAX)
 }

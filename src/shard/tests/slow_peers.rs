@@ -4,20 +4,46 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::types::{Consistency, Durability};
-use quorate_protocol::wire::{Body, Kind, PutRequest, RangeRequest, WriteMode};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{Address, Consistency, Durability, WriteId};
+use quorate_protocol::version::checksum;
+use quorate_protocol::wire::{Body, GetRequest, Header, Kind, PutRequest, RangeRequest, UpdateRequest, WriteMode};
 
-use super::cluster::{Packet, Response, TestCluster, address, put_request};
+use super::cluster::{Packet, Response, TestCluster, address, put_request, table_address, values};
+use crate::InjectedBug;
 
 /// The interval between requests, and the normal one-way latency. All times in this file are in steps.
 const STEP: Duration = Duration::from_micros(500);
 const SLOW_NODE: usize = 2;
-const GETS_AND_PUTS: &[Kind] = &[Kind::Get, Kind::Put];
+const GETS_AND_PUTS: &[Request] = &[Request::Get, Request::Put(WriteMode::Replace)];
+/// The number of linearizable counters. All other requests have an item of their own.
+const COUNTERS: usize = 101;
 
-/// A cluster whose first two nodes receive one request per step between them.
+#[derive(Debug, Clone, Copy)]
+enum Request {
+    Get,
+    Put(WriteMode),
+    Range,
+    CounterGet,
+    CounterRange,
+    CounterAdd,
+}
+
+fn item(number: usize) -> Address {
+    address(&format!("key {number}"))
+}
+
+fn counter(number: usize) -> Address {
+    table_address("t.cas", &format!("counter {}", number % COUNTERS))
+}
+
+/// A cluster whose first two nodes receive `rate` requests per step between them.
 struct LoadedCluster {
     cluster: TestCluster,
     step: usize,
+    rate: usize,
+    /// The number of requests so far.
+    sent: usize,
     /// The frames in transit, by time of arrival.
     in_transit: BTreeMap<usize, Vec<Packet>>,
 }
@@ -36,26 +62,37 @@ impl LoadedCluster {
     fn new(nodes: u16) -> Self {
         let mut cluster = TestCluster::new(nodes, 3, Durability::Os);
         cluster.budget_ms = 4_000;
-        Self { cluster, step: 0, in_transit: BTreeMap::new() }
+        Self { cluster, step: 0, rate: 1, sent: 0, in_transit: BTreeMap::new() }
     }
 
-    fn send(&mut self, kind: Kind) -> u64 {
-        let (node, item) = (self.step / 2 % 2, address(&format!("key {}", self.step)));
-        match kind {
-            Kind::Get => self.cluster.send_get(node, &item, 2),
-            Kind::Put => {
-                let put = put_request(&item, self.step as u128, "v", &Bytes::new());
-                self.cluster.send_put(
-                    node,
-                    &PutRequest { mode: WriteMode::Replace, consistency: Consistency::sloppy(0), ..put },
-                )
+    fn send(&mut self, requests: &[Request]) -> u64 {
+        self.sent += 1;
+        let node = self.sent / requests.len() % 2;
+        let write_id = WriteId::generate(self.cluster.now.wall_time, self.sent as u64);
+        let address = item(self.sent);
+        let (kind, body) = match requests[self.sent % requests.len()] {
+            Request::Get => return self.cluster.send_get(node, &address, 2),
+            Request::Put(mode) => {
+                let value = if mode.is_delete() { "" } else { "v" };
+                let put = put_request(&address, write_id.as_u128(), value, &Bytes::new());
+                let checksum = checksum(&address, write_id, mode.is_delete(), &put.value);
+                (Kind::Put, PutRequest { mode, checksum, consistency: Consistency::sloppy(0), ..put }.to_body())
             }
-            _ => self.cluster.send_request(node, kind, RangeRequest::from(item).to_body().into()),
-        }
+            Request::Range => (Kind::Range, RangeRequest::from(address).to_body()),
+            Request::CounterGet => {
+                (Kind::Get, GetRequest { address: counter(self.sent), consistency: Consistency::strict(0) }.to_body())
+            }
+            Request::CounterRange => (Kind::Range, RangeRequest::from(counter(self.sent)).to_body()),
+            Request::CounterAdd => {
+                let update = UpdateRequest::new(counter(self.sent), write_id, Condition::None, Change::add(1));
+                (Kind::Update, update.to_body())
+            }
+        };
+        self.cluster.send_with_header(node, kind, body.into(), Header::as_unrouted)
     }
 
     /// Sends `count` requests and waits for their replies. A frame is in transit for `delay(recipient, step)`.
-    fn run(&mut self, count: usize, kinds: &[Kind], delay: fn(usize, usize) -> usize) -> LoadResult {
+    fn run(&mut self, count: usize, requests: &[Request], delay: impl Fn(usize, usize) -> usize) -> LoadResult {
         let (mut result, mut sent_at, mut latencies) = (LoadResult::default(), BTreeMap::new(), Vec::new());
         while latencies.len() < count {
             self.step += 1;
@@ -63,13 +100,14 @@ impl LoadedCluster {
             for packet in self.in_transit.remove(&self.step).unwrap_or_default() {
                 self.cluster.deliver(packet);
             }
-            if sent_at.len() < count {
-                sent_at.insert(self.send(kinds[self.step % kinds.len()]), self.step);
+            for _ in 0..self.rate.min(count - sent_at.len()) {
+                sent_at.insert(self.send(requests), self.step);
             }
             for packet in self.cluster.network.drain(..) {
                 let kind = packet.frame.kind().unwrap();
                 let is_read = matches!(kind, Kind::Read | Kind::PreRead | Kind::RangeDigest);
-                result.requests[packet.to] += usize::from(is_read || kinds.contains(&kind));
+                result.requests[packet.to] +=
+                    usize::from(is_read || matches!(kind, Kind::Get | Kind::Put | Kind::Range));
                 result.repeats += usize::from(packet.frame.header.is_repeat());
                 self.in_transit.entry(self.step + delay(packet.to, self.step)).or_default().push(packet);
             }
@@ -80,6 +118,21 @@ impl LoadedCluster {
         }
         latencies.sort_unstable();
         LoadResult { p99: latencies[count * 99 / 100], max: latencies[count - 1], ..result }
+    }
+
+    /// Like [`Self::run`], while `SLOW_NODE` is paused for the first `pause` steps of every `period`.
+    fn run_with_pauses(&mut self, count: usize, requests: &[Request], pause: usize, period: usize) -> LoadResult {
+        let start = self.step;
+        let delay = |to, step: usize| if to == SLOW_NODE { pause.saturating_sub((step - start) % period) } else { 0 };
+        self.run(count, requests, |to, step| delay(to, step).max(1))
+    }
+
+    /// Delivers all frames in transit, and returns the values of an item on all owners.
+    fn settled_values(&mut self, address: &Address) -> Vec<String> {
+        self.cluster.network.extend(std::mem::take(&mut self.in_transit).into_values().flatten());
+        self.cluster.deliver_all();
+        self.cluster.advance(Duration::from_millis(10));
+        values(&self.cluster.get(0, address, 3).unwrap_get())
     }
 
     fn slow_peers(&self) -> Vec<usize> {
@@ -106,13 +159,12 @@ fn stuttering_node_does_not_set_the_p99() {
         let during = load.run(4_000, GETS_AND_PUTS, stutter);
         assert!(during.p99 <= 3 * before.p99, "{before:?} {during:?}");
         assert!(during.requests[SLOW_NODE] < before.requests[SLOW_NODE], "{before:?} {during:?}");
-        assert_eq!(during.repeats, 0, "writes must not be hedged");
     }
 }
 
 #[test]
 fn reads_in_flight_do_not_wait_for_a_paused_node() {
-    for (nodes, kind) in [(3, Kind::Get), (5, Kind::Get), (3, Kind::Range), (5, Kind::Range)] {
+    for (nodes, kind) in [(3, Request::Get), (5, Request::Get), (3, Request::Range), (5, Request::Range)] {
         let mut load = LoadedCluster::new(nodes);
         load.run(400, &[kind], healthy);
         let during = load.run(800, &[kind], stutter);
@@ -121,14 +173,73 @@ fn reads_in_flight_do_not_wait_for_a_paused_node() {
 }
 
 #[test]
+fn pauses_of_a_tenth_of_the_time_do_not_set_the_p99() {
+    for pause in [100, 400] {
+        let mut load = LoadedCluster::new(5);
+        let before = load.run(400, GETS_AND_PUTS, healthy);
+        let during = load.run_with_pauses(4_000, GETS_AND_PUTS, pause, pause * 10);
+        assert!(during.p99 <= 4 * before.p99, "{before:?} {during:?}");
+    }
+}
+
+/// The longest wait for a paused node, which is 30 ms.
+const WAIT_MAX: usize = 60;
+
+#[test]
+fn i37_no_kind_of_request_waits_for_a_paused_node() {
+    let loads: [&[Request]; 6] = [
+        &[Request::Put(WriteMode::Put)],
+        &[Request::Put(WriteMode::Replace)],
+        &[Request::Put(WriteMode::DeleteCurrent)],
+        &[Request::CounterAdd],
+        &[Request::CounterGet],
+        &[Request::CounterRange],
+    ];
+    for (nodes, requests) in [3, 5].into_iter().flat_map(|nodes| loads.map(|requests| (nodes, requests))) {
+        let mut load = LoadedCluster::new(nodes);
+        load.run(COUNTERS, &[Request::CounterAdd], healthy);
+        load.run(100, requests, healthy);
+        let during = load.run_with_pauses(150, requests, 2_000, 20_000);
+        assert!(during.max <= WAIT_MAX, "{nodes} nodes, {requests:?}: {during:?}");
+    }
+}
+
+#[test]
+fn i37_burst_beyond_the_budget_for_late_reads_does_not_wait() {
+    for bug in [None, Some(InjectedBug::WriteWaitsForPause)] {
+        let mut load = LoadedCluster::new(5);
+        load.cluster.inject_bug(bug);
+        load.run(200, GETS_AND_PUTS, healthy);
+        load.rate = 1_500;
+        let during = load.run_with_pauses(1_500, GETS_AND_PUTS, 2_000, 20_000);
+        assert_eq!(during.max <= WAIT_MAX, bug.is_none(), "{during:?}");
+    }
+}
+
+/// The paused node executes its first attempts after the repeats have been acknowledged.
+#[test]
+fn hedged_writes_take_effect_once_after_the_pause() {
+    let mut load = LoadedCluster::new(5);
+    load.run(COUNTERS, &[Request::CounterAdd], healthy);
+    assert!(load.run_with_pauses(COUNTERS, &[Request::CounterAdd], 2_000, 20_000).repeats > 0);
+    (0..COUNTERS).for_each(|number| assert_eq!(load.settled_values(&counter(number)), ["2"]));
+
+    let mut load = LoadedCluster::new(5);
+    let puts = [Request::Put(WriteMode::Put)];
+    load.run(100, &puts, healthy);
+    assert!(load.run_with_pauses(100, &puts, 2_000, 20_000).repeats > 0);
+    (101..=200).for_each(|number| assert_eq!(load.settled_values(&item(number)), ["v"]));
+}
+
+#[test]
 fn recovered_node_gets_its_reads_back() {
     let mut load = LoadedCluster::new(3);
-    let before = load.run(400, &[Kind::Get], healthy);
-    load.run(1_000, &[Kind::Get], stutter);
+    let before = load.run(400, &[Request::Get], healthy);
+    load.run(1_000, &[Request::Get], stutter);
     assert_eq!(load.slow_peers(), [SLOW_NODE]);
-    load.run(6_600, &[Kind::Get], healthy);
+    load.run(6_600, &[Request::Get], healthy);
     assert!(load.slow_peers().is_empty());
-    let after = load.run(400, &[Kind::Get], healthy);
+    let after = load.run(400, &[Request::Get], healthy);
     assert!(after.requests[SLOW_NODE] > before.requests[SLOW_NODE] / 2, "{before:?} {after:?}");
 }
 
