@@ -72,6 +72,7 @@ mod nemesis;
 mod network;
 mod node;
 mod options;
+mod pauses;
 mod process;
 mod purge;
 mod recheck_script;

@@ -17,7 +17,9 @@ use crate::options::Fault;
 use crate::rng::SimRng;
 use crate::workload::layout_changes::AdminWorkload;
 use crate::workload::{feed, layout_changes};
-use crate::{addresses, cloned_node, degraded, links, lost_votes, process, purge, recheck_script, sites, upgrades};
+use crate::{
+    addresses, cloned_node, degraded, links, lost_votes, pauses, process, purge, recheck_script, sites, upgrades,
+};
 
 /// The longest time after the end of a fault until a node reconnects to a peer, or TCP retransmits a client's request.
 const RECONNECT_MS_MAX: u64 = 500;
@@ -103,6 +105,7 @@ pub(crate) fn inject_fault(
         Fault::PowerLoss => lose_power(sim, node_idx, duration_ns),
         Fault::ClusterPowerLoss => (0..sim.options.nodes).for_each(|node_idx| lose_power(sim, node_idx, duration_ns)),
         Fault::Pause => sim.nodes[at].paused_until = sim.now + duration_ns,
+        Fault::RecurringPause => pauses::pause_if_due(sim),
         Fault::Freeze => freeze(sim, node_idx, duration_ns),
         Fault::Isolate => isolate(sim, node_idx, duration_ns),
         Fault::Disconnect => disconnect(sim, node_idx, duration_ns),

@@ -175,6 +175,8 @@ pub struct LoadOptions {
     pub ttl_ms_max: u64,
     /// The maximum number of independent requests that a simulated client sends concurrently as one batch.
     pub batch_max: u64,
+    /// Whether a request must not wait for the node with recurring pauses, unless it was sent to that node.
+    pub checks_latency: bool,
     /// The behavior of the clients, if they use HTTP instead of the native protocol.
     pub http: Option<HttpOptions>,
     /// The clients of the linearizable table.
@@ -373,6 +375,8 @@ pub enum Fault {
     DisableFeedLog,
     /// A node restarts with a random number of shards.
     ChangeShards,
+    /// Always the same process is suspended, at irregular intervals and for up to a tenth of the time. See `pauses`.
+    RecurringPause,
     /// A site is cut off from the others, or all its processes are killed.
     LoseSite,
     /// The link between two sites gets another rate and distance, until the next such change.
@@ -381,7 +385,7 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds of faults.
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 42] = [
         Self::Partition,
         Self::OneWayCut,
         Self::Delay,
@@ -421,6 +425,7 @@ impl Fault {
         Self::Disconnect,
         Self::DisableFeedLog,
         Self::ChangeShards,
+        Self::RecurringPause,
         Self::LoseSite,
         Self::ChangeSiteLink,
     ];
@@ -532,7 +537,10 @@ impl SimOptions {
         };
         // Injected bugs are detected without these faults, unless their scenario adds them.
         if overrides.bug.is_some() {
-            options.nemesis.kinds.retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RollBack));
+            options
+                .nemesis
+                .kinds
+                .retain(|kind| !matches!(kind, Fault::ChangeAddress | Fault::RollBack | Fault::RecurringPause));
             options.nemesis.kinds.retain(|kind| !delayed_attempts::HTTP_FAULTS.contains(kind));
         }
         delayed_attempts::adjust_options(&mut options, overrides);
@@ -577,6 +585,7 @@ impl SimOptions {
                 u16::try_from(joiner_rng.between(n.into(), nodes.into())).expect("at most the number of nodes");
         }
         crate::sites::options::adjust_options(&mut options, overrides);
+        crate::pauses::adjust_options(&mut options, overrides);
         options
     }
 
@@ -763,6 +772,7 @@ fn random_load(rng: &mut SimRng, seed: u64) -> LoadOptions {
         expiring: SimRng::new(seed, "expiring").pick(&[0, 0, 0, 100_000, 500_000]),
         ttl_ms_max: SimRng::new(seed, "ttl").pick(&[50, 1_000, 10_000]),
         batch_max: SimRng::new(seed, "batches").pick(&[1, 1, 1, 1, 1, 1, 8, 100]),
+        checks_latency: false,
         http: None,
         registers: RegisterOptions::default(),
         models: ModelOptions::default(),
@@ -823,6 +833,7 @@ fn random_nemesis(rng: &mut SimRng, seed: u64, durability: Durability) -> Nemesi
         | Fault::LosePurgeGossip => later_rng.chance(chance),
         Fault::ShrinkCluster | Fault::AcceptLoss => changes && later_rng.chance(150_000),
         Fault::RestoreLoop => later_rng.chance(30_000),
+        Fault::RecurringPause => SimRng::new(seed, "recurring pauses").chance(chance / 2),
         Fault::ChangeLayout => changes,
         Fault::ChangeTable => tables,
         // These residues include no older regression seed, so those runs are unchanged.

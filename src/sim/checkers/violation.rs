@@ -104,6 +104,10 @@ pub enum Checker {
     ///
     /// Scope: the other scripted scenarios of runs with sites.
     Distance,
+    /// Checker 33: no request waits for a paused node, unless its client sent it there.
+    ///
+    /// Scope: runs whose only fault is `RecurringPause`.
+    PauseLatency,
 }
 
 /// A checker's report that a simulation run violated a guarantee.
@@ -152,6 +156,7 @@ impl Checker {
             Self::Rows => "a column shows its newest cells once each and in order, and no deleted one",
             Self::Updates => "an update is applied exactly once to the latest value, or as its error says",
             Self::Locks => "conflicting holders of a lock never overlap, and their fencing tokens rise",
+            Self::PauseLatency => "no request waits for a paused node, unless its client sent it there",
             Self::Liveness => "a healthy majority serves every kind of request through every node that can reach it",
             Self::Objects => "an object is linearizable, however often its requests are retried",
             Self::DynamoDbItems => "a DynamoDB item is linearizable, and a failed write does what its error says",

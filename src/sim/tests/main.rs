@@ -205,6 +205,15 @@ fn layout_changes_with_one_fault_kind_cause_no_violation() {
 }
 
 #[test]
+fn i37_recurring_pauses_delay_no_request_through_another_node() {
+    let overrides = Overrides { faults: Some(FaultSet::of(&[Fault::RecurringPause])), ..Overrides::default() };
+    for report in parallel_map(&(0..8).collect::<Vec<_>>(), |seed| run(*seed, &overrides)) {
+        assert!(report.violation.is_none(), "{}", report.format_failure(COMMIT));
+        assert!(report.options.load.checks_latency && report.stats.puts > 500, "{:?}", report.stats);
+    }
+}
+
+#[test]
 fn members_find_each_other_after_address_changes() {
     let faults = Some(FaultSet::of(&[Fault::ChangeAddress, Fault::Partition, Fault::LoseDisk]));
     let overrides = Overrides { nodes: Some(5), faults, ..Overrides::default() };
@@ -660,6 +669,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::RelayMissedQuorum), &[Checker::Liveness], 0, 60),
     (SimBug::Shard(InjectedBug::FailWithoutForwarding), &[Checker::Liveness], 4, 60),
     (SimBug::Shard(InjectedBug::ExpiryNeedsFirstOwner), &[Checker::Liveness], 7, 60),
+    (SimBug::Shard(InjectedBug::WriteWaitsForPause), &[Checker::PauseLatency], 0, 60),
     // The change feed.
     (SimBug::Feed(FeedBug::OneReadPerEntry), &[Checker::Feed], 1, 60),
     (SimBug::Feed(FeedBug::NoExpiry), &[Checker::Feed], 0, 60),

@@ -31,6 +31,7 @@ pub(crate) fn handle_response(sim: &mut SimCluster, id: u64, attempt: u32, bytes
     }
     let frame = parse_frame(bytes);
     black_box::check_reply(sim, id, &frame);
+    crate::pauses::check_latency(sim, id);
     match frame.kind() {
         Some(Kind::Error) => {
             let failure = decode_control::<Failure>(&frame.body, "error").expect("nodes send well-formed errors");
