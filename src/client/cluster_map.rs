@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::latency::PeerRank;
+use quorate_protocol::latency::{Distance, PeerRank};
 use quorate_protocol::ring::{KeyHash, Layout, LayoutId, Member, PreferenceList, partition_of};
 use quorate_protocol::types::limits::REPLICAS_MAX;
 use quorate_protocol::types::{Address, NodeId, PartitionId};
@@ -217,14 +217,14 @@ impl ClusterMap {
     /// spread evenly over the nodes, so no other load balancing is needed. When all clients use the same coordinator
     /// for a key, the key's version vector stays short and its item stays in one cache.
     ///
-    /// A replica that is much slower than the others is used only if none ranks better, and is pinged to detect its
-    /// recovery.
+    /// A replica that is much slower or farther than the others is used only if there is no better one, and is pinged
+    /// to detect a change.
     ///
     /// If no replica is reachable, the rest of the preference list is tried in order. Nodes that are suspected of
     /// having failed come last, even if they are replicas.
     pub(crate) fn pick(&self, partition: PartitionId, tried: &TriedNodes, scope: NodeScope) -> NodeChoice {
         let mut suspect = None;
-        let mut best: Option<(PeerRank, Candidate)> = None;
+        let mut best: Option<((PeerRank, Distance), Candidate)> = None;
         let forwarding = self.forwarding_owners(partition);
         for (slot, node) in self.owners(partition).filter(|(slot, _)| !tried.owners.contains(*slot)) {
             match node.reachability(partition) {
@@ -235,15 +235,16 @@ impl ClusterMap {
                         suspect.get_or_insert(candidate);
                         continue;
                     }
-                    let rank = candidate.connection.rank();
-                    if rank != PeerRank::Normal || best.is_some() {
+                    let preference = candidate.connection.preference();
+                    let is_ideal = preference == (PeerRank::Normal, Distance::NEARBY);
+                    if !is_ideal || best.is_some() {
                         candidate.connection.ping_if_due();
                     }
-                    if rank == PeerRank::Normal {
+                    if is_ideal {
                         return NodeChoice::Ready(candidate);
                     }
-                    if best.as_ref().is_none_or(|(best_rank, _)| rank < *best_rank) {
-                        best = Some((rank, candidate));
+                    if best.as_ref().is_none_or(|(best_preference, _)| preference < *best_preference) {
+                        best = Some((preference, candidate));
                     }
                 }
                 // Avoid opening more connections while this one may still succeed.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_model::item_store::Attempt;
 use quorate_pki::{CredentialsWatch, ExpectedNode};
 use quorate_protocol::formats::FormatLevel;
-use quorate_protocol::latency::{PING_CORRELATION, PeerRank, WaitingRequest};
+use quorate_protocol::latency::{Distance, PING_CORRELATION, PeerRank, WaitingRequest};
 use quorate_protocol::register::ReceiptKey;
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{BUDGET_MS_MAX, BULK_FRAME_BYTES};
@@ -195,6 +195,15 @@ impl NodeConnection {
             true => Some(LivenessStatus::Unresponsive),
             false => Some(LivenessStatus::Alive(packets)),
         }
+    }
+
+    /// Returns the key by which coordinators are chosen, after passing the link's measurements to the tracker.
+    pub(crate) fn preference(&self) -> (PeerRank, Distance) {
+        let link = self.link.link_stats().unwrap_or_default();
+        self.latency.with(|tracker, now| {
+            tracker.set_link(self.port, link);
+            tracker.preference(self.port, now)
+        })
     }
 
     pub(crate) fn rank(&self) -> PeerRank {
