@@ -11,7 +11,6 @@ import base64
 import hashlib
 import http.client
 import json
-import pathlib
 import re
 import urllib.parse
 
@@ -20,7 +19,7 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.serialize import create_serializer
-from client import access_key, endpoint, secret_key
+from client import access_key, endpoint, secret_key, supported_operations
 
 ALGORITHMS = "(CRC32|CRC32C|CRC64NVME|SHA1|SHA256)"
 # Maps operations to the members that their handlers evaluate. Each word is a regular expression. Enumerations and
@@ -66,11 +65,14 @@ HONORED = {
 # The members that are accepted because they ask for what the server does anyway, or only describe another member.
 REDUNDANT = {
     ".*": """ACL=(private|bucket-owner-read|bucket-owner-full-control) RequestPayer=requester StorageClass=STANDARD
-        BypassGovernanceRetention=False""",
+        BypassGovernanceRetention=.* Expected(Source)?BucketOwner GrantFullControl BucketKeyEnabled=False
+        ObjectLock(LegalHoldStatus|EventHold)=OFF OptionalObjectAttributes=RestoreStatus""",
     "CreateBucket": """CreateBucketConfiguration.LocationConstraint=.* ObjectLockEnabledForBucket=False
-        ObjectOwnership=(BucketOwnerPreferred|ObjectWriter) BucketNamespace=global""",
+        ObjectOwnership=.* BucketNamespace=global""",
+    "CopyObject": "AnnotationDirective=(COPY|EXCLUDE)",
+    "ListBuckets": "BucketRegion",
     "PutBucketAcl PutObjectAcl": ".*DisplayName .*Grantee.Type=.*",
-    "PutBucketPolicy": "ConfirmRemoveSelfBucketAccess=False",
+    "PutBucketPolicy": "ConfirmRemoveSelfBucketAccess=.*",
     "PutBucketLifecycleConfiguration": """.*ExpiredObjectDeleteMarker=False
         TransitionDefaultMinimumObjectSize=all_storage_classes_128K""",
 }
@@ -89,7 +91,11 @@ STATEMENT = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Res
 SAMPLES = {
     "AllowedMethods": "GET",
     "Bucket": "audit",
+    "BucketRegion": "us-east-1",
     "CopySource": "audit/source",
+    "ExpectedBucketOwner": "quorate",
+    "ExpectedSourceBucketOwner": "quorate",
+    "GrantFullControl": "id=quorate",
     "ID": "quorate",
     "IfNoneMatch": "*",
     "Policy": json.dumps({"Version": "2012-10-17", "Statement": [STATEMENT]}),
@@ -198,9 +204,7 @@ def is_listed(operation, path):
     return any(matches(operations, operation) and matches(members, path[1:]) for operations, members in rows)
 
 
-manual = (pathlib.Path(__file__).parents[3] / "src/docs/s3.md").read_text()
-table = manual.split("\n## Operations\n")[1].split("\n#")[0]
-supported = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|(.*?)\|", table, re.MULTILINE)))
+supported = supported_operations()
 problems, listed = [], []
 
 populate()
@@ -215,6 +219,13 @@ for operation in supported:
             listed.append((operation, path, arguments))
         else:
             expect_refusal(operation, path, names, arguments)
+for operation, member, name, value in [
+    ("CopyObject", "ExpectedSourceBucketOwner", "source-expected-bucket-owner", "123456789012"),
+    ("DeleteObject", "ExpectedBucketOwner", "expected-bucket-owner", "123456789012"),
+    ("ListBuckets", "BucketRegion", "bucket-region", "eu-west-1"),
+    ("PutBucketAcl", "GrantFullControl", "grant-full-control", "id=quorate, id=other"),
+]:
+    expect_refusal(operation, f".{member}={value}", [name], {member: value})
 assert not problems, "\n".join(problems)
 assert state() == before, "a refused request changed something"
 

@@ -1,5 +1,7 @@
 """The boto3 client shared by the S3 test scripts. Usage: python3 SCRIPT ENDPOINT... ACCESS_KEY SECRET_KEY"""
 
+import pathlib
+import re
 import sys
 
 import boto3
@@ -18,3 +20,10 @@ def client(endpoint=endpoint, **config):
         aws_secret_access_key=secret_key,
         config=Config(**{"retries": {"max_attempts": 2}, **config}),
     )
+
+
+def supported_operations():
+    """Returns the operations in the compatibility table of the manual."""
+    manual = (pathlib.Path(__file__).parents[3] / "src/docs/s3.md").read_text()
+    table = manual.split("\n## Operations\n")[1].split("\n#")[0]
+    return re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|(.*?)\|", table, re.MULTILINE)))

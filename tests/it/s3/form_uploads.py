@@ -1,9 +1,12 @@
 """Uploads files with presigned POST forms of both signature versions, and violates their policies."""
 
+import base64
+import hmac
+import json
 import os
 
 import urllib3
-from client import client, endpoint
+from client import access_key, client, endpoint, secret_key
 
 s3, http = client(), urllib3.PoolManager(retries=False)
 for bucket in ("forms", "forms-other"):
@@ -42,7 +45,9 @@ for version in ("s3", "s3v4"):
     post(image, 400, "MalformedPOSTRequest", data=data, cut=2 << 20)
     post(image, 400, "MalformedPOSTRequest", cut=100)
     post(image, 403, "$bucket", path="/forms-other")
-    post(image | {"bucket": "forms"}, 400, "bucket", path="/forms-other")
+    post(image | {"bucket": "forms"}, 403, "$bucket", path="/forms-other")
+    post(image | {"bucket": "forms-other"}, 400, "differs from the bucket in the URL")
+    post(image, 400, "RequestIsNotMultiPartContent", headers={"content-type": "text/plain"})
     post(image | {"key": "out/x"}, 403, "$key")
     post([*image.items(), ("KEY", "out/x")], 400, "repeated")
     post(image | {"Content-Type": "image/png,text/html"}, 403, "$content-type")
@@ -62,4 +67,10 @@ for version in ("s3", "s3v4"):
     assert found["Body"].read() == data and found["ETag"] == stored.headers["etag"]
     assert (found["ContentType"], found["Metadata"]) == ("image/png", {"owner": "ann"})
     assert [s3.list_objects_v2(Bucket=bucket)["KeyCount"] for bucket in ("forms", "forms-other")] == [1, 0]
+
+for expiration, status in [("2999-01-01T00:00:00Z", 204), ("2999-01-01 00:00:00+00:00", 400)]:
+    policy = json.dumps({"expiration": expiration, "conditions": [{"bucket": "forms"}, {"key": "a"}]})
+    policy = base64.b64encode(policy.encode())
+    signature = base64.b64encode(hmac.digest(secret_key.encode(), policy, "sha1"))
+    post({"key": "a", "AWSAccessKeyId": access_key, "policy": policy, "signature": signature}, status)
 print("done")
