@@ -45,7 +45,7 @@ LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clust
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
 	or test(/^(watch::delete_is_delivered_|python::recipes_survive_)/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
-	or test(/^(bench_run::(stall_|open_loop_)|full_disk::full_cluster_|image::pods_|s3::restic_)/))
+	or test(/^(bench_run::(stall_|open_loop_)|full_disk::(full_cluster_|s3_frees_)|image::pods_|s3::restic_)/))
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tempfile::TempDir;
 
+use crate::access_web::s3_client;
+use crate::clock_skew::set_clock;
 use crate::support::cluster::{ClusterOptions, NAMES, TestCluster, path_string};
 use crate::support::http::item_path;
 use crate::{wait_for, wait_for_slowly};
@@ -214,17 +216,24 @@ fn full_cluster_stores_as_much_again_after_each_table_drop() {
     cluster.assert_running(&[0, 1, 2]);
 }
 
+/// Restarts all nodes, and waits until they are connected.
+fn restart(cluster: &mut TestCluster) {
+    for node in 0..NAMES.len() {
+        cluster.nodes[node].kill();
+        cluster.start_node(node);
+    }
+    cluster.wait_connected(&[0, 1, 2]);
+}
+
 /// Restarts all nodes with a reserve that exceeds their disks, and waits until they reject values.
 fn raise_reserves(cluster: &mut TestCluster) {
-    for (node, name) in NAMES.iter().enumerate() {
-        cluster.nodes[node].kill();
+    for name in NAMES {
         let path = cluster.path(&format!("{name}.toml"));
         let config = fs::read_to_string(&path).expect("read the configuration");
         let config = config.replace("disk_reserve = \"64 MiB\"", "disk_reserve = \"1 GiB\"");
         fs::write(path, config).expect("write the configuration");
-        cluster.start_node(node);
     }
-    cluster.wait_connected(&[0, 1, 2]);
+    restart(cluster);
     for http in cluster.http_clients() {
         wait_for("the node rejects values", || {
             let response = http.put(&item_path("t", "k"), None, b"v");
@@ -249,6 +258,72 @@ fn objects_can_be_deleted_when_every_disk_is_full() {
     assert_eq!(rejected.json()["error"]["retryable"], true);
     cluster.quorate().args(["object", "rm", &name]).run().expect_code(0);
     cluster.quorate().args(["object", "rm", &name]).run().expect_code(4);
+}
+
+/// One upload is to the key of an object that stays, so object GC has to rewrite that manifest.
+#[test]
+fn s3_frees_the_space_of_objects_uploads_and_buckets_when_every_disk_is_full() {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let mut cluster = cluster_on(&[&disk; 3]);
+    let address = cluster.s3_address(0).to_string();
+    cluster.nodes[0].set_env("QUORATE_S3_LISTEN", address);
+    cluster.nodes[0].set_env("QUORATE_S3_TLS", "off");
+    cluster.access("grant app admin bucket:*").expect_code(0);
+    let s3 = s3_client(&cluster, "app");
+    restart(&mut cluster);
+    cluster.wait_all_ready();
+    // Like an SDK, retry after a server error. The nodes may still be connecting.
+    let send = |method: &str, target: &str, body: &[u8]| {
+        wait_for(&format!("the node serves {method} {target}"), || match s3.request(method, target, None, body) {
+            response if response.status < 500 => Ok(response),
+            response => Err(response.to_string()),
+        })
+    };
+    for bucket in ["/kept", "/gone"] {
+        send("PUT", bucket, &[]).expect(200);
+    }
+    for object in ["/kept/stays", "/kept/expires", "/gone/one", "/gone/many"] {
+        send("PUT", object, &value(0)).expect(200);
+    }
+    let [aborted, _] = ["/kept/stays", "/gone/upload"].map(|object| {
+        let created = send("POST", &format!("{object}?uploads="), &[]).expect(200).body;
+        let created = String::from_utf8_lossy(&created).into_owned();
+        let id = created.split_once("<UploadId>").and_then(|(_, rest)| rest.get(..32)).expect("an upload ID");
+        send("PUT", &format!("{object}?partNumber=1&uploadId={id}"), &value(1)).expect(200);
+        format!("{object}?uploadId={id}")
+    });
+    let wait_for_values = |cluster: &TestCluster, count: u64| {
+        wait_for_slowly(&format!("each node stores {count} values"), || {
+            let bytes = [0, 1, 2].map(|node| cluster.status(node)["node"]["live_bytes"].as_u64());
+            let values = bytes.map(|bytes| bytes.map(|bytes| bytes / VALUE_BYTES as u64));
+            if values == [Some(count); 3] { Ok(()) } else { Err(format!("{bytes:?}")) }
+        });
+    };
+    wait_for_values(&cluster, 6);
+
+    raise_reserves(&mut cluster);
+    send("DELETE", "/gone/one", &[]).expect(204);
+    wait_for("DeleteObjects deletes its key", || {
+        let response = send("POST", "/gone?delete=", b"<Delete><Object><Key>many</Key></Object></Delete>").to_string();
+        if response.contains("<Deleted>") { Ok(()) } else { Err(response) }
+    });
+    for target in ["/gone", &aborted] {
+        let response = send("DELETE", target, &[]);
+        assert!([204, 404].contains(&response.status), "{response}");
+    }
+    let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix>expires</Prefix></Filter>\
+                 <Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
+    send("PUT", "/kept?lifecycle=", rules.as_bytes()).expect(200);
+    wait_for_slowly("the lifecycle rule deletes the object", || match send("HEAD", "/kept/expires", &[]) {
+        response if response.status == 404 => Ok(()),
+        response => Err(response.to_string()),
+    });
+
+    // Skip the grace period of two minutes.
+    (0..NAMES.len()).for_each(|node| set_clock(&mut cluster, node, 180));
+    restart(&mut cluster);
+    wait_for_values(&cluster, 1);
+    assert_eq!(send("GET", "/kept/stays", &[]).expect(200).body.len(), VALUE_BYTES);
 }
 
 #[test]

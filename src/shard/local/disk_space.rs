@@ -6,9 +6,13 @@
 //! | New hint | accepted | rejected | rejected |
 //! | Merge from a peer | accepted | accepted | rejected if it enlarges the item |
 //!
-//! Deletes, reads, hint delivery, outgoing anti-entropy data and compaction continue at every level. So do the
-//! GC records of the object store, because deleting an object starts by writing one, and the writes to the
-//! catalog of the DynamoDB API, because deleting a table is one of them.
+//! Deletes, reads, hint delivery, outgoing anti-entropy data and compaction continue at every level. So do the writes
+//! that a deletion needs:
+//!
+//! - the GC records of the object store, because deleting an object starts by writing one;
+//! - the configuration of a bucket, because a lifecycle rule is the way to empty a large one;
+//! - the rewrites by which object GC fences late requests;
+//! - the catalog of the DynamoDB API, because deleting a table is a write to it.
 //!
 //! New data is rejected first, because a client can write through another node and a rejected hint does not count
 //! toward W. Copies of acknowledged writes are rejected last, because each missing copy reduces redundancy until
@@ -18,7 +22,11 @@
 //! To leave a level, free space must exceed its threshold by an eighth of the reserve. This keeps a single flush from
 //! making the level flap.
 
-use quorate_protocol::types::{DYNAMODB_CATALOG_TABLE, OBJECT_GC_TABLE};
+use quorate_protocol::register::{Change, Condition};
+use quorate_protocol::types::{
+    BUCKET_CONFIGS_TABLE, BUCKETS_TABLE, DYNAMODB_CATALOG_TABLE, OBJECT_GC_TABLE, OBJECTS_TABLE,
+};
+use quorate_protocol::wire::UpdateRequest;
 
 /// The free disk space relative to the configured reserve, which decides the writes that a node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -80,7 +88,19 @@ const GC_RECORD_BYTES_MAX: usize = 2048;
 /// Returns whether a write that adds `bytes` bytes to `table` may be the first step of a deletion, and is thus
 /// accepted at every disk level.
 pub(crate) fn may_start_deletion(table: &[u8], bytes: usize) -> bool {
-    table == DYNAMODB_CATALOG_TABLE.as_bytes() || bytes <= GC_RECORD_BYTES_MAX && table == OBJECT_GC_TABLE.as_bytes()
+    table == DYNAMODB_CATALOG_TABLE.as_bytes()
+        || table == BUCKET_CONFIGS_TABLE.as_bytes()
+        || bytes <= GC_RECORD_BYTES_MAX && table == OBJECT_GC_TABLE.as_bytes()
+}
+
+/// Returns whether `update` rewrites a manifest or a bucket record that its sender has read, and is thus accepted at
+/// every disk level. Object GC cannot drop a GC record or restore a bucket otherwise. A new object has no write time to
+/// preserve, and a new bucket has another condition.
+pub(crate) fn is_object_store_rewrite(update: &UpdateRequest) -> bool {
+    let table = update.address.table().as_str();
+    let keeps_time = matches!(update.change, Change::Put { preserved_time: Some(_), .. });
+    matches!(update.condition, Condition::Revision(_))
+        && (table == BUCKETS_TABLE || table == OBJECTS_TABLE && keeps_time)
 }
 
 #[cfg(test)]

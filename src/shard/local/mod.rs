@@ -34,8 +34,8 @@ mod vote_check;
 mod vote_states;
 mod votes;
 
-pub(crate) use disk_space::may_start_deletion;
 pub use disk_space::{DiskLevel, DiskSpace};
+pub(crate) use disk_space::{is_object_store_rewrite, may_start_deletion};
 pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;
 pub use feed::FeedConfig;

@@ -8,7 +8,7 @@ use quorate_protocol::wire::{Decision, Failure, FailureCode, Frame, GetReply, Ki
 
 use super::RegisterResult;
 use crate::env::{InjectedBug, ShardEnv, Source, deadline_of};
-use crate::local::{ShardContext, may_start_deletion};
+use crate::local::{ShardContext, is_object_store_rewrite, may_start_deletion};
 use crate::requests::{RequestMonitor, Verb, checksum_mismatch, forward_after, validate_times, validate_value_size};
 
 /// A read or a write that is waiting for a round or is part of one.
@@ -240,5 +240,9 @@ pub(super) fn validate_update(cx: &ShardContext<'_>, update: &UpdateRequest) -> 
         Change::Delete | Change::Resolve => return Ok(()),
     };
     validate_times(cx, expires_at, preserved_time)?;
-    if may_start_deletion(table, bytes) { Ok(()) } else { cx.check_space_for_new("new values") }
+    if may_start_deletion(table, bytes) || is_object_store_rewrite(update) {
+        Ok(())
+    } else {
+        cx.check_space_for_new("new values")
+    }
 }
