@@ -71,8 +71,10 @@ impl Bucket {
         self.objects.delete_bucket(&self.name()?).await
     }
 
-    /// Stores an object, replacing any object with the same name. The content is streamed, with 8 MiB in memory at a
-    /// time.
+    /// Stores an object, replacing any object with the same name. The content is streamed.
+    ///
+    /// All uploads of a client share a window of 2 to 64 MiB, which follows the rate and the latency of the cluster.
+    /// Twice that much can be in memory, plus 1 MiB per upload.
     pub async fn put(&self, name: &str, content: impl ByteSource) -> ObjectResult<ObjectInfo> {
         self.put_with_labels(name, ObjectLabels::default(), content).await
     }

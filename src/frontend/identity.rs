@@ -61,7 +61,7 @@ impl HttpPeer {
 }
 
 /// The identity of the client behind an HTTP connection or request, to which quotas apply.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientIdentity {
     /// The principal of a certificate, bearer token or access key, regardless of the source address. Tokens and keys
     /// have the role of the client certificate with the same name.

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Debug;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,6 +154,11 @@ impl ItemStore for NodeItemStore {
         self.put_attempt(request, Attempt::First).await
     }
 
+    async fn put_encoded(&self, request: PutRequest, body: Bytes) -> Result<PutReply, Failure> {
+        let timeout = self.next_timeout(request.address.table().as_bytes());
+        self.shards.put_encoded(&self.client, request, Some(body), Attempt::First, timeout).await
+    }
+
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, Failure> {
         let reply =
             self.shards.range(&self.client, &request, self.next_timeout(request.first.table().as_bytes())).await?;
@@ -244,6 +250,10 @@ impl RegisterStore for NodeItemStore {
 
     fn try_reserve_write(&self, bytes: usize) -> Option<impl Send> {
         self.accounting.as_ref()?.try_reserve_write(&self.client, bytes)
+    }
+
+    fn client_id(&self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(&self.client)
     }
 
     fn local_error(failure: Failure) -> Failure {

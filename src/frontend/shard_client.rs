@@ -138,13 +138,25 @@ impl ShardClient {
         attempt: Attempt,
         timeout: Duration,
     ) -> Result<PutReply, Failure> {
+        self.put_encoded(client, request, None, attempt, timeout).await
+    }
+
+    /// Like [`Self::put`], but sends `body` if the caller has already encoded `request`.
+    pub(crate) async fn put_encoded(
+        &self,
+        client: &ClientIdentity,
+        request: PutRequest,
+        body: Option<Bytes>,
+        attempt: Attempt,
+        timeout: Duration,
+    ) -> Result<PutReply, Failure> {
         self.check_writable(request.address.table())?;
         let limit = self.backend.value_bytes_max();
         if self.owner == TableOwner::Application && request.value.len() > limit {
             return Err(body::too_large(&format!("{} bytes", request.value.len()), limit));
         }
-        let message = ShardRequest::new(client, Kind::Put, request.to_body(), timeout);
-        // Otherwise, an object chunk would be in memory twice until the reply arrives.
+        let message = ShardRequest::new(client, Kind::Put, body.unwrap_or_else(|| request.to_body()), timeout);
+        // Otherwise, the value would be in memory twice until the reply arrives.
         drop(request);
         let decode = |body| PutReply::decode(body).map_err(malformed_reply);
         self.call(message, Some(&mut OpenAttempts::new(attempt)), Kind::PutReply, decode).await

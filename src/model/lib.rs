@@ -19,8 +19,10 @@
 //! | [`tables`] | Changes of table settings, and operations on all items of a key |
 //! | [`item_store`] | The trait through which the models read and write items |
 //! | [`json`] | JSON representation of bytes and times |
+//! | `chunk_window` | The limit on the object chunks in flight |
 //! | `timestamp` | [`WriteStamp`], which orders writes where a model must choose the later one |
 
+mod chunk_window;
 pub mod expiry;
 pub mod feed;
 pub mod item_store;

@@ -3,13 +3,19 @@
 //! Every change of an object is one compare-and-set loop:
 //!
 //! 1. Read the manifest, and evaluate the [`ObjectCondition`].
-//! 2. Check that the new manifest's upload record still exists.
-//! 3. Write a GC record for the old manifest's chunks. If they are from a multipart upload, delete its upload record.
-//! 4. Write the manifest if it still has the revision from step 1. Otherwise, start again.
+//! 2. Check that the new manifest's upload record still exists. Meanwhile, write a GC record for the old manifest's
+//!    chunks. If they are from a multipart upload, delete its upload record. That is harmless if step 3 never follows.
+//! 3. Write the manifest if it still has the revision from step 1. Otherwise, start again.
+//!
+//! Steps 1 and 2 may overlap the last writes of the content. They must not start before the whole body has arrived: a
+//! put that finishes after step 1 supersedes this one, and the grace period of the old chunks starts in step 2.
 //!
 //! No write can thus come between a condition and its change. [Object GC](super::gc_record) relies on this order.
-//! The write of step 4 also [recognizes other attempts](super::invocation) of the request.
+//! The write of step 3 also [recognizes other attempts](super::invocation) of the request.
 
+use std::future::ready;
+
+use futures_util::future::{OptionFuture, join};
 use quorate_protocol::register::{Change, Condition, Revision};
 use quorate_protocol::types::{Expiry, Hlc};
 use quorate_protocol::version::Version;
@@ -119,8 +125,20 @@ impl<I: RegisterStore> ObjectStore<I> {
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
+        self.commit_after(ready(Ok(())), (bucket, name), condition, new, preserved_time).await
+    }
+
+    /// Like [`Self::commit`], but runs the first steps while `content` stores the chunks or the part list of `new`.
+    pub(super) async fn commit_after(
+        &self,
+        content: impl Future<Output = Result<(), StoreError<I>>> + Send,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        new: Option<&Manifest>,
+        preserved_time: Option<Hlc>,
+    ) -> Result<CommitOutcome, StoreError<I>> {
         let mut target = self.target(manifest_address(bucket, name));
-        let result = self.try_commit(&mut target, (bucket, name), condition, new, preserved_time).await;
+        let result = self.try_commit(&mut target, content, (bucket, name), condition, new, preserved_time).await;
         let ends_without_write = match &result {
             Ok(outcome) => matches!(outcome, CommitOutcome::AlreadyAbsent | CommitOutcome::Superseded),
             // This condition is not the client's. The next attempt reads the object again, and may succeed.
@@ -136,62 +154,84 @@ impl<I: RegisterStore> ObjectStore<I> {
     async fn try_commit(
         &self,
         target: &mut Target<'_, I>,
+        content: impl Future<Output = Result<(), StoreError<I>>> + Send,
         (bucket, name): (&BucketName, &ObjectName),
         condition: &ObjectCondition,
         new: Option<&Manifest>,
         preserved_time: Option<Hlc>,
     ) -> Result<CommitOutcome, StoreError<I>> {
-        let (address, upload) = (manifest_address(bucket, name), new.and_then(Manifest::upload));
         let change = new.map_or(Change::Delete, |new| Change::Put {
             value: new.encode(),
             expires_at: Expiry::NEVER,
             preserved_time,
         });
         let may_create = matches!(condition, ObjectCondition::None | ObjectCondition::Absent);
-        let mut found = if may_create && new.is_some() && upload.is_none() {
+        let known = if may_create && new.is_some_and(|new| new.upload().is_none()) {
             // Creating an inline object involves no chunks, so it needs no read.
             match target.write_if(Condition::Absent, change.clone()).await? {
-                TargetWrite::ConditionFailed(current) => current,
+                TargetWrite::ConditionFailed(current) => Some(current),
                 decided => return condition.outcome(&decided, new),
             }
         } else {
-            self.read(address.clone()).await?
+            None
         };
-        // The parts of a superseded completion could not be discarded, because another one may still commit them.
-        let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
-        // Unlike the revision, the write time stays the same when tags change or object GC bumps the revision. A
-        // restore can move it backward, or keep it, which only costs another attempt.
-        let write_time = |found: &GetReply| found.versions.first().map(Version::write_time);
+        let first_steps = async {
+            let found = match known {
+                Some(found) => found,
+                None => self.read(manifest_address(bucket, name)).await?,
+            };
+            let outcome = self.prepare_commit((bucket, name), condition, new, &found, write_time(&found)).await?;
+            Ok::<_, StoreError<I>>((found, outcome))
+        };
+        let (stored, prepared) = join(content, first_steps).await;
+        let (mut found, mut outcome) = stored.and(prepared)?;
         let first_seen = write_time(&found);
         for _ in 0..CAS_ATTEMPTS_MAX {
-            let old = self.skip_undecodable(&address, Manifest::of(&found)).flatten();
-            let exists = !found.versions.is_empty();
-            match &old {
-                // An undecodable manifest exists, but matches no ETag.
-                None if exists && matches!(condition, ObjectCondition::None | ObjectCondition::Present) => {}
-                None if exists => return Err(ObjectError::ConditionFailed(condition.clone())),
-                Some(old) if upload.is_some() && old.upload() == upload => return Err(ObjectError::NoSuchUpload),
-                Some(old) if may_be_superseded && old.is_unconditional && write_time(&found) != first_seen => {
-                    return Ok(CommitOutcome::Superseded);
-                }
-                old => condition.check((bucket, name), old.as_ref())?,
-            }
-            if let Some(upload) = upload
-                && self.read(upload_address(bucket, name, upload)).await?.versions.is_empty()
-            {
-                return Err(ObjectError::NoSuchUpload);
-            }
-            match &old {
-                Some(old) => self.release_chunks(bucket, name, old).await?,
-                None if new.is_none() && !exists => return Ok(CommitOutcome::AlreadyAbsent),
-                None => {}
+            if let Some(outcome) = outcome {
+                return Ok(outcome);
             }
             match target.write_if(if_unchanged(&found)?, change.clone()).await? {
                 TargetWrite::ConditionFailed(current) => found = current,
                 decided => return condition.outcome(&decided, new),
             }
+            outcome = self.prepare_commit((bucket, name), condition, new, &found, first_seen).await?;
         }
-        Err(ObjectError::Contended)
+        outcome.ok_or(ObjectError::Contended)
+    }
+
+    /// Runs the steps between reading the manifest as `found` and replacing it. Returns an outcome if no write is
+    /// needed. `first_seen` is the [`write_time`] of the commit's first read.
+    async fn prepare_commit(
+        &self,
+        (bucket, name): (&BucketName, &ObjectName),
+        condition: &ObjectCondition,
+        new: Option<&Manifest>,
+        found: &GetReply,
+        first_seen: Option<Hlc>,
+    ) -> Result<Option<CommitOutcome>, StoreError<I>> {
+        let upload = new.and_then(Manifest::upload);
+        // The parts of a superseded completion could not be discarded, because another one may still commit them.
+        let may_be_superseded = *condition == ObjectCondition::None && !new.is_some_and(Manifest::is_multipart);
+        let old = self.skip_undecodable(&manifest_address(bucket, name), Manifest::of(found)).flatten();
+        let exists = !found.versions.is_empty();
+        match &old {
+            // An undecodable manifest exists, but matches no ETag.
+            None if exists && matches!(condition, ObjectCondition::None | ObjectCondition::Present) => {}
+            None if exists => return Err(ObjectError::ConditionFailed(condition.clone())),
+            Some(old) if upload.is_some() && old.upload() == upload => return Err(ObjectError::NoSuchUpload),
+            Some(old) if may_be_superseded && old.is_unconditional && write_time(found) != first_seen => {
+                return Ok(Some(CommitOutcome::Superseded));
+            }
+            old => condition.check((bucket, name), old.as_ref())?,
+        }
+        let record = OptionFuture::from(upload.map(|upload| self.read(upload_address(bucket, name, upload))));
+        let released = OptionFuture::from(old.as_ref().map(|old| self.release_chunks(bucket, name, old)));
+        let (record, released) = join(record, released).await;
+        if record.transpose()?.is_some_and(|record| record.versions.is_empty()) {
+            return Err(ObjectError::NoSuchUpload);
+        }
+        released.transpose()?;
+        Ok((new.is_none() && !exists).then_some(CommitOutcome::AlreadyAbsent))
     }
 
     /// Schedules garbage collection for the chunks of a manifest that is about to be replaced, or will never be
@@ -215,4 +255,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         let record = GcRecord { name: name.to_string(), upload, cause, chunks, multipart, created };
         self.schedule_gc(bucket, &record, record.first_due(&self.grace)).await
     }
+}
+
+/// Returns the time at which the object that a read has found was written.
+///
+/// Unlike the revision, it stays the same when tags change or object GC bumps the revision. A restore can move it
+/// backward, or keep it, which only costs a commit another attempt.
+fn write_time(found: &GetReply) -> Option<Hlc> {
+    found.versions.first().map(Version::write_time)
 }

@@ -3,6 +3,7 @@
 //! Every step is idempotent, so any number of collectors may run concurrently.
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_protocol::types::{Address, WallTime};
 use quorate_protocol::version::Version;
 use quorate_protocol::wire::{GetReply, RangeRequest, WriteMode};
@@ -14,6 +15,10 @@ use super::read::{manifest_address, references_upload};
 use super::store::{ObjectStore, StoreError, with_sort_key};
 use super::upload::{FIRST_PART, Upload, part_address, parts_table_address, upload_address};
 use crate::registers::RegisterStore;
+
+/// The number of GC records that a pass processes concurrently. Each takes several round trips, so a bucket of small
+/// objects would otherwise free its space much more slowly than clients delete it.
+const RECORD_CONCURRENCY: usize = 8;
 
 /// The work done by one object garbage collection pass over a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -87,16 +92,24 @@ impl<I: RegisterStore> ObjectStore<I> {
             let first = with_sort_key(&until, from)?;
             let range = RangeRequest { until: until.sort().clone(), ..RangeRequest::from(first) };
             let (records, rest) = self.read_page(range).await?;
-            for (sort, found) in records {
-                let Some(version) = found.versions.first() else { continue };
-                let address = with_sort_key(&until, sort)?;
-                match self.process_gc_record(bucket, address.clone(), found.token, version).await {
-                    Ok(Some(chunks)) => stats.chunks += chunks,
-                    Ok(None) => stats.deferred += 1,
-                    Err(failed @ (ObjectError::Record(_) | ObjectError::Name(_))) => {
-                        self.items.report_undecodable(&address, &failed);
+            for batch in records.chunks(RECORD_CONCURRENCY) {
+                let mut checks = Vec::new();
+                for (sort, found) in batch {
+                    let Some(version) = found.versions.first() else { continue };
+                    let address = with_sort_key(&until, sort.clone())?;
+                    checks.push(async move {
+                        (self.process_gc_record(bucket, address.clone(), found.token.clone(), version).await, address)
+                    });
+                }
+                for (result, address) in join_all(checks).await {
+                    match result {
+                        Ok(Some(chunks)) => stats.chunks += chunks,
+                        Ok(None) => stats.deferred += 1,
+                        Err(failed @ (ObjectError::Record(_) | ObjectError::Name(_))) => {
+                            self.items.report_undecodable(&address, &failed);
+                        }
+                        Err(failed) => error = error.or(Some(failed)),
                     }
-                    Err(failed) => error = error.or(Some(failed)),
                 }
             }
             next = rest;
@@ -159,7 +172,7 @@ impl<I: RegisterStore> ObjectStore<I> {
             (_, GcCause::Abandoned) => self.decide_abandoned(bucket, gc_record).await?,
         };
         let collected = match action {
-            GcAction::Collect => Some(self.delete_upload_data(gc_record).await?),
+            GcAction::Collect => Some(self.delete_upload_data(bucket, gc_record).await?),
             GcAction::Keep => Some(0),
             GcAction::Wait(until) => {
                 // Write the postponed record before deleting this one, so that one of them always exists.
@@ -214,14 +227,23 @@ impl<I: RegisterStore> ObjectStore<I> {
     }
 
     /// Deletes the chunks of an object upload and the metadata of its parts. Returns the number of deleted chunks.
-    async fn delete_upload_data(&self, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
+    ///
+    /// If more chunks can still arrive, keeps the metadata and schedules another check.
+    async fn delete_upload_data(&self, bucket: &BucketName, gc_record: &GcRecord) -> Result<u64, StoreError<I>> {
         let upload = gc_record.upload;
+        let settled_at = WallTime::from_millis(gc_record.created.saturating_add(self.grace.in_flight_ms));
+        let is_settled = gc_record.cause == GcCause::Replaced || settled_at <= self.items.now();
         let mut chunks = self.delete_extent(upload, gc_record.chunks).await?;
-        if gc_record.multipart {
-            for ((number, extent), part) in self.part_attempts(upload).await? {
-                chunks += self.delete_extent(extent, part.reserved).await?;
+        let parts = if gc_record.multipart { self.part_attempts(upload).await? } else { Vec::new() };
+        for ((number, extent), part) in parts {
+            chunks += self.delete_extent(extent, part.reserved).await?;
+            if is_settled {
                 self.delete_register(part_address(upload, number, extent)).await?;
             }
+        }
+        if !is_settled {
+            self.schedule_gc(bucket, gc_record, settled_at).await?;
+        } else if gc_record.multipart {
             let lists = RangeRequest::from(parts_table_address(upload, Bytes::new()));
             for (address, _) in self.read_all(RangeRequest { until: FIRST_PART.into(), ..lists }).await? {
                 self.delete_register(address).await?;

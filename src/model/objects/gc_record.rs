@@ -23,9 +23,7 @@
 //!
 //! # Limitations
 //!
-//! - Bumping the revision of an existing manifest is a put. On a full disk, an abandoned upload to the name of another
-//!   object is therefore not collected until there is space or that object is deleted.
-//! - A chunk that arrives after its upload was collected is never deleted.
+//! A chunk that arrives after its upload was collected for the last time is never deleted.
 
 use bytes::Bytes;
 use quorate_protocol::types::{Address, OBJECT_GC_TABLE, WallTime};
@@ -52,7 +50,8 @@ pub struct GcGracePeriods {
     /// The inactivity after which a multipart upload is considered abandoned. Clients may pause this long between
     /// parts.
     pub idle_multipart_ms: u64,
-    /// The delay between abandoning an upload and deleting its chunks, in which chunks in flight can still arrive.
+    /// The time after abandoning an upload in which its chunks can still arrive. The collector deletes the chunks after
+    /// `readers_ms`, because they may be filling the disks, and once more after this time.
     pub in_flight_ms: u64,
     /// The interval between passes that scan all uploads and GC records of a bucket.
     pub full_pass_ms: u64,
@@ -103,8 +102,8 @@ impl GcRecord {
     #[must_use]
     pub const fn first_due(&self, grace: &GcGracePeriods) -> WallTime {
         WallTime::from_millis(self.created.saturating_add(match self.cause {
-            GcCause::Replaced => grace.readers_ms,
-            GcCause::Abandoned => grace.in_flight_ms,
+            GcCause::Abandoned if grace.in_flight_ms < grace.readers_ms => grace.in_flight_ms,
+            GcCause::Replaced | GcCause::Abandoned => grace.readers_ms,
         }))
     }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc};
 use quorate_protocol::wire::{GetReply, RangeRequest};
@@ -113,19 +114,31 @@ impl<I: RegisterStore> ObjectStore<I> {
         source: impl ByteSource,
         etag: impl FnOnce() -> io::Result<S> + Send,
     ) -> Result<UploadedPart, StoreError<I>> {
+        let upload = self.find_upload(bucket, name, upload).await?;
+        self.add_part((bucket, name, &upload), number, source, etag).await
+    }
+
+    /// Like [`Self::put_part`], for an upload that [`Self::find_upload`] has just returned.
+    pub async fn add_part<S: Into<ObjectDigest>>(
+        &self,
+        (bucket, name, upload): (&BucketName, &ObjectName, &Upload),
+        number: u16,
+        source: impl ByteSource,
+        etag: impl FnOnce() -> io::Result<S> + Send,
+    ) -> Result<UploadedPart, StoreError<I>> {
         if !(1..=PARTS_MAX).contains(&number) {
             return Err(ObjectError::InvalidPartOrder);
         }
-        self.find_upload(bucket, name, upload).await?;
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let (extent, now) = (self.items.random_id(), self.items.now().as_millis());
         let record =
             |reserved, touched| PartRecord { reserved, touched, completed: None, checksums: BTreeMap::new() }.encode();
-        let address = part_address(upload, number, extent);
+        let address = part_address(upload.id, number, extent);
         self.create_register(address.clone(), record(PART_RESERVED_CHUNKS, now)).await?;
         let mut lease = UploadLease { address, extent, reserved: PART_RESERVED_CHUNKS, touched: now };
-        let size = self.write_extent(first, chunks, &mut lease, &record).await?;
+        let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
+        writes.finish().await?;
         let ObjectDigest { etag, headers: checksums, .. } = etag().map_err(ObjectError::Source)?.into();
         let completed = UploadedPart { size, etag };
         let reserved = Extent { id: extent, size }.chunks();
@@ -135,15 +148,15 @@ impl<I: RegisterStore> ObjectStore<I> {
             completed: Some(completed.clone()),
             checksums,
         };
-        let written = self.write_if(lease.address, Condition::Present, Change::put(part.encode())).await?;
-        if written.is_err() {
+        let written = self.write_if(lease.address, Condition::Present, Change::put(part.encode()));
+        // Meanwhile, mark the upload as active, and check that it still exists.
+        let (written, refreshed) = join(written, self.refresh(&upload_address(bucket, name, upload.id))).await;
+        if written?.is_err() {
             // Object GC has collected this attempt, except for the chunks that were written since.
             self.delete_extent(extent, reserved).await?;
             return Err(ObjectError::NoSuchUpload);
         }
-        // Mark the upload as active, and check that it still exists.
-        self.refresh(&upload_address(bucket, name, upload)).await?;
-        Ok(completed)
+        refreshed.map(|()| completed)
     }
 
     /// Lists the completed parts of a multipart upload by part number. If a part was uploaded several times, only the
@@ -211,11 +224,11 @@ impl<I: RegisterStore> ObjectStore<I> {
         let list_hash = xxh3_128(&listed);
         let content = ManifestContent::Multipart { upload, list_hash };
         let Some(record) = record else { return self.find_completed((bucket, name, upload), Some(&etag)).await };
-        self.create_register(part_list_address(upload, list_hash), listed).await?;
+        let list = self.create_register(part_list_address(upload, list_hash), listed);
         let mut labels = record.multipart.unwrap_or_default();
         labels.headers.extend(headers);
         let manifest = Manifest { size, etag, labels, content, is_unconditional: *condition == ObjectCondition::None };
-        let info = match self.commit((bucket, name), condition, Some(&manifest), preserved_time).await {
+        let info = match self.commit_after(list, (bucket, name), condition, Some(&manifest), preserved_time).await {
             Ok(_) => ObjectInfo::new(name, manifest, self.items.now()),
             Err(ObjectError::NoSuchUpload) => self.find_completed((bucket, name, upload), Some(&manifest.etag)).await?,
             Err(error) => return Err(error),
@@ -248,7 +261,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         let upload = Upload::of(&found)?.filter(|upload| upload.multipart.is_some());
         let upload = upload.ok_or(ObjectError::NoSuchUpload)?;
         self.abandon(bucket, &upload, address, &found).await?;
-        // The fence cannot be written on a full disk, where an abort must still succeed. Object GC repeats it.
+        // The upload is aborted even if the fence fails. Object GC repeats it.
         match self.fence_manifest(bucket, name, upload.id).await {
             Ok(true) => Err(ObjectError::NoSuchUpload),
             Ok(false) | Err(_) => Ok(()),
@@ -264,6 +277,19 @@ impl<I: RegisterStore> ObjectStore<I> {
         address: Address,
         found: &GetReply,
     ) -> Result<(), StoreError<I>> {
+        // A single-part upload may have reserved more chunks in the meantime, which the GC record would miss.
+        let condition = if upload.multipart.is_some() { Condition::Present } else { if_unchanged(found)? };
+        self.abandon_if(bucket, upload, address, condition).await
+    }
+
+    /// Schedules an upload's chunks for garbage collection, then deletes its record if `condition` holds.
+    pub(super) async fn abandon_if(
+        &self,
+        bucket: &BucketName,
+        upload: &Upload,
+        address: Address,
+        condition: Condition,
+    ) -> Result<(), StoreError<I>> {
         let gc_record = GcRecord {
             name: upload.name.clone(),
             upload: upload.id,
@@ -273,8 +299,6 @@ impl<I: RegisterStore> ObjectStore<I> {
             created: self.items.now().as_millis(),
         };
         self.schedule_gc(bucket, &gc_record, gc_record.first_due(&self.grace)).await?;
-        // A single-part upload may have reserved more chunks in the meantime, which the GC record would miss.
-        let condition = if gc_record.multipart { Condition::Present } else { if_unchanged(found)? };
         self.write_if(address, condition, Change::Delete).await.map(drop)
     }
 

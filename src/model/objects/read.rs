@@ -7,12 +7,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::stream::FuturesOrdered;
 use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::types::{Address, Consistency, Hlc, OBJECTS_TABLE, WallTime};
 use quorate_protocol::wire::{GetReply, GetRequest};
 
 use super::error::ObjectError;
-use super::extent::{ChunkSlice, Extent, chunk_address, slices};
+use super::extent::{CHUNK_BYTES, ChunkSlice, Extent, chunk_address, slices};
 use super::manifest::{Manifest, ManifestContent, ObjectLabels, PartList};
 use super::names::{BucketName, ObjectName};
 use super::read_lease::CHECKS_PER_GRACE_PERIOD;
@@ -20,10 +21,11 @@ use super::record::FormatError;
 use super::restore::ObjectSnapshot;
 use super::store::{ObjectStore, StoreError};
 use super::upload::part_list_address;
+use crate::chunk_window::LARGE_CHUNK_BYTES;
 use crate::registers::RegisterStore;
 
-/// The number of chunks that an object read fetches ahead of its consumer.
-const READ_AHEAD_CHUNKS: usize = 4;
+/// The most chunks that one download holds. They fill 2.5 Gbit/s at a latency of 100 ms.
+const DOWNLOAD_CHUNKS_MAX: usize = 32;
 
 /// Describes a stored object to readers: its name, size, ETag, modification time, HTTP headers and user metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -213,24 +215,24 @@ impl<I: RegisterStore> Object<I> {
             }
             ObjectData::Extents { parts, .. } => (None, parts.extents.clone()),
         };
-        let reader = self.clone();
-        let chunks = stream::iter(slices(extents, range)).map(move |slice| {
-            let object = self.clone();
-            async move { object.fetch(slice).await }
-        });
-        let chunks = stream::unfold((reader, chunks.buffered(READ_AHEAD_CHUNKS)), |(mut reader, mut chunks)| async {
-            let chunk = chunks.next().await?;
+        let state = (self, slices(extents, range).peekable(), FuturesOrdered::new());
+        let chunks = stream::unfold(state, |(mut reader, mut slices, mut reads)| async {
+            while let Some(slice) = slices.next_if(|_| reader.may_fetch(0, reads.len())) {
+                reads.push_back(reader.clone().fetch(slice));
+            }
+            let chunk: Result<Bytes, StoreError<I>> = reads.next().await?;
             if chunk.is_ok() {
                 reader.retain_chunks().await;
             }
-            Some((chunk, (reader, chunks)))
+            Some((chunk, (reader, slices, reads)))
         });
         stream::iter(inline.map(Ok)).chain(Box::pin(chunks.fuse()))
     }
 
     /// Returns the first chunk slice of a byte range, or `None` if the range is empty or the object is stored inline.
     ///
-    /// A reader that schedules its own reads uses this, [`Self::fetch`] and [`Self::retain_chunks`].
+    /// A reader that schedules its own reads uses this, [`Self::may_fetch`], [`Self::fetch`] and
+    /// [`Self::retain_chunks`].
     #[must_use]
     pub fn first_slice(&self, range: Range<u64>) -> Option<ChunkSlice> {
         let ObjectData::Extents { parts, .. } = &self.data else { return None };
@@ -251,8 +253,33 @@ impl<I: RegisterStore> Object<I> {
         self.checked_at = self.objects.items.now();
     }
 
-    /// Reads a slice of this object.
-    pub async fn fetch(self, slice: ChunkSlice) -> Result<Bytes, StoreError<I>> {
+    /// Returns whether a reader should fetch another chunk, if it has `buffered` chunks and is `fetching` others.
+    ///
+    /// All downloads of a node or client share a window that follows rate times latency. It limits only reading ahead.
+    #[must_use]
+    pub fn may_fetch(&self, buffered: usize, fetching: usize) -> bool {
+        let items = &self.objects.items;
+        let window = &items.session().chunk_windows.reads;
+        buffered + fetching < DOWNLOAD_CHUNKS_MAX.min(window.size() / CHUNK_BYTES)
+            && (fetching == 0 || window.has_room(CHUNK_BYTES, items.instant()))
+    }
+
+    /// Reads a slice of this object. The read counts for [`Self::may_fetch`] from this call on.
+    pub fn fetch(self, slice: ChunkSlice) -> impl Future<Output = Result<Bytes, StoreError<I>>> + Send + 'static {
+        let items = self.objects.items.clone();
+        let window = &items.session().chunk_windows.reads;
+        let permit = (slice.chunk_len >= LARGE_CHUNK_BYTES).then(|| window.force(slice.chunk_len, items.instant()));
+        async move {
+            let bytes = self.read_existing(slice).await?;
+            if let Some(permit) = permit {
+                permit.complete(items.instant());
+            }
+            Ok(bytes)
+        }
+    }
+
+    /// Reads a slice, or fails with the reason why its chunk is missing.
+    async fn read_existing(self, slice: ChunkSlice) -> Result<Bytes, StoreError<I>> {
         let missing = match self.objects.read_slice(&slice).await? {
             Ok(bytes) => return Ok(bytes),
             Err(found) => found,

@@ -1,24 +1,30 @@
 //! Writing objects.
 //!
-//! 1. Write an upload record.
-//! 2. Write the chunks, up to four at a time.
-//! 3. [Commit](super::commit) the manifest. If another writer wins, write a GC record for the chunks instead.
-//! 4. Delete the upload record.
+//! 1. Find the bucket. Object GC visits only buckets that exist or have existed.
+//! 2. Write an upload record.
+//! 3. Write the chunks, as many at a time as the shared [window](crate::chunk_window) allows.
+//! 4. [Commit](super::commit) the manifest. This starts when the body has ended, while the last chunks are in flight.
+//!    If another writer wins, write a GC record for the chunks instead.
+//! 5. Delete the upload record, and meanwhile check that the bucket still exists.
 //!
-//! A small object is stored inline and needs only step 3.
+//! A small object is stored inline and has no upload record. A put that fails abandons its upload, so that its chunks
+//! do not stay until object GC finds the upload idle.
 //!
 //! A reader sees either the old or the new object, because the manifest is a single item and chunks are never
 //! overwritten.
 
 use std::io;
+use std::pin::pin;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, OptionFuture, join};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::register::{Change, Condition};
 use quorate_protocol::types::{Address, Hlc};
 
-use super::chunking::{ByteSource, Chunker};
+use super::chunking::{ByteSource, Chunk, Chunker};
 use super::commit::{CommitOutcome, ObjectCondition};
 use super::error::ObjectError;
 use super::extent::{CHUNK_BYTES, OBJECT_BYTES_MAX, chunk_address};
@@ -29,8 +35,8 @@ use super::store::{ObjectStore, StoreError};
 use super::upload::{Upload, upload_address};
 use crate::registers::RegisterStore;
 
-/// The number of concurrent chunk writes per upload. It keeps all owners busy and uses at most 8 MiB, including frames.
-const WRITE_CONCURRENCY: usize = 4;
+/// The time that a failed put spends on abandoning its upload. During an outage, the error must not wait for that.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial upper bound on the chunk count of an object upload. The bound is stored before the chunks, so that
 /// garbage collection can find them. It doubles whenever the upload reaches it.
 const RESERVED_INITIAL: u32 = 16;
@@ -55,6 +61,31 @@ pub(super) struct UploadLease {
     pub(super) touched: u64,
 }
 
+/// The chunk writes that an upload has in flight.
+pub(super) struct ChunkWrites<'a, E>(FuturesUnordered<BoxFuture<'a, Result<(), E>>>);
+
+impl<E> ChunkWrites<'_, E> {
+    /// Runs `work`, and keeps polling the writes so that they leave the window as soon as they complete.
+    async fn during<T>(&mut self, work: impl Future<Output = T>) -> Result<T, E> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                Some(written) = self.0.next() => written?,
+                output = &mut work => return Ok(output),
+            }
+        }
+    }
+
+    /// Waits until all chunks are stored.
+    pub(super) async fn finish(&mut self) -> Result<(), E> {
+        while let Some(written) = self.0.next().await {
+            written?;
+        }
+        Ok(())
+    }
+}
+
 impl<I: RegisterStore> ObjectStore<I> {
     /// Stores an object if `condition` holds, replacing any object with the same name.
     ///
@@ -77,27 +108,12 @@ impl<I: RegisterStore> ObjectStore<I> {
         &self,
         (bucket, name): (&BucketName, &ObjectName),
         condition: &ObjectCondition,
-        labels: ObjectLabels,
-        source: impl ByteSource,
-        digest: impl FnOnce() -> io::Result<S> + Send,
-        preserved_time: Option<Hlc>,
-    ) -> Result<ObjectInfo, StoreError<I>> {
-        let created = self.find_bucket(bucket).await?;
-        let stored = self.store_object((bucket, name), condition, labels, source, digest, preserved_time).await?;
-        // The object is stored, so an error would misreport the outcome of a conditional put.
-        drop(self.keep_bucket(bucket, created).await);
-        Ok(stored)
-    }
-
-    async fn store_object<S: Into<ObjectDigest>>(
-        &self,
-        (bucket, name): (&BucketName, &ObjectName),
-        condition: &ObjectCondition,
         mut labels: ObjectLabels,
         source: impl ByteSource,
         digest: impl FnOnce() -> io::Result<S> + Send,
         preserved_time: Option<Hlc>,
     ) -> Result<ObjectInfo, StoreError<I>> {
+        let created = self.find_bucket(bucket).await?;
         let mut chunks = Chunker::new(source);
         let first = chunks.next().await.map_err(ObjectError::Source)?.unwrap_or_default();
         let is_unconditional = *condition == ObjectCondition::None;
@@ -109,6 +125,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 labels.headers.extend(headers);
                 let manifest = Manifest { etag, labels, ..manifest };
                 let outcome = self.commit((bucket, name), condition, Some(&manifest), preserved_time).await?;
+                self.keep_bucket(bucket, created).await;
                 return self.committed_info((bucket, name), manifest, outcome).await;
             }
         }
@@ -128,11 +145,28 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.create_register(address.clone(), upload.encode()).await?;
         let mut lease = UploadLease { address, extent: id, reserved, touched: now };
         let record = |reserved, touched| Upload { touched, reserved, ..upload.clone() }.encode();
-        let size = self.write_extent(first, chunks, &mut lease, &record).await?;
-        let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
-        labels.headers.extend(headers);
-        let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
-        let outcome = self.commit((bucket, name), condition, Some(&manifest), preserved_time).await;
+        let committed = async {
+            let (size, mut writes) = self.write_extent(first, chunks, &mut lease, &record).await?;
+            let ObjectDigest { etag, headers, .. } = digest().map_err(ObjectError::Source)?.into();
+            labels.headers.extend(headers);
+            let manifest = Manifest { size, etag, labels, content: ManifestContent::Extent(id), is_unconditional };
+            match self.commit_after(writes.finish(), (bucket, name), condition, Some(&manifest), preserved_time).await {
+                Err(error @ ObjectError::Store(_)) => Err(error),
+                outcome => Ok((manifest, outcome)),
+            }
+        };
+        let (manifest, outcome) = match committed.await {
+            Ok(committed) => committed,
+            Err(error) => {
+                let upload = Upload { reserved: lease.reserved, ..upload.clone() };
+                tokio::select! {
+                    biased;
+                    _ = self.abandon_if(bucket, &upload, lease.address, Condition::Present) => {}
+                    () = self.items.sleep(ABANDON_TIMEOUT) => {}
+                }
+                return Err(error);
+            }
+        };
         // A failed cleanup does not change the outcome. It leaves the upload record, which object GC will find.
         let is_finished = match outcome {
             Ok(CommitOutcome::Written) => true,
@@ -142,9 +176,9 @@ impl<I: RegisterStore> ObjectStore<I> {
             Err(ObjectError::NoSuchUpload) => return Err(ObjectError::UploadAbandoned),
             Err(_) => false,
         };
-        if is_finished {
-            drop(self.delete_register(lease.address).await);
-        }
+        let delete_record = OptionFuture::from(is_finished.then(|| self.delete_register(lease.address)));
+        let keep_bucket = OptionFuture::from(outcome.is_ok().then(|| self.keep_bucket(bucket, created)));
+        drop(join(delete_record, keep_bucket).await);
         self.committed_info((bucket, name), manifest, outcome?).await
     }
 
@@ -165,51 +199,49 @@ impl<I: RegisterStore> ObjectStore<I> {
         Ok(ObjectInfo::new(name, manifest, self.items.now()))
     }
 
-    /// Stores the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns the
-    /// number of bytes written.
-    pub(super) async fn write_extent<S: ByteSource>(
-        &self,
-        first: Bytes,
+    /// Sends the bytes of an object or uploaded part as consecutive chunks, renewing `lease` as needed. Returns their
+    /// number, and the writes that are still in flight when the source has ended.
+    pub(super) async fn write_extent<'a, S: ByteSource>(
+        &'a self,
+        first: Chunk,
         mut chunks: Chunker<S>,
         lease: &mut UploadLease,
         record: &(impl Fn(u32, u64) -> Bytes + Sync),
-    ) -> Result<u64, StoreError<I>> {
-        let mut in_flight = FuturesUnordered::new();
-        let (mut next, mut number, mut size) = (Some(first).filter(|first| !first.is_empty()), 0, 0_u64);
+    ) -> Result<(u64, ChunkWrites<'a, StoreError<I>>), StoreError<I>> {
+        let mut writes = ChunkWrites::<StoreError<I>>(FuturesUnordered::new());
+        let mut next = Some(first).filter(|first| !first.is_empty());
+        let mut number = 0;
+        let mut size = 0_u64;
         while let Some(chunk) = next {
             size += chunk.len() as u64;
             if size > OBJECT_BYTES_MAX {
                 return Err(ObjectError::TooLarge);
             }
-            if number == lease.reserved {
+            let is_exhausted = number == lease.reserved;
+            if is_exhausted {
                 lease.reserved += lease.reserved.clamp(RESERVED_INITIAL, RESERVED_STEP_MAX);
-                self.renew_lease(lease, record).await?;
-            } else if self.items.now().as_millis().abs_diff(lease.touched) >= LEASE_RENEWAL_MS {
-                self.renew_lease(lease, record).await?;
             }
-            while in_flight.len() >= WRITE_CONCURRENCY {
-                in_flight.next().await.transpose()?;
+            if is_exhausted || self.items.now().as_millis().abs_diff(lease.touched) >= LEASE_RENEWAL_MS {
+                writes.during(self.renew_lease(lease, record)).await??;
             }
+            let window = self.items.session().chunk_windows.for_write(chunk.len());
+            let permit = writes.during(window.acquire(&self.items, chunk.len())).await?;
             let reservation = self.items.try_reserve_write(chunk.len());
-            let (must_wait, write) = (reservation.is_none(), self.write(chunk_address(lease.extent, number), chunk));
-            in_flight.push(write.inspect(|_| drop(reservation)));
-            while must_wait && let Some(written) = in_flight.next().await {
-                written?;
+            let must_wait = reservation.is_none();
+            let address = chunk_address(lease.extent, number);
+            writes.0.push(Box::pin(async move {
+                self.write_chunk(address, chunk).await?;
+                drop(reservation);
+                permit.complete(self.items.instant());
+                Ok(())
+            }));
+            if must_wait {
+                writes.finish().await?;
             }
             number += 1;
-            // Keep polling the writes in flight while waiting for the next chunk.
-            next = loop {
-                tokio::select! {
-                    biased;
-                    Some(written) = in_flight.next() => drop(written?),
-                    chunk = chunks.next() => break chunk.map_err(ObjectError::Source)?,
-                }
-            };
+            next = writes.during(chunks.next()).await?.map_err(ObjectError::Source)?;
         }
-        while let Some(written) = in_flight.next().await {
-            written?;
-        }
-        Ok(size)
+        Ok((size, writes))
     }
 
     /// Rewrites an upload's in-progress marker to show that the writer is active, or fails with `UploadAbandoned` if

@@ -32,6 +32,7 @@ use self::queue::UpdateQueues;
 pub use self::queue::{Draft, DraftOutcome, QueuedUpdate, UpdateDeadlines, run_queued};
 pub use self::recent_deletes::RecentDeletes;
 pub use self::update::{Edit, UpdateResult, update};
+use crate::chunk_window::ChunkWindows;
 use crate::expiry::kept_expiry;
 use crate::item_store::{Attempt, ItemStore, TimedItemStore};
 
@@ -60,6 +61,12 @@ pub trait RegisterStore: ItemStore {
     fn try_reserve_write(&self, _bytes: usize) -> Option<impl Send> {
         Some(())
     }
+
+    /// Identifies the client for which this store works, so that the clients of a node get equal turns at writing
+    /// object chunks. By default, there is only one.
+    fn client_id(&self) -> u64 {
+        0
+    }
 }
 
 /// A store whose owner runs the background tasks of [`run_queued`] and [`Lock`].
@@ -76,6 +83,7 @@ pub trait SpawningStore: RegisterStore + TimedItemStore {
 pub struct RegisterSession {
     callers: CallerPool,
     updates: UpdateQueues,
+    pub(crate) chunk_windows: ChunkWindows,
 }
 
 /// A write to a linearizable item that got no [`Decision`].

@@ -17,7 +17,7 @@
 //!
 //! An expiry is in Unix milliseconds. In a put, an expiry with the highest bit set is a TTL in milliseconds.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
@@ -369,6 +369,24 @@ impl Body for PutRequest {
 }
 
 impl PutRequest {
+    /// Makes `buffer[value_start..]` the value of the request, and returns the encoded request without copying the
+    /// value. The fields that precede it overwrite the end of `buffer[..value_start]`.
+    ///
+    /// # Panics
+    /// Panics if those fields do not fit, or if the request has a field that follows the value.
+    pub fn encode_in_place(&mut self, mut buffer: BytesMut, value_start: usize) -> Bytes {
+        assert!(self.expires_at == Expiry::NEVER && self.preserved_time.is_none(), "the value must be the last field");
+        self.value = Bytes::new();
+        let head = self.to_body();
+        buffer.advance(value_start.checked_sub(head.len()).expect("the caller has left room for the other fields"));
+        let length = u32::try_from(buffer.len() - head.len()).expect("the frame limit keeps the length within a u32");
+        buffer[..head.len()].copy_from_slice(&head);
+        buffer[head.len() - size_of::<u32>()..head.len()].copy_from_slice(&length.to_be_bytes());
+        let body = buffer.freeze();
+        self.value = body.slice(head.len()..);
+        body
+    }
+
     /// Decodes the message from a frame body. Fails if the body is malformed.
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let mut reader = Reader::new(body);

@@ -155,9 +155,9 @@ async fn store_part(
         Some(mode) => BodyHasher::with_algorithms(&expected, &[&mode.algorithm]),
         None => BodyHasher::with_algorithms(&expected, &CRC_ALGORITHMS.map(|(name, _)| name)),
     };
-    let (target, mut digest) = ((request.bucket(), request.key(), upload.id), ObjectDigest::default());
+    let (target, mut digest) = ((request.bucket(), request.key(), upload), ObjectDigest::default());
     let finish = || hasher.finish(&expected).inspect(|computed| digest.clone_from(computed));
-    let stored = request.objects().put_part(target, number, hasher.wrap(body), finish).await;
+    let stored = request.objects().add_part(target, number, hasher.wrap(body), finish).await;
     stored.map(|_| digest).map_err(to_upload_error(requested_id(request)))
 }
 

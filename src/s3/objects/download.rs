@@ -4,9 +4,10 @@
 //!   chunk reads (1 MiB each) -> buffers, charged to the principal -> one piece -> connection
 //! ```
 //!
-//! A download whose client keeps up reads ahead while memory is plentiful. One that has to wait for its client keeps
-//! only its [share](DownloadQuota::share) of the budget, and reads the rest again later. Slow clients therefore cannot
-//! exhaust the budget. The price is that a chunk is read several times once the share is less than a chunk.
+//! A download whose client keeps up reads ahead while memory is plentiful and [`Object::may_fetch`] allows it. One that
+//! has to wait for its client keeps only its [share](DownloadQuota::share) of the budget, and reads the rest again
+//! later. Slow clients therefore cannot exhaust the budget. The price is that a chunk is read several times once the
+//! share is less than a chunk.
 //!
 //! Each download is a task, because it must release memory and renew its read lease while the connection does not poll.
 
@@ -32,8 +33,11 @@ use crate::transfer::slow_down;
 
 /// The size of the copy that a connection holds. It is not charged, because the connection limit bounds it.
 const PIECE_BYTES: usize = 64 * 1024;
-/// The most chunks that a download reads or buffers at once.
-const WINDOW_CHUNKS_MAX: usize = 4;
+/// The share of the budget from which a download may hand whole buffers to its connection.
+const WHOLE_BUFFER_SHARE_MIN: usize = 4 * CHUNK_BYTES;
+/// The most reads that one piece starts. A read counts for [`Object::may_fetch`] only once it has its turn, so
+/// downloads that start together would otherwise each fill the whole window.
+const READS_PER_PIECE_MAX: usize = 2;
 /// The time per [`PIECE_BYTES`] above which a client counts as slow. It corresponds to 1.3 MB/s.
 const SLOW_PIECE_TIME: Duration = Duration::from_millis(50);
 /// The interval at which a waiting download checks its share and its read lease.
@@ -146,9 +150,12 @@ impl Download {
 
     /// Fills the window. Beyond its share, the window grows with every chunk that the client takes without delay.
     fn start_reads(&mut self) {
-        let window = (self.quota.share().max(self.fast_bytes * 2) / CHUNK_BYTES).clamp(1, WINDOW_CHUNKS_MAX);
-        for held in self.buffers.len() + self.reads.len()..window {
+        let window = (self.quota.share().max(self.fast_bytes * 2) / CHUNK_BYTES).max(1);
+        for held in (self.buffers.len() + self.reads.len()..window).take(READS_PER_PIECE_MAX) {
             let Some(slice) = self.object.first_slice(self.unread.clone()) else { break };
+            if !self.object.may_fetch(self.buffers.len(), self.reads.len()) {
+                break;
+            }
             // Reading ahead never waits for memory, and leaves some for the next chunks of other downloads.
             let ahead = (held > 0).then(|| self.quota.try_reserve_ahead(slice.chunk_len())).flatten();
             if held > 0 && ahead.is_none() {
@@ -179,7 +186,7 @@ impl Download {
     /// the client slows down, so this requires a share that only a few downloads can have.
     fn take_piece(&mut self) -> Bytes {
         let mut buffer = self.buffers.pop_front().expect("the caller has checked for a buffer");
-        let piece = if self.fast_bytes >= CHUNK_BYTES && self.quota.share() >= WINDOW_CHUNKS_MAX * CHUNK_BYTES {
+        let piece = if self.fast_bytes >= CHUNK_BYTES && self.quota.share() >= WHOLE_BUFFER_SHARE_MIN {
             buffer.charge.attach(buffer.bytes)
         } else {
             let piece = Bytes::copy_from_slice(&buffer.bytes.split_to(buffer.bytes.len().min(PIECE_BYTES)));

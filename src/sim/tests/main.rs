@@ -604,7 +604,7 @@ const INJECTED_BUGS: &[(SimBug, &[Checker], u64, u64)] = &[
     (SimBug::Shard(InjectedBug::CountDisconnectedAcks), &[Checker::Durability], 0, 60),
     (SimBug::Shard(InjectedBug::MergeByCurrentPolicy), &[Checker::Siblings, Checker::Convergence], 0, 60),
     (SimBug::ExpireAnyRevision, &[Checker::AckedWrites], 0, 60),
-    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 4, 60),
+    (SimBug::SkipRevisionBump, &[Checker::AckedWrites], 5, 60),
     (SimBug::Shard(InjectedBug::ScanWithoutQuorum), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::ScanKeepsFirstHash), &[Checker::AckedWrites], 0, 100),
     (SimBug::Shard(InjectedBug::RangeWithoutQuorum), &[Checker::AckedWrites, Checker::Sessions], 0, 100),

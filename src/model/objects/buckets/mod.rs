@@ -70,7 +70,7 @@ impl<I: RegisterStore> ObjectStore<I> {
         self.creation_time(&address, &found).ok_or_else(|| ObjectError::NoSuchBucket(name.clone()))
     }
 
-    /// Deletes an empty bucket and aborts its multipart uploads. If an object is put into it concurrently, object GC
+    /// Deletes an empty bucket and aborts its uploads. If an object is put into it concurrently, object GC
     /// later restores the bucket.
     pub async fn delete_bucket(&self, name: &BucketName) -> Result<(), StoreError<I>> {
         let mut target = self.target(bucket_address(name.to_key()));
@@ -91,8 +91,7 @@ impl<I: RegisterStore> ObjectStore<I> {
                 uploads.clear();
             }
             for (address, found) in uploads {
-                let upload = self.skip_undecodable(&address, Upload::of(&found)).flatten();
-                if let Some(upload) = upload.filter(|upload| upload.multipart.is_some()) {
+                if let Some(upload) = self.skip_undecodable(&address, Upload::of(&found)).flatten() {
                     self.abandon(name, &upload, address, &found).await?;
                 }
             }
@@ -145,12 +144,13 @@ impl<I: RegisterStore> ObjectStore<I> {
 
     /// Lets object GC restore a bucket that was deleted while an object was being stored. GC may already have dropped
     /// the record of that deletion.
-    pub(super) async fn keep_bucket(&self, name: &BucketName, created: WallTime) -> Result<(), StoreError<I>> {
-        if !self.read(bucket_address(name.to_key())).await?.versions.is_empty() {
-            return Ok(());
+    ///
+    /// Ignores failures. The object is stored, so an error would misreport the outcome of a conditional put.
+    pub(super) async fn keep_bucket(&self, name: &BucketName, created: WallTime) {
+        if self.read(bucket_address(name.to_key())).await.is_ok_and(|found| found.versions.is_empty()) {
+            let value = record::encode(&created.as_millis());
+            drop(self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await);
         }
-        let value = record::encode(&created.as_millis());
-        self.put_item(deleted_bucket_address(name.to_key()), WriteMode::Replace, value, Bytes::new()).await
     }
 
     /// Lists all buckets in name order.

@@ -7,7 +7,8 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::register::{Ballot, CallerReceipt, Evaluation, ProposalId, RegisterClock, RegisterState};
+use futures_util::FutureExt as _;
+use quorate_protocol::register::{Ballot, CallerReceipt, Change, Evaluation, ProposalId, RegisterClock, RegisterState};
 use quorate_protocol::types::limits::VERSIONS_MAX;
 use quorate_protocol::types::{ActorId, Address, Expiry, Hlc, Instant, OBJECT_GC_TABLE, WallTime};
 use quorate_protocol::version::{CausalContext, ConflictPolicy, Dot, Siblings, TokenKey, TokenKeys, Version};
@@ -17,6 +18,7 @@ use quorate_protocol::wire::{
 };
 
 use crate::item_store::{Attempt, ItemStore};
+use crate::objects::CHUNK_BYTES;
 use crate::registers::{RegisterSession, RegisterStore, WriteError};
 
 const KEYS: TokenKeys = TokenKeys { current: TokenKey::new(1, [5; 16]), previous: None };
@@ -45,7 +47,9 @@ struct MemoryState {
     /// The number of requests that may still execute before the others stall.
     requests_left: Option<usize>,
     stalled: Vec<Waker>,
-    /// Whether values are rejected outside the GC table.
+    /// The link between sites. Without one, requests take no time, and sleeping advances the clock.
+    link: Option<Link>,
+    /// Whether new values are rejected outside the GC table.
     is_disk_full: bool,
     /// The maximum number of times that a request yields before it executes.
     yields_max: u32,
@@ -62,7 +66,62 @@ struct MemoryState {
     undecodable: Vec<Address>,
 }
 
+/// A link that all requests cross, except for reads of one copy.
+#[derive(Clone, Copy)]
+pub(super) struct Link {
+    pub(super) round_trip_ms: u64,
+    /// The time for which a full chunk occupies the link.
+    pub(super) chunk_ms: u64,
+    /// The time at which the queue of chunks is empty.
+    pub(super) free_at: u64,
+    /// The longest time that a chunk has spent in the queue.
+    pub(super) queued_ms_max: u64,
+}
+
 impl MemoryStore {
+    /// Makes requests take time, and returns the previous link.
+    pub(super) fn set_link(&self, link: Option<Link>) -> Option<Link> {
+        std::mem::replace(&mut self.state().link, link)
+    }
+
+    /// Runs `work` while advancing the clock. Returns the milliseconds that it took.
+    pub(super) fn time(&self, work: impl Future<Output = ()>) -> u64 {
+        let mut work = std::pin::pin!(work);
+        let start = self.state().now;
+        while work.as_mut().now_or_never().is_none() {
+            self.advance(10);
+            self.stall_after(None);
+        }
+        self.state().now - start
+    }
+
+    /// Waits for the link to send `bytes` of chunks, and then for `round_trips`.
+    async fn cross_link(&self, bytes: usize, round_trips: u64) {
+        let now = self.state().now;
+        let end = self.state().link.as_mut().map(|link| {
+            let transfer_ms = link.chunk_ms * (bytes / CHUNK_BYTES) as u64;
+            if transfer_ms == 0 {
+                return now + round_trips * link.round_trip_ms;
+            }
+            link.free_at = link.free_at.max(now) + transfer_ms;
+            link.queued_ms_max = link.queued_ms_max.max(link.free_at - now);
+            link.free_at + round_trips * link.round_trip_ms
+        });
+        self.wait_until(|state| state.now >= end.unwrap_or(0)).await;
+    }
+
+    async fn wait_until(&self, is_ready: impl Fn(&MemoryState) -> bool) {
+        std::future::poll_fn(|cx| {
+            let mut state = self.state();
+            if is_ready(&state) {
+                return Poll::Ready(());
+            }
+            state.stalled.push(cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
     fn state(&self) -> MutexGuard<'_, MemoryState> {
         self.0.lock().unwrap()
     }
@@ -84,15 +143,7 @@ impl MemoryStore {
     }
 
     async fn wait(&self) {
-        std::future::poll_fn(|cx| {
-            let mut state = self.state();
-            if state.requests_left != Some(0) {
-                return Poll::Ready(());
-            }
-            state.stalled.push(cx.waker().clone());
-            Poll::Pending
-        })
-        .await;
+        self.wait_until(|state| state.requests_left != Some(0)).await;
         let yields = {
             let mut state = self.state();
             state.requests_left = state.requests_left.map(|left| left - 1);
@@ -164,9 +215,12 @@ impl MemoryState {
 
 impl RegisterStore for MemoryStore {
     async fn send_update(&self, request: &UpdateRequest, _: Attempt) -> Result<UpdateReply, WriteError<MemoryError>> {
+        // A coordinator holds the ballot of an item that it has written before.
+        let is_new = !self.state().items.contains_key(&request.address);
+        self.cross_link(0, 1 + u64::from(is_new)).await;
         self.wait().await;
         let mut state = self.state();
-        if state.is_disk_full && request.change.value().is_some() {
+        if state.is_disk_full && matches!(request.change, Change::Put { preserved_time: None, .. }) {
             return Err(WriteError::NotApplied(MemoryError::Unavailable));
         }
         let is_manifest = request.address.table().as_str() == "quorate.objects.cas" && request.address.sort()[0] != 0;
@@ -202,13 +256,20 @@ impl ItemStore for MemoryStore {
     type Error = MemoryError;
 
     async fn get(&self, request: GetRequest) -> Result<GetReply, MemoryError> {
+        self.cross_link(0, (request.consistency.required > 1).into()).await;
         self.wait().await;
         let state = self.state();
         let nothing = Siblings::default();
         Ok(get_reply(&request.address, state.items.get(&request.address).unwrap_or(&nothing)))
     }
 
+    async fn put_encoded(&self, request: PutRequest, body: Bytes) -> Result<PutReply, MemoryError> {
+        assert!(body.as_ptr_range().end == request.value.as_ptr_range().end, "the value was copied");
+        self.put(PutRequest::decode(body).unwrap()).await
+    }
+
     async fn put(&self, request: PutRequest) -> Result<PutReply, MemoryError> {
+        self.cross_link(request.value.len(), 1).await;
         self.wait().await;
         let mut state = self.state();
         assert!(!request.address.table().is_linearizable());
@@ -249,6 +310,7 @@ impl ItemStore for MemoryStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeReply, MemoryError> {
+        self.cross_link(0, 1).await;
         self.wait().await;
         let state = &mut *self.state();
         let (first, mut items, mut last_key) = (&request.first, Vec::new(), Bytes::new());
@@ -297,7 +359,10 @@ impl ItemStore for MemoryStore {
     }
 
     async fn sleep(&self, duration: Duration) {
-        self.state().now += u64::try_from(duration.as_millis()).unwrap();
+        let end = self.state().now + u64::try_from(duration.as_millis()).unwrap();
+        self.wait_until(|state| state.link.is_none() || state.now >= end).await;
+        let mut state = self.state();
+        state.now = state.now.max(end);
     }
 
     fn random_id(&self) -> u128 {

@@ -2,6 +2,7 @@
 
 mod bucket_config;
 mod invocations;
+mod links;
 mod listing;
 mod memory;
 mod races;
@@ -15,10 +16,11 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::{FutureExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use memory::{MemoryError, MemoryStore};
 use proptest::prelude::*;
 use quorate_protocol::types::limits::SORT_KEY_BYTES_MAX;
+use quorate_protocol::wire::WriteMode;
 
 use super::gc_record::GcGracePeriods;
 use super::*;
@@ -179,15 +181,60 @@ fn collector_with_a_cursor_skips_tombstones_until_its_next_full_pass() {
     assert!(collect_after(GcGracePeriods::DEFAULT.full_pass_ms).1 >= 2);
 }
 
+impl Fixture {
+    /// Sends three chunks of the object `a`, and then `rest`. Drops the put if that makes it wait.
+    fn put_torn(&self, rest: impl ByteSource) -> Option<TestResult<ObjectInfo>> {
+        let name = object_name("a");
+        let torn = stream::iter([Ok(Bytes::from(vec![1; 3_500_000]))]).chain(rest);
+        let put = self.objects.put((&self.bucket, &name), ALWAYS, ObjectLabels::default(), torn, || Ok(String::new()));
+        put.now_or_never()
+    }
+}
+
+#[test]
+fn failed_aborted_and_orphaned_uploads_free_a_full_disk_within_minutes() {
+    for case in ["failed put", "aborted upload", "deleted bucket"] {
+        let fixture = Fixture::new();
+        let upload = (case == "aborted upload").then(|| fixture.upload_one_part());
+        match case {
+            "failed put" => drop(fixture.put_torn(stream::iter([Err(io::Error::other("reset"))])).unwrap()),
+            "deleted bucket" => assert!(fixture.put_torn(stream::pending()).is_none()),
+            _ => {}
+        }
+        fixture.memory.fill_disk();
+        if let Some(upload) = upload {
+            poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), upload)).unwrap();
+        } else if case == "deleted bucket" {
+            poll_once(fixture.objects.delete_bucket(&fixture.bucket)).unwrap();
+        }
+        assert!(fixture.memory.count(CHUNKS) > 0, "{case}");
+        fixture.memory.advance(READERS_MS);
+        fixture.collect_garbage();
+        assert_eq!(fixture.memory.count(CHUNKS), 0, "{case}");
+    }
+}
+
+#[test]
+fn chunk_that_arrives_after_the_first_collection_is_deleted_by_the_second() {
+    let fixture = Fixture::new();
+    let upload = fixture.upload_one_part();
+    let extent = poll_once(fixture.objects.parts(&fixture.bucket, &object_name("a"), upload)).unwrap()[0].extent;
+    poll_once(fixture.objects.abort(&fixture.bucket, &object_name("a"), upload)).unwrap();
+    fixture.memory.advance(READERS_MS);
+    fixture.collect_garbage();
+    let address = extent::chunk_address(extent.id, 0);
+    poll_once(fixture.objects.put_item(address, WriteMode::Put, "late".into(), Bytes::new())).unwrap();
+    fixture.memory.advance(GcGracePeriods::DEFAULT.in_flight_ms);
+    fixture.collect_garbage();
+    let tables = [CHUNKS, "quorate.object-parts.cas", "quorate.object-garbage"];
+    assert_eq!(tables.map(|table| fixture.memory.count(table)), [0; 3]);
+}
+
 #[test]
 fn chunks_of_an_abandoned_upload_are_collected() {
     let fixture = Fixture::new();
-    let torn = stream::iter([Ok(bytes(9_000_000, 1)), Err(io::Error::other("the cat pulled the plug"))]);
-    let name = object_name("a");
-    let put =
-        fixture.objects.put((&fixture.bucket, &name), ALWAYS, ObjectLabels::default(), torn, || Ok(String::new()));
-    assert!(matches!(poll_once(put), Err(ObjectError::Source(_))));
-    assert!(fixture.memory.count(CHUNKS) >= 4);
+    assert!(fixture.put_torn(stream::pending()).is_none());
+    assert_eq!(fixture.memory.count(CHUNKS), 3);
     assert_eq!(fixture.collect_garbage(), GcStats::default(), "the writer may still be active");
     fixture.memory.advance(IDLE_WRITER_MS);
     assert_eq!(fixture.collect_garbage().abandoned, 1);
@@ -417,7 +464,10 @@ fn gc_reports_and_keeps_undecodable_records_but_collects_the_rest() {
         let fixture = Fixture::new();
         match address.table().is_linearizable() {
             true => poll_once(fixture.objects.create_register(address.clone(), "garbage".into())).unwrap(),
-            false => poll_once(fixture.objects.write(address.clone(), "garbage".into())).unwrap(),
+            false => {
+                poll_once(fixture.objects.put_item(address.clone(), WriteMode::Put, "garbage".into(), Bytes::new()))
+                    .unwrap()
+            }
         }
         for seed in 0..2 {
             fixture.put("a", &bytes(CHUNK_BYTES, seed)).unwrap();

@@ -1,0 +1,91 @@
+//! The time that operations take on long and thin links.
+
+use std::time::Duration;
+
+use futures_util::future::{join, join3};
+
+use super::memory::Link;
+use super::*;
+use crate::item_store::ItemStore as _;
+
+const ROUND_TRIP_MS: u64 = 80;
+
+impl Fixture {
+    fn with_link(chunk_ms: u64) -> Self {
+        let fixture = Self::new();
+        fixture.memory.set_link(Some(Link { round_trip_ms: ROUND_TRIP_MS, chunk_ms, free_at: 0, queued_ms_max: 0 }));
+        fixture
+    }
+
+    fn round_trips<T>(&self, work: impl Future<Output = TestResult<T>>) -> u64 {
+        self.memory.time(async { drop(work.await.unwrap()) }).div_ceil(ROUND_TRIP_MS)
+    }
+
+    async fn upload(&self, name: &str, content: impl ByteSource) -> TestResult<ObjectInfo> {
+        let name = object_name(name);
+        self.objects.put((&self.bucket, &name), ALWAYS, ObjectLabels::default(), content, || Ok(String::new())).await
+    }
+}
+
+fn zeros(size: usize) -> impl ByteSource {
+    stream::iter([Ok(Bytes::from(vec![0; size]))])
+}
+
+#[test]
+fn operations_take_few_round_trips_in_sequence() {
+    for (size, create, replace) in [(1 << 10, 4, 4), (64 << 10, 8, 7), (4 << 20, 8, 7)] {
+        let fixture = Fixture::with_link(0);
+        assert_eq!([(); 2].map(|()| fixture.round_trips(fixture.upload("a", zeros(size)))), [create, replace]);
+        let get = async {
+            let object = fixture.objects.open(&fixture.bucket, &object_name("a")).await?;
+            object.read(0..u64::MAX).try_collect::<Vec<_>>().await
+        };
+        assert_eq!(fixture.round_trips(get), 1);
+    }
+}
+
+#[test]
+fn parts_and_completions_take_few_round_trips_in_sequence() {
+    let fixture = Fixture::with_link(0);
+    let name = object_name("a");
+    let link = fixture.memory.set_link(None);
+    let id = fixture.upload_one_part();
+    fixture.memory.set_link(link);
+    let part = fixture.objects.put_part((&fixture.bucket, &name, id), 1, zeros(64 << 10), || Ok(String::new()));
+    assert_eq!(fixture.round_trips(part), 5);
+    assert_eq!(fixture.round_trips(fixture.complete(id, ALWAYS)), 7);
+}
+
+/// With four chunks per upload, the queue would be 13 seconds long.
+#[test]
+fn uploads_share_a_link_of_20_megabits_and_small_or_idle_ones_do_not_interfere() {
+    const CHUNK_MS: u64 = 420;
+    let fixture = Fixture::with_link(CHUNK_MS);
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let large = join_all(names.map(|name| fixture.upload(name, zeros(4 * CHUNK_BYTES))));
+    let small = async {
+        fixture.memory.sleep(Duration::from_secs(3)).await;
+        let start = fixture.memory.instant();
+        fixture.upload("small", zeros(64 << 10)).await.unwrap();
+        assert_eq!(fixture.memory.instant().since(start), Duration::from_millis(8 * ROUND_TRIP_MS));
+    };
+    let idle = || fixture.upload("idle", zeros(CHUNK_BYTES + 1).chain(stream::pending()));
+    let millis = fixture.memory.time(async {
+        tokio::select! {
+            biased;
+            _ = join3(idle(), idle(), idle()) => unreachable!("the bodies never end"),
+            (stored, ()) = join(large, small) => assert!(stored.iter().all(Result::is_ok)),
+        }
+    });
+    let link = fixture.memory.set_link(None).unwrap();
+    assert!(link.queued_ms_max <= 4 * CHUNK_MS && millis < 38 * CHUNK_MS, "{} {millis}", link.queued_ms_max);
+}
+
+#[test]
+fn put_that_finishes_during_the_body_of_another_does_not_supersede_it() {
+    let fixture = Fixture::new();
+    let rest =
+        stream::iter([()]).map(|()| fixture.put("a", &bytes(9, 1)).map(|_| Bytes::new()).map_err(io::Error::other));
+    poll_once(fixture.upload("a", zeros(2 * CHUNK_BYTES).chain(rest))).unwrap();
+    assert_eq!(fixture.get("a").unwrap().len(), 2 * CHUNK_BYTES);
+}
