@@ -43,14 +43,14 @@ ALL := --ignore-default-filter
 # Tests that do not fit into the system tier's budget. `make soak-system` runs them.
 LONG_SIM := test(/^(layout_changes_with_one_fault_|more_fixed_seeds_|large_clusters_)/)
 LONG_PROCESS := (test(/^(release_artifacts::|upgrade::|bench_report::|http_examples::go_|bench_run::two_builds_)/) \
-	or test(/^(watch::delete_is_delivered_|python::recipes_survive_)/) \
+	or test(/^(sites::|watch::delete_is_delivered_|python::recipes_survive_)/) \
 	or test(/^(chaos::long_|chaos::.*_in_one_direction_|rebalance::cluster_grows_)/) \
 	or test(/^(bench_run::(stall_|open_loop_)|full_disk::(full_cluster_|s3_frees_)|image::pods_|s3::restic_)/))
 
 .PHONY: help run test test-system build package soak soak-system soak-s3 bench bench-scale bench-etcd bench-moves clean \
 	deps deps-compilers deps-test deps-system deps-package deps-go deps-etcd fmt clippy build-dev unit doctest build-sim sim process \
 	deny doc sim-system build-release process-system image manifests deps-manifests deps-s3 soak-sim release deps-release \
-	deps-run deps-previous fuzz deps-fuzz soak-dynamodb deps-dynamodb
+	deps-run deps-previous fuzz deps-fuzz soak-dynamodb deps-dynamodb bench-sites deps-sites
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-15s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -89,7 +89,7 @@ deps: ## install missing compilers and compile the vendored RocksDB, once per ma
 	@.ci/deps build
 
 deps-compilers deps-run deps-test deps-system deps-package deps-go deps-etcd deps-manifests deps-s3 deps-release \
-deps-previous deps-fuzz deps-dynamodb:
+deps-previous deps-fuzz deps-dynamodb deps-sites:
 	@.ci/deps $(@:deps-%=%)
 
 # Stages of `make test`. Each can be run alone; ARGS go to nextest.
@@ -204,8 +204,12 @@ fuzz: deps-fuzz ## fuzz the decoders for FUZZ_SECONDS per target; FUZZ_TARGETS s
 bench: deps ## three minutes of load on a local cluster; ARGS go to `quorate bench suite`, such as ARGS=--quick
 	@exec cargo run --release $(LOCKED) -- bench suite $(ARGS)
 
-bench-scale: deps ## slow nodes, repair and data larger than the caches, in under 30 minutes; ARGS select scenarios
+bench-scale: deps ## slow nodes, flushes, repair, objects and large data, in about 45 minutes; ARGS select scenarios
 	@exec cargo bench $(LOCKED) --bench scale -- $(ARGS)
+
+bench-sites: deps-sites $(if $(NEW_QUORATE),,deps) ## three sites on slow links, in six minutes; ARGS select scenarios
+	@[[ -n "$(NEW_QUORATE)" ]] || cargo build --release $(LOCKED)
+	exec python3 -B tests/bench/sites/main.py "$(or $(NEW_QUORATE),$(or $(CARGO_TARGET_DIR),target)/release/quorate)" $(ARGS)
 
 bench-etcd: deps-etcd ## compare linearizable tables with a three-member etcd cluster, in two minutes
 	@exec cargo bench $(LOCKED) --bench scale -- etcd $(ARGS)

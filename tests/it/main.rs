@@ -49,6 +49,7 @@
 //! | `hinted_handoff` | Writes to fallback nodes, and delivery of their hints |
 //! | `merkle_restart` | Recovery of Merkle trees from checkpoints after a crash |
 //! | `slow_peer` | A node that is paused but keeps its sockets open |
+//! | `sites` | Uploads between sites with thin links |
 //! | `sim_command` | `quorate sim`, which executes `quorate-sim` |
 //! | `clock_skew` | Incorrect wall clocks |
 //! | `corruption` | Corrupt table files |
@@ -155,6 +156,7 @@ mod sd_notify;
 mod sets;
 mod settings;
 mod sim_command;
+mod sites;
 mod slow_peer;
 mod startup_errors;
 mod status_output;
