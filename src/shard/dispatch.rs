@@ -15,7 +15,7 @@ use quorate_protocol::access::Resource;
 use quorate_protocol::formats::FormatLevel;
 use quorate_protocol::latency::PING_CORRELATION;
 use quorate_protocol::purge::{PurgeState, QUIET_EPOCHS};
-use quorate_protocol::replica::{HintPage, ItemPage, ReadError, ReadId};
+use quorate_protocol::replica::{FileOutcome, HintPage, ItemPage, ReadError, ReadId};
 use quorate_protocol::types::{Consistency, Instant, NodeId, PartitionId};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{AccessRule, BulkRepair, Failure, FailureCode, Frame, GetRequest, Kind};
@@ -25,7 +25,7 @@ use crate::env::{Correlation, InjectedBug, ShardEnv, Source, Ticket, decode_fail
 use crate::feed_polls::FeedPolls;
 use crate::handoff::Handoff;
 use crate::key_hints::KeyHints;
-use crate::local::{ItemRef, LocalCopy, LocalState, ShardContext, ShardEvent, Waiter};
+use crate::local::{CompletedRead, ItemRef, LocalCopy, LocalState, ResumedRead, ShardContext, ShardEvent, Waiter};
 use crate::orphan_hints::OrphanHintRecovery;
 use crate::purge::{EpochConfirmation, Purger};
 use crate::rebalance::Rebalancer;
@@ -340,7 +340,7 @@ impl Dispatcher {
         let hints = hints.chain(self.key_hints.next_wake());
         let background = self.anti_entropy.next_wake().into_iter().chain(self.confirmation.next_wake());
         let purger = self.purger.next_wake().filter(|_| self.registers.accepts_expiries());
-        let background = background.chain(purger).chain(local.scrubs().next_wake());
+        let background = background.chain(purger).chain(local.scrubs().next_wake()).chain(local.files().next_wake());
         let moves = self.rebalancer.next_wake().into_iter().chain(self.transfer.next_wake(local));
         let moves = moves.chain(self.anti_entropy_server.next_wake()).chain(self.recheck.next_wake());
         requests.chain(hints).chain(background).chain(moves).min()
@@ -373,6 +373,7 @@ impl Dispatcher {
             self.process_events(cx);
         }
         cx.poll_scrubs();
+        cx.poll_corrupt_files();
         if self.registers.accepts_expiries() {
             self.purger.handle_tick(cx);
         }
@@ -390,13 +391,39 @@ impl Dispatcher {
         if self.key_hints.awaits_read(id) {
             return self.key_hints.handle_lookup(cx, id, &result);
         }
-        let Some(mut read) = cx.finish_read(id, result) else { return };
-        for ticket in std::mem::take(&mut read.tickets) {
-            if let Some(copy) = cx.copy_for_waiter(&read, ticket) {
-                self.handle_local_read(cx, ItemRef::new(read.partition, &read.key), ticket, copy);
-                self.process_events(cx);
+        let completed = cx.finish_read(id, result);
+        self.resume_waiters(cx, completed);
+    }
+
+    /// Handles the outcome of a job on chunk files.
+    pub(crate) fn handle_file_job(&mut self, cx: &mut ShardContext<'_>, id: ReadId, outcome: FileOutcome) {
+        match outcome {
+            FileOutcome::Written(result) => {
+                let mut staged = cx.finish_staging(id, result);
+                while let Some(read) = staged.take().or_else(|| cx.poll_waiting_stagings()) {
+                    self.resume(cx, read);
+                }
             }
+            FileOutcome::Read(result) => {
+                let completed = cx.finish_file_read(id, result);
+                self.resume_waiters(cx, completed);
+            }
+            FileOutcome::Page(page) => self.anti_entropy_server.handle_page(cx, id, page),
+            FileOutcome::Checked(findings) => cx.finish_file_check(id, findings),
+            FileOutcome::Removed => {}
         }
+    }
+
+    fn resume_waiters(&mut self, cx: &mut ShardContext<'_>, mut completed: Option<CompletedRead>) {
+        while let Some(read) = completed.as_mut().and_then(|completed| cx.next_waiter(completed)) {
+            self.resume(cx, read);
+        }
+    }
+
+    fn resume(&mut self, cx: &mut ShardContext<'_>, ResumedRead { partition, key, waiter, copy }: ResumedRead) {
+        let item = ItemRef::new(partition, &key);
+        cx.with_staged(partition, waiter.staged, |cx| self.handle_local_read(cx, item, waiter.ticket, copy));
+        self.process_events(cx);
     }
 
     /// Passes an item that was read from disk to the state machine that requested it, which is identified by `ticket`.
@@ -416,6 +443,7 @@ impl Dispatcher {
             Ticket::Round(id) => self.registers.handle_local_read(cx, &mut self.requests.replicator.monitor, id, copy),
             Ticket::Acceptor(id) => self.acceptor.handle_local_read(cx, item, id, copy),
             Ticket::Repair => repair::handle_local_read(cx, item.key, &copy),
+            Ticket::CorruptFile => cx.handle_corrupt_file_read(item.key, &copy),
         }
     }
 
@@ -433,6 +461,7 @@ impl Dispatcher {
                 Waiter::FeedRows(sequence) => self.feed_polls.handle_stored(cx, sequence),
                 // The other tickets are only used for reads.
                 Waiter::Ticket(_) | Waiter::Fsync => {}
+                Waiter::Unlink(partition, names) => cx.unlink(partition, names),
                 Waiter::Frame(output) => cx.env_mut().outbox.push(output),
                 Waiter::Exchange(exchange) => self.recheck.handle_exchange(cx, exchange),
             }

@@ -45,7 +45,7 @@
 //! | `rebalance` | Changes of partition ownership |
 //! | `recheck` | Recheck of exchange partners before a move or a verification relies on them |
 //! | `transfer` | Bulk copy of a partition to a node that has none of its data |
-//! | `local` | Local state: items, indexes, Merkle trees, hints and the feed log |
+//! | `local` | Local state: items, chunk files, indexes, Merkle trees, hints and the feed log |
 //! | `env` | The environment: ownership, peer state, outbox, throttling, counters and injected bugs |
 
 mod anti_entropy;
@@ -70,7 +70,7 @@ pub use env::{
     CounterMetric, Counters, InjectedBug, Now, Output, REQUEST_KIND_LABELS, ShardConfig, Source, SourceId, deadline_of,
 };
 pub use feed_polls::{FeedStats, POLLS_MAX as FEED_POLLS_MAX};
-pub use local::{DiskLevel, DiskSpace, FeedConfig, OrphanHint, OrphanReason, VoteState};
+pub use local::{ChunkFileConfig, DiskLevel, DiskSpace, FeedConfig, FileTables, OrphanHint, OrphanReason, VoteState};
 pub use quorate_protocol::types::limits::ABSENT_AFTER;
 pub use rebalance::MoveStatus;
 pub use registers::RegisterStats;
@@ -340,7 +340,7 @@ impl Shard {
     /// accepted. The caller reports it even if the directory shares the disk of the data directory, and includes free
     /// inodes in `level`.
     pub fn set_chunk_dir_level(&mut self, level: DiskLevel, space: DiskSpace) {
-        let _ = (level, space);
+        self.local.set_chunk_dir_level(level, space);
     }
 
     /// Returns the level of free disk space that the shard currently applies to writes.
@@ -433,7 +433,7 @@ impl Shard {
 
     /// Handles the outcome of a `Storage::start_file_job` call.
     pub fn handle_file_job(&mut self, now: Now, id: ReadId, outcome: FileOutcome, storage: &mut dyn Storage) {
-        self.with_context(now, storage, |_, _| drop((id, outcome)));
+        self.with_context(now, storage, |dispatcher, cx| dispatcher.handle_file_job(cx, id, outcome));
     }
 
     /// Handles a page of keys that the storage has read for a partition scan.
@@ -454,7 +454,7 @@ impl Shard {
         page: Result<ScrubPage, ReadError>,
         storage: &mut dyn Storage,
     ) {
-        self.with_context(now, storage, |_, cx| cx.finish_scrub_page(id, page));
+        self.with_context(now, storage, |_, cx| cx.handle_scrub_page(id, page));
     }
 
     /// Handles the result of a `Storage::list_hints` call.

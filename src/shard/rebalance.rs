@@ -584,9 +584,9 @@ impl Rebalancer {
 
     /// Drops the local copy of a partition that this node no longer owns, after all owners have received its data.
     fn drop_partition(&mut self, cx: &mut ShardContext<'_>, partition: PartitionId) {
-        // A pending read may still lead to a write, or this node may be about to own the partition again.
+        // A pending read or staging may still lead to a write, or this node may be about to own the partition again.
         let is_wanted = self.moves.get(&partition).is_some_and(|state| state.next_config.is_some());
-        if is_wanted || cx.local().items().has_pending_reads(partition) {
+        if is_wanted || cx.local().items().has_pending_reads(partition) || cx.local().files().is_staging(partition) {
             return;
         }
         cx.local_mut().drop_partition(partition);

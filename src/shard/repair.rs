@@ -8,7 +8,7 @@
 //! more copies are missing from the join, an acknowledged write may be lost, which `quorate_lossy_repairs_total`
 //! counts. If one of those copies is only unavailable, the repair waits for it instead.
 
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::replica::{ItemKey, UnreadableCopy};
 use quorate_protocol::view::PeerIndex;
 use quorate_protocol::wire::{Frame, Kind, ReadReply};
 
@@ -21,8 +21,8 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
     let reply = frame.filter(|frame| frame.kind() == Some(Kind::ReadReply));
     let reply = reply.and_then(|frame| ReadReply::decode(frame.body.clone()).ok());
     let peer = u16::try_from(peer.as_index()).unwrap_or(u16::MAX);
-    let Some((partition, address)) = cx.merge_repair_reply(&key, peer, reply) else { return };
-    match cx.read_local(ItemRef::new(partition, &key), &address, Ticket::Repair) {
+    let Some((partition, address, merged)) = cx.merge_repair_reply(&key, peer, reply) else { return };
+    match cx.read_for_merge(ItemRef::new(partition, &key), &address, Ticket::Repair, &merged) {
         LocalRead::Ready(copy) => handle_local_read(cx, &key, &copy),
         LocalRead::Pending => {}
         LocalRead::QueueFull => drop(cx.local_mut().corrupt_mut().end_repair(&key)),
@@ -34,7 +34,7 @@ pub(crate) fn handle_response(cx: &mut ShardContext<'_>, peer: PeerIndex, rpc_id
 pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: &LocalCopy) {
     let Some(corrupt) = cx.local_mut().corrupt_mut().end_repair(key) else { return };
     // The copy is readable after all, or the reread failed without confirming the corruption.
-    if copy.is_ok() || !corrupt.confirmed {
+    if !matches!(copy, Err(UnreadableCopy::Corrupt(_))) || !corrupt.confirmed {
         return;
     }
     let partition = corrupt.partition;
@@ -49,6 +49,4 @@ pub(crate) fn handle_local_read(cx: &mut ShardContext<'_>, key: &ItemKey, copy: 
         let record = corrupt.merged.to_record();
         cx.store(partition, key, None, StoredItem::new(corrupt.merged, record), StoreCause::Maintenance);
     }
-    // The corrupt record's contribution to the Merkle tree is unknown, so it cannot be subtracted.
-    cx.local_mut().trees_mut().rebuild(partition);
 }

@@ -248,7 +248,7 @@ impl PartitionTransfer {
         cx.env_mut().counters.transfer_received_items += 1;
         cx.env_mut().counters.transfer_received_bytes += record.len() as u64;
         let (theirs, ticket) = (StoredItem::new(item, record), Ticket::Transfer(self.incoming.next_id()));
-        match cx.read_local(ItemRef::new(partition, &key), &address, ticket) {
+        match cx.read_for_merge(ItemRef::new(partition, &key), &address, ticket, &theirs.item) {
             LocalRead::Ready(copy) => {
                 cx.repair(&address, ItemRef::new(partition, &key), theirs, copy, StoreCause::Transfer);
             }

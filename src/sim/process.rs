@@ -95,6 +95,10 @@ pub(crate) fn start(sim: &mut SimCluster, node_idx: u16) {
             absent_after: Duration::from_millis(sim.options.absent_ms),
             skew_max: Duration::from_millis(sim.options.nemesis.clock_skew_ms_max),
             receipt_window: sim.options.receipt_window(),
+            chunk_files: quorate_shard::ChunkFileConfig {
+                tables: quorate_shard::FileTables::None,
+                ..Default::default()
+            },
             feed: FeedConfig {
                 retention: Duration::from_millis(sim.options.feed.retention_ms),
                 bytes_max: if node.is_feed_log_off { 0 } else { sim.options.feed.bytes_max },

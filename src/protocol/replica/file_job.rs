@@ -6,7 +6,7 @@
 //! To the rest of the storage, a [`FileRow`] is an opaque value. Commits, lookups and listings neither open nor remove
 //! files, and return rows as they are stored.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -50,6 +50,60 @@ pub trait ChunkDir {
 
     /// Unlinks a file, if it exists. This needs no fsync and reports no failure, because a scrub finds what is left.
     fn remove(&mut self, partition: PartitionId, name: FileName);
+}
+
+/// A [`ChunkDir`] in memory, for the simulator and for tests.
+#[derive(Debug, Clone, Default)]
+pub struct MemoryChunkDir {
+    /// The contents of the files.
+    pub files: BTreeMap<(PartitionId, FileName), Bytes>,
+    /// Whether all operations fail.
+    pub is_failing: bool,
+}
+
+impl MemoryChunkDir {
+    fn check(&self) -> Result<(), String> {
+        if self.is_failing { Err("simulated I/O error".to_owned()) } else { Ok(()) }
+    }
+}
+
+impl ChunkDir for MemoryChunkDir {
+    fn write(&mut self, partition: PartitionId, name: FileName, value: &[u8]) -> Result<ChunkFile, String> {
+        self.check()?;
+        let length = u32::try_from(value.len()).map_err(|error| error.to_string())?;
+        let previous = self.files.insert((partition, name), Bytes::copy_from_slice(value));
+        assert!(previous.is_none(), "no name is used twice");
+        Ok(ChunkFile { name, codec: 0, length })
+    }
+
+    fn read(
+        &mut self,
+        partition: PartitionId,
+        file: ChunkFile,
+        _: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), UnreadableCopy> {
+        self.check().map_err(UnreadableCopy::Unavailable)?;
+        let missing = || UnreadableCopy::Corrupt(format!("chunk file {} is missing", file.name));
+        out.extend_from_slice(self.files.get(&(partition, file.name)).ok_or_else(missing)?);
+        Ok(())
+    }
+
+    fn list(
+        &mut self,
+        partition: PartitionId,
+        positions: RangeInclusive<u64>,
+    ) -> Result<Vec<(FileName, u64)>, ReadError> {
+        self.check().map_err(ReadError)?;
+        let files = self.files.iter().filter(|((at, name), _)| *at == partition && positions.contains(&name.position));
+        Ok(files.map(|((_, name), contents)| (*name, contents.len() as u64)).collect())
+    }
+
+    fn remove(&mut self, partition: PartitionId, name: FileName) {
+        if !self.is_failing {
+            self.files.remove(&(partition, name));
+        }
+    }
 }
 
 /// A unit of blocking work on the chunk files of one partition.
@@ -98,8 +152,8 @@ pub struct FileCheck {
 /// The differences between the rows and the files in one page of a scrub. A concurrent write can cause either kind.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FileFindings {
-    /// The items with a missing or damaged file.
-    pub damaged: Vec<ItemKey>,
+    /// The items with a missing or corrupt file.
+    pub corrupt: Vec<ItemKey>,
     /// The files that none of the rows names.
     pub unnamed: Vec<FileName>,
 }
@@ -174,16 +228,16 @@ impl FileCheck {
     fn run(self, dir: &mut impl ChunkDir, partition: PartitionId) -> Result<FileFindings, ReadError> {
         let mut listed: BTreeSet<(FileName, u64)> = dir.list(partition, self.positions)?.into_iter().collect();
         let named: BTreeSet<FileName> = self.rows.iter().flat_map(|row| row.1.files()).map(|file| file.name).collect();
-        let mut damaged = Vec::new();
+        let mut corrupt = Vec::new();
         for (key, row, is_read) in self.rows {
             let is_listed = row.files().all(|file| listed.remove(&(file.name, file.length.into())));
             let is_intact = |(_, address)| read_verified(dir, partition, &address, &row).is_ok();
             if !is_listed || is_read && !key.parts().is_some_and(is_intact) {
-                damaged.push(key);
+                corrupt.push(key);
             }
         }
         let unnamed = listed.into_iter().map(|(name, _)| name).filter(|name| !named.contains(name)).collect();
-        Ok(FileFindings { damaged, unnamed })
+        Ok(FileFindings { corrupt, unnamed })
     }
 }
 

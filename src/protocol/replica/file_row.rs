@@ -177,3 +177,81 @@ fn decode_place(rest: &mut Bytes, value_bytes: usize) -> Option<ValuePlace> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::merkle::ListedItem;
+    use crate::replica::{ChunkDir, MemoryChunkDir};
+    use crate::types::{ActorId, Expiry, Hlc, PartitionId, WriteId};
+    use crate::version::{Dot, VersionVector};
+
+    const KEY: &[u8] = b"key";
+    const NAME: FileName = FileName { position: 0xab << 56, writer: 2, counter: 3 };
+
+    /// Returns the record and the row of an item with one value in a file and one inline.
+    fn record_and_row(dir: &mut MemoryChunkDir) -> (Bytes, Bytes) {
+        let version = |(counter, value)| Version {
+            dot: Dot::new(ActorId::new(1), counter),
+            hlc: Hlc::ZERO,
+            write_id: WriteId::new(4),
+            tombstone: false,
+            expires_at: Expiry::NEVER,
+            context_hash: 0,
+            policy_flipped: false,
+            replaceable: false,
+            preserved_time: None,
+            checksum: 5,
+            value: Bytes::from_static(value),
+        };
+        let versions = [(1, &b"in a file"[..]), (2, b"inline")].map(version);
+        let item = Siblings::from_parts(VersionVector::new(), versions.into()).unwrap();
+        let record = item.to_record();
+        assert_eq!(FileRow::encode(KEY, &item, &record, |_| None), None);
+        let mut file = dir.write(PartitionId::new(0), NAME, b"in a file").ok();
+        let row = FileRow::encode(KEY, &item, &record, |_| file.take()).unwrap();
+        (record, row)
+    }
+
+    #[test]
+    fn row_stands_for_its_record() {
+        let mut dir = MemoryChunkDir::default();
+        let (record, row) = record_and_row(&mut dir);
+        assert_eq!(FileRow::decode(KEY, &row).unwrap().read(&mut dir, PartitionId::new(0)), Ok(record.clone()));
+        assert_eq!(ListedItem::of(KEY.into(), &row), ListedItem::of(KEY.into(), &record));
+        assert_eq!(FileRow::decode(KEY, &record), None);
+        assert!(Siblings::decode(&row).is_err());
+    }
+
+    #[test]
+    fn row_has_the_documented_layout() {
+        let (record, row) = record_and_row(&mut MemoryChunkDir::default());
+        let header = ItemHeader::extract(&record).unwrap();
+        let digest = [&item_hash(KEY, &record).to_be_bytes()[..], &[0, 0, 0, 154]].concat();
+        let name = [NAME.position, 2, 3].map(u64::to_be_bytes).concat();
+        let body = [&[4], &header[1..], &digest, &[1, 0, 0, 0, 0, 9], &name, b"\0inline"].concat();
+        assert_eq!(row, [&body[..], &item_hash(KEY, &body).to_be_bytes()].concat());
+    }
+
+    #[test]
+    fn truncated_changed_or_misplaced_row_is_rejected() {
+        let (_, row) = record_and_row(&mut MemoryChunkDir::default());
+        assert_eq!(FileRow::decode(b"other key", &row), None);
+        for bit in 0..row.len() * 8 {
+            let mut changed = row.to_vec();
+            changed[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(FileRow::decode(KEY, &changed), None, "bit {bit}");
+            assert_eq!(FileRow::decode(KEY, &row[..bit / 8]), None);
+        }
+    }
+
+    #[test]
+    fn only_the_displayed_form_of_a_name_parses() {
+        let text = "ab00000000000000-0000000000000002-0000000000000003";
+        assert_eq!(FileName::parse(text), Some(NAME));
+        assert_eq!(FileName::subdirectory(NAME.position), 0xab);
+        for other in ["", "ab-2-3", &text.to_uppercase(), &format!("{text}-0"), &format!("{text}.tmp")] {
+            assert_eq!(FileName::parse(other), None, "{other}");
+        }
+    }
+}

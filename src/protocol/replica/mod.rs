@@ -20,7 +20,9 @@ pub use digest_index::{DigestCodec, DigestKey, DigestRange, MapCursor, RowCursor
 pub use feed_row::{
     FeedEntry, FeedRange, FeedRow, FeedRowHeader, FeedRowId, FeedSeek, FeedState, FeedWrites, StoredFeedRow,
 };
-pub use file_job::{ChunkDir, FileCheck, FileFindings, FileJob, FileOutcome, FileTask, UnverifiedValues};
+pub use file_job::{
+    ChunkDir, FileCheck, FileFindings, FileJob, FileOutcome, FileTask, MemoryChunkDir, UnverifiedValues,
+};
 pub use file_row::{ChunkFile, FileName, FileRow};
 pub(crate) use key::address_at_position;
 pub use key::{

@@ -394,6 +394,7 @@ impl ControlPlane {
                     skew_max: HLC_AHEAD_MAX,
                     receipt_window: HLC_AHEAD_MAX,
                     feed,
+                    chunk_files: quorate_shard::ChunkFileConfig::default(),
                 },
                 accept_policy: self.cx.accept_policy.clone(),
                 ready,

@@ -449,7 +449,11 @@ impl AntiEntropy {
         theirs: Option<StoredItem>,
     ) {
         let ticket = Ticket::Exchange(self.pending_merges.next_id());
-        match cx.read_local(ItemRef::new(partition, key), address, ticket) {
+        let read = match &theirs {
+            Some(theirs) => cx.read_for_merge(ItemRef::new(partition, key), address, ticket, &theirs.item),
+            None => cx.read_local(ItemRef::new(partition, key), address, ticket),
+        };
+        match read {
             LocalRead::Ready(copy) => self.merge_and_push(cx, exchange_id, address, partition, key, theirs, copy),
             LocalRead::Pending => {
                 self.pending_merges.insert(PendingMerge { exchange: exchange_id, address: address.clone(), theirs });
@@ -497,7 +501,7 @@ impl AntiEntropy {
         if let Some(joined) = &joined {
             let before = ours.as_ref().map_or(0, |stored| stored.record.len());
             let takes_over = cx.awaits_exchange(pair) && !is_leaving(cx, partition);
-            match cx.check_space_for_merge(before, joined.record.len()) {
+            match cx.check_space_for_item(key, before, joined.record.len()) {
                 Ok(()) => cx.store(partition, key, ours.as_ref(), joined.clone(), StoreCause::Maintenance),
                 // A replica that could not store the item must not become ready or verified.
                 Err(_) if takes_over || cx.is_unverified(partition) => {

@@ -130,6 +130,20 @@ counters! {
     corruptions_detected: u64 => "quorate_corruptions_detected_total",
     /// Number of times that a partition lost an item or changed owners, which restarts the wait for purging.
     purge_disturbances: u64 => "quorate_purge_disturbances_total",
+    /// Number of chunk files written.
+    chunk_files_written: u64 => "quorate_chunk_files_written_total",
+    /// Number of chunk files unlinked, not counting those of dropped partitions.
+    chunk_files_removed: u64 => "quorate_chunk_files_removed_total",
+    /// Number of chunk files without a row that a scrub found. A crash leaves a few.
+    chunk_files_orphaned: u64 => "quorate_chunk_files_orphaned_total",
+    /// Number of items found with a missing or corrupt chunk file.
+    chunk_files_corrupt: u64 => "quorate_chunk_files_corrupt_total",
+    /// Number of local reads that needed chunk files.
+    chunk_file_reads: u64,
+    /// Number of chunk writes that waited because the disk was busy with others.
+    stagings_delayed: u64 => "quorate_chunk_writes_delayed_total",
+    /// Number of chunk writes that failed.
+    stagings_failed: u64 => "quorate_chunk_write_errors_total",
     /// Number of corrupt items replaced with the copies of the other owners.
     corrupt_items_repaired: u64 => "quorate_corrupt_items_repaired_total",
     /// Number of tombstones removed because they were older than the cluster's purge horizon.

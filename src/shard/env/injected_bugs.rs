@@ -216,11 +216,17 @@ pub enum InjectedBug {
     ProposeAfterDeadline,
     /// Violates I33 (the feed skips nothing): an owner does not log a write that it acknowledges but already has.
     OnlyChangesLogged,
+    /// Violates I35 (rows keep their files): a replica unlinks a file before the batch that dropped it is fsynced.
+    UnlinkBeforeFsync,
+    /// A replica merges into the copy that it had before staging, and thus overwrites the writes in between.
+    MergeBeforeStaging,
+    /// Violates H1 (configurations must match): a replica does not check a write again after staging its value.
+    NoChecksAfterStaging,
 }
 
 impl InjectedBug {
     /// All injected bugs, in declaration order.
-    pub const ALL: [Self; 90] = [
+    pub const ALL: [Self; 95] = [
         Self::MergeByCurrentPolicy,
         Self::KeepActorAfterHandoff,
         Self::KeepActorAfterRecordLoss,
@@ -311,5 +317,8 @@ impl InjectedBug {
         Self::ReusePurgedBallot,
         Self::ProposeAfterDeadline,
         Self::OnlyChangesLogged,
+        Self::UnlinkBeforeFsync,
+        Self::MergeBeforeStaging,
+        Self::NoChecksAfterStaging,
     ];
 }

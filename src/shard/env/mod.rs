@@ -99,6 +99,8 @@ pub struct ShardConfig {
     pub receipt_window: Duration,
     /// The settings of the feed log.
     pub feed: FeedConfig,
+    /// The settings of the chunk files.
+    pub chunk_files: crate::ChunkFileConfig,
 }
 
 /// The state that a shard's state machines share in order to route requests and communicate with other nodes: the

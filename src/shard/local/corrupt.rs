@@ -91,6 +91,14 @@ impl CorruptItems {
         self.rpcs.contains_key(&rpc_id)
     }
 
+    pub(super) fn is_repairing(&self, key: &ItemKey) -> bool {
+        self.items.contains_key(key)
+    }
+
+    pub(super) fn repair_count(&self) -> usize {
+        self.items.len()
+    }
+
     /// Removes an outstanding repair request and returns the key of its item.
     pub(crate) fn take_rpc(&mut self, rpc_id: u64) -> Option<ItemKey> {
         self.rpcs.remove(&rpc_id)
@@ -108,6 +116,7 @@ impl CorruptItems {
     ) {
         if let Some(corrupt) = self.items.get_mut(key) {
             corrupt.confirmed = corrupt.waiting.is_empty();
+            corrupt.record = record;
             return;
         }
         let others: BTreeSet<u16> = env.remaining_owners(partition).collect();
@@ -165,13 +174,14 @@ impl CorruptItems {
 }
 
 impl ShardContext<'_> {
-    /// Merges an owner's reply into the repair of `key`. Returns the item's location once all owners have replied.
+    /// Merges an owner's reply into the repair of `key`. Returns the item's location and the merge of all replies,
+    /// once all owners have replied.
     pub(crate) fn merge_repair_reply(
         &mut self,
         key: &ItemKey,
         peer: u16,
         reply: Option<ReadReply>,
-    ) -> Option<(PartitionId, Address)> {
+    ) -> Option<(PartitionId, Address, Siblings)> {
         let corrupt = self.local.corrupt.items.get_mut(key)?;
         let initial_policy = self.env.initial_policy(corrupt.address.table());
         let restores_votes = corrupt.address.table().is_linearizable();
@@ -211,6 +221,6 @@ impl ShardContext<'_> {
         }
         corrupt.merged.join(&item, initial_policy);
         corrupt.waiting.remove(&peer);
-        corrupt.waiting.is_empty().then(|| (corrupt.partition, corrupt.address.clone()))
+        corrupt.waiting.is_empty().then(|| (corrupt.partition, corrupt.address.clone(), corrupt.merged.clone()))
     }
 }

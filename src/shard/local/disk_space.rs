@@ -6,6 +6,8 @@
 //! | New hint | accepted | rejected | rejected |
 //! | Merge from a peer | accepted | accepted | rejected if it enlarges the item |
 //!
+//! The chunk directory has a level of its own, which applies in the same way to the values that need a chunk file.
+//!
 //! Deletes, reads, hint delivery, outgoing anti-entropy data and compaction continue at every level. So do the writes
 //! that a deletion needs:
 //!

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::replica::ItemKey;
+use quorate_protocol::replica::{FileName, ItemKey};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::{Durability, PartitionId};
 
@@ -23,6 +23,8 @@ pub(crate) enum Waiter {
     Exchange(CompletedExchange),
     /// The rows of the feed log up to this number, which may be served once they are durable.
     FeedRows(u64),
+    /// The chunk files of a partition that may be unlinked, because no durable row names them any longer.
+    Unlink(PartitionId, Vec<FileName>),
     /// A request for an fsync on which no operation depends.
     Fsync,
 }

@@ -2,7 +2,8 @@
 //!
 //! An update has three steps:
 //!
-//! 1. `read_local` returns the local copy, immediately or later with a ticket.
+//! 1. `read_local` returns the local copy, immediately or later with a ticket. `read_for_merge` first stages the values
+//!    that need a chunk file.
 //! 2. `joined` merges it with another copy.
 //! 3. `store` adds the result to the current turn's batch.
 //!
@@ -19,6 +20,7 @@ mod due_rows;
 mod durability;
 mod events;
 mod feed;
+mod files;
 mod headers;
 mod hint_reads;
 mod hint_usage;
@@ -28,6 +30,7 @@ mod merkle;
 mod orphans;
 mod pending;
 mod readiness;
+mod reads;
 mod scrub;
 mod state;
 mod vote_check;
@@ -40,24 +43,24 @@ pub(super) use durability::{CompletedExchange, Waiter};
 pub(super) use events::ShardEvent;
 pub use feed::FeedConfig;
 pub(super) use feed::{FeedLog, Logged, StoreCause};
+pub(super) use files::IncomingValues;
+pub use files::{ChunkFileConfig, FileTables};
 pub(super) use headers::{ReadDetail, decode_header_reply, replaces_values};
 pub(super) use hint_reads::{HintRead, HintReads};
 pub(super) use hints::{DELIVERY_TIMEOUT, HintTarget, PAGE_BYTES, PAGE_HINTS};
 pub(super) use merkle::TreePageResult;
 pub(super) use orphans::OrphanHints;
 pub use orphans::{OrphanHint, OrphanReason};
-pub(super) use pending::{ItemRef, LocalCopy, LocalRead, StoredItem, latch_full_error, latch_full_failure};
+pub(super) use pending::{
+    ItemRef, LocalCopy, LocalRead, ReadNeed, ResumedRead, StoredItem, latch_full_error, latch_full_failure,
+};
+pub(super) use reads::CompletedRead;
 pub(super) use state::{LocalState, pairs_of, ready_marker, transfer_cursor_mutation};
 pub use vote_states::VoteState;
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, ListedItem, TreeDelta};
-use quorate_protocol::replica::{
-    Batch, DigestCodec, DigestKey, DotIssuer, HintId, ItemKey, Lookup, Mutation, ReadError, ReadId, Storage,
-    UnreadableCopy, decode_verified,
-};
+use quorate_protocol::replica::{Batch, DigestCodec, DigestKey, DotIssuer, HintId, ItemKey, Mutation, Storage};
 use quorate_protocol::ring::LayoutId;
 use quorate_protocol::types::limits::{VECTOR_ENTRIES_WARN, VERSIONS_WARN};
 use quorate_protocol::types::{Address, PartitionId, WriteId};
@@ -66,23 +69,14 @@ use quorate_protocol::wire::{Failure, FailureCode, ReplicaVotes};
 use rand_core::Rng;
 
 use self::disk_space::TOMBSTONE_BYTES;
+use self::files::StoredRow;
 use self::hint_usage::{HINT_OVERHEAD_BYTES, HintUsage};
 use self::hints::HINTS_FULL_RETRY_AFTER;
-use self::pending::LATCH_QUEUE_MAX;
 use crate::anti_entropy::ExchangePair;
 use crate::env::{InjectedBug, Now, Output, ShardEnv, Source, Ticket};
 
 /// Maximum number of rows in a page of a Merkle tree build, a partition transfer or a purge.
 pub(crate) const PAGE_ITEMS: usize = 1_024;
-
-/// The result of an asynchronous disk read of an item, together with the waiting operations that must now be resumed.
-#[derive(Debug)]
-pub(crate) struct CompletedRead {
-    pub(crate) partition: PartitionId,
-    pub(crate) key: ItemKey,
-    pub(crate) tickets: VecDeque<Ticket>,
-    copy: LocalCopy,
-}
 
 /// The argument that gives replication code the current time, the shard's shared state and the storage while it handles
 /// one input.
@@ -94,127 +88,6 @@ pub(crate) struct ShardContext<'a> {
 }
 
 impl ShardContext<'_> {
-    /// Reads this node's copy of an item, including uncommitted writes. If the read needs the disk, the result is
-    /// delivered later to the operation tagged `ticket`.
-    pub(crate) fn read_local(
-        &mut self,
-        ItemRef { partition, key }: ItemRef<'_>,
-        address: &Address,
-        ticket: Ticket,
-    ) -> LocalRead {
-        if let Some(queue) = self.local.items.latches.get_mut(key) {
-            if queue.len() >= LATCH_QUEUE_MAX {
-                return LocalRead::QueueFull;
-            }
-            queue.push_back(ticket);
-            return LocalRead::Pending;
-        }
-        if let Some(stored) = self.local.items.written.get(key) {
-            self.env.counters.reads_ready += 1;
-            return LocalRead::Ready(Ok(Some(stored.clone())));
-        }
-        if self.local.items.removed.contains(key) {
-            return LocalRead::Ready(Ok(None));
-        }
-        let id = self.local.items.next_read_id();
-        match self.storage.read(id, partition, key) {
-            Lookup::Ready(result) => {
-                self.env.counters.reads_ready += 1;
-                LocalRead::Ready(self.decode_copy(ItemRef::new(partition, key), address, result))
-            }
-            Lookup::Pending => {
-                self.env.counters.reads_pending += 1;
-                self.local.items.latches.insert(key.clone(), VecDeque::from([ticket]));
-                self.local.items.reads.insert(id, (partition, key.clone(), address.clone()));
-                LocalRead::Pending
-            }
-        }
-    }
-
-    /// Returns the header of this node's copy of an item if it is cached and `is_sufficient` accepts it (see
-    /// `headers`).
-    pub(crate) fn read_cached_header(
-        &mut self,
-        ItemRef { partition, key }: ItemRef<'_>,
-        is_sufficient: impl FnOnce(&Siblings) -> bool,
-    ) -> Option<StoredItem> {
-        let items = &self.local.items;
-        if key.is_hint() || items.is_latched(key) || items.written.contains_key(key) || items.removed.contains(key) {
-            return None;
-        }
-        let stored = self
-            .storage
-            .cached_header(partition, key)
-            .and_then(|(record, digest)| StoredItem::from_header(record, digest))?;
-        if !is_sufficient(&stored.item) && !self.env.has_bug(InjectedBug::DropSiblingValues) {
-            return None;
-        }
-        self.env.counters.reads_ready += 1;
-        Some(stored)
-    }
-
-    fn decode_copy(
-        &mut self,
-        ItemRef { partition, key }: ItemRef<'_>,
-        address: &Address,
-        result: Result<Option<Bytes>, ReadError>,
-    ) -> LocalCopy {
-        let copy = match result {
-            Ok(None) => Ok(None),
-            Err(ReadError(message)) => Err(UnreadableCopy::Unavailable(message)),
-            Ok(Some(record)) => match decode_verified(address, &record) {
-                Ok(item) => Ok(Some(StoredItem::new(item, record))),
-                Err(unreadable) => {
-                    match key.is_hint() {
-                        true => self.quarantine_hint(key, &record),
-                        false => self.local.corrupt.start_repair(
-                            self.now,
-                            self.env,
-                            ItemRef::new(partition, key),
-                            address,
-                            record,
-                        ),
-                    }
-                    Err(unreadable)
-                }
-            },
-        };
-        self.env.counters.unreadable += u64::from(copy.is_err());
-        copy
-    }
-
-    /// Completes an asynchronous disk read of an item. Returns the decoded item and the operations that were waiting
-    /// for it.
-    pub(crate) fn finish_read(
-        &mut self,
-        id: ReadId,
-        result: Result<Option<Bytes>, ReadError>,
-    ) -> Option<CompletedRead> {
-        let (partition, key, address) = self.local.items.reads.remove(&id)?;
-        let tickets = self.local.items.latches.remove(&key)?;
-        let copy = self.decode_copy(ItemRef::new(partition, &key), &address, result);
-        Some(CompletedRead { partition, key, tickets, copy })
-    }
-
-    /// Returns the item that `read` fetched from disk, or its newer state if it has since been written or removed. If
-    /// another disk read of the item has started, queues the operation `ticket` behind that read and returns `None`.
-    pub(crate) fn copy_for_waiter(&mut self, read: &CompletedRead, ticket: Ticket) -> Option<LocalCopy> {
-        // An earlier waiter started another read of the item, so later waiters queue behind it. If one of them wrote
-        // now, that read could return the older disk state and undo the write.
-        if let Some(queue) =
-            self.local.items.latches.get_mut(&read.key).filter(|_| !self.env.has_bug(InjectedBug::BypassLatch))
-        {
-            queue.push_back(ticket);
-            return None;
-        }
-        // An earlier waiter may have written or removed the item.
-        Some(match self.local.items.written.get(&read.key) {
-            Some(stored) => Ok(Some(stored.clone())),
-            None if self.local.items.removed.contains(&read.key) => Ok(None),
-            None => read.copy.clone(),
-        })
-    }
-
     /// Replaces the local item `before` with `stored` in the next commit, and updates the recent-writes log, the
     /// digest, expiry and purge indexes, the Merkle tree and the feed log.
     ///
@@ -260,31 +133,37 @@ impl ShardContext<'_> {
                 self.check_proposer(partition, &stored.item);
             }
         }
+        self.assign_files(ItemRef::new(partition, key), before, &mut stored);
         let log = self.local.partitions.get_mut(&partition).expect("an item is stored only in a local partition");
-
         for version in stored.item.versions().iter().filter(|version| !is_register && is_unknown(version.dot)) {
             log.record(key, version);
         }
         let stored = Some(stored).filter(|stored| !stored.item.is_empty());
         let (old, new) = (before.map(|it| it.summary(key)), stored.as_ref().map(|it| it.summary(key)));
-        let bits = self.env.view.layout.partition_bits();
-        self.local.trees.update(partition, key.as_bytes(), bits, old, new);
-        log.record_delta(TreeDelta::new(key.as_bytes(), bits, old, new));
-        self.local.items.dirty_partitions.insert(partition);
-        let value = stored.as_ref().map(|stored| stored.record.clone());
+        self.update_tree(ItemRef::new(partition, key), old, new);
+        let value = stored.as_ref().map(|stored| stored.stored_value().clone());
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value });
         let listed = match new {
             Some(ItemSummary { hash, bytes, live }) => ListedItem { key: key.as_bytes().clone(), hash, bytes, live },
             None => ListedItem::absent(key.as_bytes().clone()),
         };
         self.write_digest(partition, &listed);
-        self.local.batch.replaced.extend(before.map(|it| (partition, key.as_bytes().len() + it.stored_bytes())));
+        self.local.batch.replaced.extend(before.map(|it| (partition, key.as_bytes().len() + it.stored_value_bytes())));
         let due_times = |stored: Option<&StoredItem>| stored.map_or_else(DueTimes::default, |it| it.item.due_times());
         self.update_indexes(partition, key, due_times(before), due_times(stored.as_ref()));
         match stored {
             Some(stored) => self.local.items.record_write(key, stored),
             None => self.local.items.record_removal(key),
         }
+    }
+
+    /// Applies the change of an item to the Merkle tree, and logs the delta.
+    fn update_tree(&mut self, at: ItemRef<'_>, old: Option<ItemSummary>, new: Option<ItemSummary>) {
+        let bits = self.env.view.layout.partition_bits();
+        let log = self.local.partitions.get_mut(&at.partition).expect("an item is stored only in a local partition");
+        self.local.trees.update(at.partition, at.key.as_bytes(), bits, old, new);
+        log.record_delta(TreeDelta::new(at.key.as_bytes(), bits, old, new));
+        self.local.items.dirty_partitions.insert(at.partition);
     }
 
     /// Writes a hint in the current event-loop turn and updates the hint usage. `before` is the size of the record that
@@ -335,10 +214,19 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Moves the corrupt record of an item to quarantine. The caller must rebuild the partition's Merkle tree.
+    /// Moves the corrupt record of an item to quarantine, or removes an intact file row together with its files.
     pub(crate) fn quarantine_item(&mut self, partition: PartitionId, key: &ItemKey, corrupt: Bytes) {
         self.log_quarantine(key);
-        self.local.batch.mutations.push(Mutation { partition, key: key.quarantine_key(), value: Some(corrupt) });
+        if let Some(row) = StoredRow::decode(key, &corrupt).and_then(StoredItem::from_row) {
+            let at = ItemRef::new(partition, key);
+            self.assign_files(at, Some(&row), &mut StoredItem::encode(Siblings::default()));
+            self.update_tree(at, Some(row.summary(key)), None);
+            self.update_indexes(partition, key, row.item.due_times(), DueTimes::default());
+        } else {
+            self.local.batch.mutations.push(Mutation { partition, key: key.quarantine_key(), value: Some(corrupt) });
+            // The corrupt record's contribution to the Merkle tree is unknown, so it cannot be subtracted.
+            self.local.trees.rebuild(partition);
+        }
         self.local.batch.mutations.push(Mutation { partition, key: key.as_bytes().clone(), value: None });
         self.write_digest(partition, &ListedItem::absent(key.as_bytes().clone()));
         self.local.items.record_removal(key);
@@ -410,7 +298,7 @@ impl ShardContext<'_> {
         if let Some(joined) = self.joined(address, ours.as_ref(), theirs)
             && self.check_hint_capacity(key, 0, joined.record.len()).is_ok()
             && self
-                .check_space_for_merge(ours.as_ref().map_or(0, |stored| stored.record.len()), joined.record.len())
+                .check_space_for_item(key, ours.as_ref().map_or(0, |stored| stored.record.len()), joined.record.len())
                 .is_ok()
         {
             self.store(partition, key, ours.as_ref(), joined, cause);
@@ -515,6 +403,29 @@ impl ShardContext<'_> {
             DiskLevel::Emergency if after <= before + TOMBSTONE_BYTES => Ok(()),
             DiskLevel::Emergency => Err(self.disk_full("replicated writes that enlarge an item")),
         }
+    }
+
+    /// Like [`Self::check_space_for_merge`], but also checks the chunk directory if the item at `key` may need it.
+    pub(crate) fn check_space_for_item(&self, key: &ItemKey, before: usize, after: usize) -> Result<(), Failure> {
+        if self.local.files.level == DiskLevel::Emergency && after > before + TOMBSTONE_BYTES && !key.is_hint() {
+            self.check_space_for_file(ItemKey::table_of(key.as_bytes()), after)?;
+        }
+        self.check_space_for_merge(before, after)
+    }
+
+    /// Fails with `DiskFull` if a value of `bytes` bytes needs a chunk file, and the directory is below its reserve.
+    pub(crate) fn check_space_for_file(&self, table: &[u8], bytes: usize) -> Result<(), Failure> {
+        if self.local.files.level == DiskLevel::Normal || !self.needs_file(table, bytes) {
+            return Ok(());
+        }
+        let name = self.env.view.roster.name_of(self.env.view.me);
+        let DiskSpace { free, reserve } = self.local.files.space;
+        let message = format!(
+            "cannot store object chunks: the chunk directory of {name} is nearly out of space or inodes (free bytes: \
+             {free}, disk_reserve: {reserve}); reads and deletes still work; free up space or write through another \
+             node"
+        );
+        Err(Failure::new(FailureCode::DiskFull, message))
     }
 
     fn disk_full(&self, what: &str) -> Failure {

@@ -2,6 +2,7 @@
 
 use core::hash::{BuildHasherDefault, Hasher};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::merkle::{ItemSummary, item_hash};
@@ -11,6 +12,7 @@ use quorate_protocol::version::{ItemHeader, Siblings, Version};
 use quorate_protocol::wire::Failure;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::files::{StagedFile, StoredRow};
 use crate::env::{RETRY_AFTER, Ticket};
 
 /// Maximum number of operations that can wait for the disk read of one item. Further ones are rejected as overloaded.
@@ -40,11 +42,17 @@ pub(crate) struct StoredItem {
     pub(crate) record: Bytes,
     /// The hash and size of the full record, if `item` and `record` hold only the header and no values.
     full_digest: Option<RecordDigest>,
+    /// The row that is stored in place of the record, if this is a local copy with chunk files.
+    pub(super) row: Option<Arc<StoredRow>>,
 }
 
 impl StoredItem {
     pub(crate) const fn new(item: Siblings, record: Bytes) -> Self {
-        Self { item, record, full_digest: None }
+        Self { item, record, full_digest: None, row: None }
+    }
+
+    pub(super) const fn with_row(item: Siblings, record: Bytes, row: Option<Arc<StoredRow>>) -> Self {
+        Self { item, record, full_digest: None, row }
     }
 
     pub(crate) fn encode(item: Siblings) -> Self {
@@ -55,7 +63,23 @@ impl StoredItem {
     /// Creates a header-only item from a cached header. Returns `None` if the header is corrupt.
     pub(super) fn from_header(header: Bytes, digest: RecordDigest) -> Option<Self> {
         let (item, _) = ItemHeader::decode(&header).ok()?.into_parts();
-        Some(Self { item, record: header, full_digest: Some(digest) })
+        Some(Self { item, record: header, full_digest: Some(digest), row: None })
+    }
+
+    /// Creates a header-only item from a file row. Returns `None` if the header is corrupt.
+    pub(super) fn from_row(row: Arc<StoredRow>) -> Option<Self> {
+        let header = Self::from_header(row.decoded.header().clone(), row.decoded.digest())?;
+        Some(Self { row: Some(row), ..header })
+    }
+
+    /// Returns the value under the item's storage key: its file row or its record.
+    pub(super) fn stored_value(&self) -> &Bytes {
+        self.row.as_ref().map_or(&self.record, |row| &row.bytes)
+    }
+
+    /// Returns the size of [`Self::stored_value`], even if only the header was read.
+    pub(super) fn stored_value_bytes(&self) -> usize {
+        self.row.as_ref().map_or(self.stored_bytes(), |row| row.bytes.len())
     }
 
     /// Returns whether this is only an item header, without values.
@@ -70,8 +94,9 @@ impl StoredItem {
 
     /// Returns the contribution of the full record on disk to the Merkle tree.
     pub(super) fn summary(&self, key: &ItemKey) -> ItemSummary {
+        let digest = self.full_digest.or(self.row.as_ref().map(|row| row.decoded.digest()));
         ItemSummary {
-            hash: self.full_digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash),
+            hash: digest.map_or_else(|| item_hash(key.as_bytes(), &self.record), |digest| digest.hash),
             bytes: u32::try_from(self.stored_bytes()).unwrap_or(u32::MAX),
             live: self.item.versions().iter().any(|version| !version.tombstone),
         }
@@ -98,6 +123,49 @@ pub(crate) enum LocalRead {
     QueueFull,
 }
 
+/// The part of a local copy that a reader needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadNeed {
+    /// The item with all of its values.
+    Record,
+    /// The header, which spares reading chunk files. An item without files is still returned with its values.
+    Header,
+}
+
+/// An operation that waits for the disk read of an item.
+#[derive(Debug)]
+pub(crate) struct ReadWaiter {
+    pub(crate) ticket: Ticket,
+    pub(super) need: ReadNeed,
+    /// The files that were staged for the operation.
+    pub(crate) staged: Vec<StagedFile>,
+}
+
+impl ReadWaiter {
+    pub(super) const fn new(ticket: Ticket, need: ReadNeed) -> Self {
+        Self { ticket, need, staged: Vec::new() }
+    }
+}
+
+/// An operation whose wait is over, with the local copy. It must be resumed before anything else is stored.
+#[derive(Debug)]
+pub(crate) struct ResumedRead {
+    pub(crate) partition: PartitionId,
+    pub(crate) key: ItemKey,
+    pub(crate) waiter: ReadWaiter,
+    pub(crate) copy: LocalCopy,
+}
+
+/// An outstanding disk read of an item.
+#[derive(Debug)]
+pub(super) struct ItemRead {
+    pub(super) partition: PartitionId,
+    pub(super) key: ItemKey,
+    pub(super) address: Address,
+    /// The item's row, if its files are being read.
+    pub(super) row: Option<Arc<StoredRow>>,
+}
+
 /// A shard's uncommitted item writes and outstanding disk reads.
 #[derive(Debug, Default)]
 pub(crate) struct PendingItems {
@@ -110,9 +178,9 @@ pub(crate) struct PendingItems {
     /// The partitions whose recent-writes log has new entries to include in the next commit.
     pub(super) dirty_partitions: BTreeSet<PartitionId>,
     /// The operations waiting for each item's outstanding disk read, in arrival order.
-    pub(super) latches: BTreeMap<ItemKey, VecDeque<Ticket>>,
+    pub(super) latches: BTreeMap<ItemKey, VecDeque<ReadWaiter>>,
     /// The outstanding disk reads.
-    pub(super) reads: BTreeMap<ReadId, (PartitionId, ItemKey, Address)>,
+    pub(super) reads: BTreeMap<ReadId, ItemRead>,
     last_read_id: u64,
 }
 
@@ -146,12 +214,22 @@ impl PendingItems {
 
     /// Returns whether any item of `partition` is being read from disk.
     pub(crate) fn has_pending_reads(&self, partition: PartitionId) -> bool {
-        self.reads.values().any(|(read_partition, key, _)| *read_partition == partition && !key.is_hint())
+        self.reads.values().any(|read| read.partition == partition && !read.key.is_hint())
     }
 
     /// Returns whether operations are waiting for a disk read of the item.
     pub(crate) fn is_latched(&self, key: &ItemKey) -> bool {
         self.latches.contains_key(key)
+    }
+
+    /// Records the start of a disk read, behind which all other operations on the item must queue.
+    pub(super) fn latch(&mut self, id: ReadId, at: ItemRef<'_>, address: &Address, row: Option<Arc<StoredRow>>) {
+        self.latches.entry(at.key.clone()).or_default();
+        self.reads.insert(id, ItemRead { partition: at.partition, key: at.key.clone(), address: address.clone(), row });
+    }
+
+    pub(super) fn enqueue(&mut self, key: &ItemKey, waiter: ReadWaiter) {
+        self.latches.get_mut(key).expect("the item is being read").push_back(waiter);
     }
 
     /// Records that this event-loop turn's batch writes the item or hint at `key`.

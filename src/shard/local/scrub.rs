@@ -7,6 +7,8 @@
 //!    missing. The replica then differs from its peers, so the next exchange reads the item and repairs it.
 //! 2. It compares the index with the tree (see `merkle`). They differ after a write over a lost record, for example.
 //!
+//! Each page of the first step is also compared with the chunk files (see `files`).
+//!
 //! # Pacing
 //!
 //! Each partition is due [`SCRUB_TARGET`] after its previous scrub. Partitions take turns in that order, at the lowest
@@ -20,10 +22,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, Bytes};
 use quorate_protocol::merkle::ListedItem;
-use quorate_protocol::replica::{ItemKey, KeyKind, Mutation, ReadError, ReadId, ScrubPage, ScrubRange};
+use quorate_protocol::replica::{
+    FileFindings, FileTask, ItemKey, KeyKind, Mutation, ReadError, ReadId, ScrubPage, ScrubRange,
+};
 use quorate_protocol::types::{Instant, PartitionId, WallTime};
 
 use super::ShardContext;
+use super::files::SparedFiles;
 use crate::env::{InjectedBug, Now};
 
 /// The time in which all records are to be read once. The rest of a day is left for the tree checks and for delays.
@@ -41,11 +46,13 @@ const WAITING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a page that could not be read is read again. Other partitions continue in the meantime.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The progress of one partition's scrub. It is stored as `finished_at u64 | bytes u64 | after`.
+/// The progress of one partition's scrub. It is stored as `finished_at u64 | pass u8 | bytes u56 | after`.
 #[derive(Debug, Default)]
 struct Progress {
     /// The time at which the previous scrub finished, or at which the partition was first seen.
     finished_at: Option<WallTime>,
+    /// The wrapping number of scrubs that have checked chunk files, which selects the files that this one reads.
+    pass: u8,
     /// The total size of the records up to `after`.
     bytes: u64,
     /// The item key up to which the records have been checked.
@@ -61,16 +68,23 @@ struct Progress {
 impl Progress {
     fn decode(mut record: Bytes) -> Option<Self> {
         let finished_at = Some(WallTime::from_millis(record.try_get_u64().ok()?));
-        let bytes = record.try_get_u64().ok()?;
+        let pass = record.try_get_u8().ok()?;
+        let bytes = record.try_get_uint(7).ok()?;
         let is_valid = record.is_empty() || ItemKey::parse(&record).is_some();
-        is_valid.then(|| Self { finished_at, bytes, after: record, is_stored: true, ..Self::default() })
+        is_valid.then(|| Self { finished_at, pass, bytes, after: record, is_stored: true, ..Self::default() })
     }
 
     fn save(&mut self, partition: PartitionId) -> Mutation {
         self.is_stored = true;
         let finished_at = self.finished_at.map_or(0, WallTime::as_millis);
-        let value = [&finished_at.to_be_bytes()[..], &self.bytes.to_be_bytes(), &self.after].concat();
+        let value =
+            [&finished_at.to_be_bytes()[..], &[self.pass], &self.bytes.to_be_bytes()[1..], &self.after].concat();
         Mutation { partition, key: Bytes::from_static(&[KeyKind::ScrubProgress as u8]), value: Some(value.into()) }
+    }
+
+    /// Starts the scrub again from the first item, and makes it due now.
+    fn request(&mut self) {
+        *self = Self { finished_at: self.finished_at, pass: self.pass, is_requested: true, ..Self::default() };
     }
 
     fn age(&self, now: WallTime) -> Duration {
@@ -85,6 +99,9 @@ struct PendingPage {
     partition: PartitionId,
     /// The items whose latest write the page may not see. It must not correct their index rows.
     written: BTreeSet<Bytes>,
+    spared: SparedFiles,
+    /// The page, while it is being compared with the chunk files.
+    checking: Option<ScrubPage>,
 }
 
 /// The scrubs of a shard's partitions.
@@ -93,6 +110,8 @@ pub(crate) struct Scrubs {
     partitions: BTreeMap<PartitionId, Progress>,
     reading: Option<PendingPage>,
     last_page_at: Option<Instant>,
+    /// The number of further pages that the last one counts as, because its rows stood for chunk files.
+    extra_pages: u32,
     save_at: Instant,
     wake_at: Instant,
 }
@@ -112,7 +131,7 @@ impl Scrubs {
     /// Scrubs a partition now, unless an earlier request is still being served.
     pub(crate) fn request(&mut self, partition: PartitionId) {
         let Some(progress) = self.partitions.get_mut(&partition).filter(|it| !it.is_requested) else { return };
-        *progress = Progress { finished_at: progress.finished_at, is_requested: true, ..Progress::default() };
+        progress.request();
         self.reading.take_if(|page| page.partition == partition);
         self.wake_at = Instant::default();
     }
@@ -120,7 +139,7 @@ impl Scrubs {
     /// Scrubs all partitions now, from their beginning.
     pub(crate) fn request_all(&mut self, now: Instant) {
         for progress in self.partitions.values_mut() {
-            *progress = Progress { finished_at: progress.finished_at, is_requested: true, ..Progress::default() };
+            progress.request();
         }
         (self.reading, self.wake_at) = (None, now);
     }
@@ -156,10 +175,11 @@ impl Scrubs {
                 true => Duration::ZERO,
                 false => (SCRUB_TARGET + now.instant.since(last_page_at)).saturating_sub(progress.age(now.wall_time)),
             };
-            interval = interval.min(time_left / pages_left);
+            interval = interval.min(time_left / pages_left.saturating_add(self.extra_pages));
         }
         let (partition, _) = queue.first()?;
-        Some((**partition, last_page_at.after(interval.max(catch_up.min(SCRUB_TARGET / pages_total)))))
+        let interval = interval.max(catch_up.min(SCRUB_TARGET / pages_total.saturating_add(self.extra_pages)));
+        Some((**partition, last_page_at.after(interval * (self.extra_pages + 1))))
     }
 }
 
@@ -174,6 +194,7 @@ impl ShardContext<'_> {
 
     /// Records the scrubs that have finished, and starts reading the next page if it is due.
     pub(crate) fn poll_scrubs(&mut self) {
+        let passes = u8::from(self.has_chunk_files());
         let (now, local) = (self.now, &mut *self.local);
         if local.scrubs.next_wake().is_none_or(|at| at > now.instant) {
             return;
@@ -181,7 +202,8 @@ impl ShardContext<'_> {
         let mut wake_at = now.instant.after(POLL_INTERVAL);
         for (&partition, progress) in &mut local.scrubs.partitions {
             if progress.awaits_tree && !local.trees.is_scrubbing(partition) {
-                *progress = Progress { finished_at: Some(now.wall_time), ..Progress::default() };
+                let pass = progress.pass.wrapping_add(passes);
+                *progress = Progress { finished_at: Some(now.wall_time), pass, ..Progress::default() };
                 local.batch.mutations.push(progress.save(partition));
             }
             // A time from a clock that was ahead must not postpone the scrub.
@@ -207,12 +229,47 @@ impl ShardContext<'_> {
         let written = super::uncommitted_digests(&self.local.batch, partition).map(|item| item.key).collect();
         let scrubs = &mut self.local.scrubs;
         let after = scrubs.partitions.get(&partition).expect("only local partitions are scrubbed").after.clone();
-        (scrubs.reading, scrubs.last_page_at) = (Some(PendingPage { id, partition, written }), Some(self.now.instant));
+        let spared = SparedFiles::new(&self.local.files);
+        scrubs.reading = Some(PendingPage { id, partition, written, spared, checking: None });
+        scrubs.last_page_at = Some(self.now.instant);
         self.storage.scrub(id, ScrubRange { partition, after, bytes: PAGE_BYTES });
     }
 
+    /// Handles a page of records, and starts comparing it with the chunk files if there may be any.
+    pub(crate) fn handle_scrub_page(&mut self, id: ReadId, page: Result<ScrubPage, ReadError>) {
+        let has_files = self.has_chunk_files();
+        let scrubs = &mut self.local.scrubs;
+        let Some(pending) = scrubs.reading.as_mut().filter(|page| page.id == id) else { return };
+        let partition = pending.partition;
+        let progress = scrubs.partitions.get(&partition).expect("dropping a partition cancels its page");
+        match page {
+            // A page that does not advance is read again.
+            Ok(page) if has_files && page.next.as_ref() != Some(&progress.after) => {
+                let pass = (!progress.is_requested).then_some(progress.pass);
+                let bits = self.env.view.layout.partition_bits();
+                let check = pending.spared.check_of(&page, &progress.after, pass, bits);
+                pending.checking = Some(page);
+                self.start_file_job(id, partition, FileTask::Check(check));
+            }
+            page => self.finish_scrub_page(id, page),
+        }
+    }
+
+    /// Handles the comparison of a page with the chunk files. If that failed, the scrub of the records still continues.
+    pub(crate) fn finish_file_check(&mut self, id: ReadId, findings: Result<FileFindings, ReadError>) {
+        let Some(mut pending) = self.local.scrubs.reading.take_if(|page| page.id == id) else { return };
+        self.env.counters.unreadable += u64::from(findings.is_err());
+        let mut findings = findings.unwrap_or_default();
+        // A write may have unlinked the file since the page was read.
+        findings.corrupt.retain(|key| !pending.written.contains(key.as_bytes()));
+        let is_done = self.apply_findings(pending.partition, findings, &pending.spared);
+        let page = pending.checking.take().filter(|_| is_done);
+        self.local.scrubs.reading = Some(pending);
+        self.finish_scrub_page(id, page.ok_or_else(|| ReadError("too many chunk files are corrupt".to_owned())));
+    }
+
     /// Advances a scrub by one page, and corrects the index rows that do not match their records.
-    pub(crate) fn finish_scrub_page(&mut self, id: ReadId, page: Result<ScrubPage, ReadError>) {
+    fn finish_scrub_page(&mut self, id: ReadId, page: Result<ScrubPage, ReadError>) {
         let (now, scrubs) = (self.now.instant, &mut self.local.scrubs);
         let Some(PendingPage { partition, written, .. }) = scrubs.reading.take_if(|page| page.id == id) else { return };
         let progress = scrubs.partitions.get_mut(&partition).expect("dropping a partition cancels its page");
@@ -221,6 +278,8 @@ impl ShardContext<'_> {
             progress.retry_at = now.after(RETRY_DELAY);
             return;
         };
+        let pages = if page.file_rows.is_empty() { 0 } else { page.bytes / PAGE_BYTES };
+        scrubs.extra_pages = u16::try_from(pages.saturating_sub(1)).unwrap_or(u16::MAX).into();
         if let Some(after) = page.next {
             (progress.after, progress.bytes) = (after, progress.bytes.saturating_add(page.bytes));
             if scrubs.save_at <= now {

@@ -20,6 +20,7 @@ use super::due_rows::DueRows;
 use super::durability::{DurabilityQueue, Waiter};
 use super::events::ShardEvent;
 use super::feed::FeedLog;
+use super::files::ChunkFiles;
 use super::hint_usage::HintUsage;
 use super::hints::Hints;
 use super::incarnations::Incarnations;
@@ -46,6 +47,7 @@ pub(crate) struct LocalState {
     /// The proposer ID that each other owner last reported. It only decides which owners a read asks first.
     pub(super) peer_proposers: BTreeMap<(PartitionId, PeerIndex), ActorId>,
     pub(super) items: PendingItems,
+    pub(super) files: ChunkFiles,
     pub(super) trees: MerkleTrees,
     pub(super) scrubs: Scrubs,
     pub(super) digest_codec: DigestCodec,
@@ -121,6 +123,7 @@ impl LocalState {
             proposers: BTreeMap::new(),
             peer_proposers: BTreeMap::new(),
             items: PendingItems::default(),
+            files: ChunkFiles::new(boot),
             trees,
             scrubs,
             digest_codec: DigestCodec::default(),
@@ -157,6 +160,10 @@ impl LocalState {
 
     pub(crate) fn items(&self) -> &PendingItems {
         &self.items
+    }
+
+    pub(crate) fn files(&self) -> &ChunkFiles {
+        &self.files
     }
 
     pub(crate) fn readiness(&self) -> &PartitionReadiness {
@@ -239,6 +246,11 @@ impl LocalState {
         (self.disk_level, self.disk_space) = (level, space);
     }
 
+    pub(crate) fn set_chunk_dir_level(&mut self, level: DiskLevel, space: DiskSpace) {
+        self.files.level = level;
+        self.files.space = space;
+    }
+
     /// Returns the partitions that are stored here, in order.
     pub(crate) fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> {
         self.partitions.keys().copied()
@@ -276,6 +288,7 @@ impl LocalState {
         }
         self.trees.remove(partition);
         self.scrubs.remove_partition(partition);
+        self.files.remove_partition(partition);
         self.due_rows.remove_partition(partition);
         self.rotate_actors(partition);
         self.readiness.drop_partition(partition);
@@ -469,6 +482,7 @@ impl LocalState {
     /// and replies to resume, in order.
     pub(crate) fn finish_commit(&mut self, sequence: u64) -> [Vec<Waiter>; 2] {
         self.due_rows.finish_commit();
+        self.files.finish_commit();
         let written = self.items.finish_commit(|item| self.durability.is_sync() || item.register().is_some());
         self.durability.commit(sequence, written)
     }

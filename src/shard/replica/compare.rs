@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use quorate_protocol::merkle::{FANOUT, MerkleTree, index_order};
 use quorate_protocol::purge::PurgeEpoch;
-use quorate_protocol::replica::{ItemPage, ItemRange, KeyKind, ReadError, ReadId};
-use quorate_protocol::types::Instant;
+use quorate_protocol::replica::{FileRow, FileTask, ItemPage, ItemRange, KeyKind, ReadError, ReadId};
+use quorate_protocol::types::{Instant, PartitionId};
 use quorate_protocol::wire::{
     BulkRepair, CompareReply, CompareRequest, DiffRequest, Failure, FailureCode, Frame, Header, Kind, PageReply,
     PageRequest,
@@ -40,9 +40,9 @@ struct PendingListing {
 enum ListingKind {
     /// The peer wants the keys and hashes of the items that may differ from its own.
     Diff(DiffRequest),
-    /// The peer wants complete items for a partition transfer. The field is the purge epoch in which they were
-    /// requested, with which the reply is labeled.
-    Records(PurgeEpoch),
+    /// The peer wants complete items for a partition transfer. The reply is labeled with the purge epoch in which
+    /// they were requested.
+    Records(PartitionId, PurgeEpoch),
 }
 
 /// The state machine that responds to peers' anti-entropy and partition transfer requests.
@@ -133,7 +133,7 @@ impl AntiEntropyServer {
             PendingListing {
                 source,
                 correlation: header.correlation,
-                kind: ListingKind::Records(cx.env().purge.epoch),
+                kind: ListingKind::Records(partition, cx.env().purge.epoch),
             },
         );
         self.queued_pages
@@ -180,6 +180,14 @@ impl AntiEntropyServer {
 
     /// Sends a page of keys or records to the peer that requested it.
     pub(crate) fn handle_page(&mut self, cx: &mut ShardContext<'_>, id: ReadId, page: Result<ItemPage, ReadError>) {
+        let page = match (page, self.listings.get(&id).map(|listing| &listing.kind)) {
+            (Ok(page), Some(ListingKind::Records(partition, _)))
+                if page.records.iter().any(|it| FileRow::is_row(it)) =>
+            {
+                return cx.start_file_job(id, *partition, FileTask::ReadPage(page));
+            }
+            (page, _) => page,
+        };
         let Some(PendingListing { source, correlation, kind }) = self.listings.remove(&id) else { return };
         let started_at = self.metered_page.take_if(|(metered_id, _)| *metered_id == id);
         match (page, kind) {
@@ -187,7 +195,7 @@ impl AntiEntropyServer {
                 let failure = Failure::new(FailureCode::Unreadable, error.to_string());
                 cx.env_mut().reply_failure(source, correlation, &failure);
             }
-            (Ok(page), ListingKind::Records(epoch)) => {
+            (Ok(page), ListingKind::Records(_, epoch)) => {
                 let keys = page.items.into_iter().map(|listed| listed.key);
                 let reply = PageReply { more: page.more, items: keys.zip(page.records).collect() };
                 let header = cx.env().response_header(Kind::PageReply, correlation).with_purge_epoch(epoch);

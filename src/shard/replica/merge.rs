@@ -6,10 +6,10 @@ use quorate_protocol::types::{Address, PartitionId};
 use quorate_protocol::version::Siblings;
 use quorate_protocol::wire::{Failure, FailureCode, Frame, Header, HintRequest, Kind, MergeReply, MergeRequest};
 
-use crate::env::{Destination, Source, Ticket, TicketTable, decode_failure};
+use crate::env::{Destination, Source, Ticket, TicketTable, deadline_of, decode_failure};
 use crate::local::{
-    ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem, latch_full_failure, may_start_deletion,
-    replaces_values,
+    IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem, latch_full_failure,
+    may_start_deletion, replaces_values,
 };
 
 /// A peer's merge or hint request that is waiting for the local copy to be read from disk.
@@ -42,11 +42,22 @@ impl ReplicaWriter {
             Destination::Handled => return Ok(()),
         };
         cx.env_mut().counters.replica_merges += 1;
+        let key = ItemKey::new(&address, hash);
+        let at = ItemRef::new(partition, &key);
         // I5 (checksums are end to end): verify before storing, so that the sender's corruption does not spread.
+        // Staging does that on another thread.
+        if cx.needs_file(address.table().as_bytes(), record.len())
+            && let Some(item) = Siblings::decode(&record).ok().filter(|item| item.register().is_none())
+            && let ticket = Ticket::ReplicaWrite(self.pending.next_id())
+            && let deadline = Some(deadline_of(source, &header))
+            && let Some(read) = cx.stage(at, &address, ticket, IncomingValues::Unverified(&item), deadline)
+        {
+            let merge = IncomingMerge { source, header, address, incoming: StoredItem::new(item, record) };
+            return self.continue_merge(cx, at, merge, read);
+        }
         let item = decode_verified(&address, &record)
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot merge a corrupt item: {error}")))?;
-        let key = ItemKey::new(&address, hash);
-        self.merge_into(cx, (source, header), ItemRef::new(partition, &key), &address, StoredItem::new(item, record))
+        self.merge_into(cx, (source, header), at, address, StoredItem::new(item, record))
     }
 
     pub(crate) fn accept_hint(
@@ -90,7 +101,7 @@ impl ReplicaWriter {
             .map_err(|error| Failure::new(FailureCode::BadInput, format!("cannot store a corrupt hint: {error}")))?;
         let epoch = header.purge_epoch.min(cx.env().purge.epoch);
         let key = ItemKey::new(&address, hash).hint_key(HintId { target, partition, epoch });
-        self.merge_into(cx, (source, header), ItemRef::new(partition, &key), &address, StoredItem::new(item, record))
+        self.merge_into(cx, (source, header), ItemRef::new(partition, &key), address, StoredItem::new(item, record))
     }
 
     /// Reads the local item or hint at `key` and merges a peer's item into it.
@@ -98,45 +109,68 @@ impl ReplicaWriter {
         &mut self,
         cx: &mut ShardContext<'_>,
         (source, header): (Source, Header),
-        ItemRef { partition, key }: ItemRef<'_>,
-        address: &Address,
+        at: ItemRef<'_>,
+        address: Address,
         incoming: StoredItem,
     ) -> Result<(), Failure> {
         let initial_policy = cx.env().initial_policy(address.table());
         let is_sufficient = |ours: &Siblings| replaces_values(&incoming.item, ours, initial_policy);
-        if let Some(item_header) = cx.read_cached_header(ItemRef::new(partition, key), is_sufficient) {
-            Self::merge(cx, (source, header), address, partition, key, incoming, Ok(Some(item_header)));
+        if let Some(item_header) = cx.read_cached_header(at, is_sufficient) {
+            Self::merge(cx, (source, header), &address, at.partition, at.key, incoming, Ok(Some(item_header)));
             return Ok(());
         }
-        let ticket = Ticket::ReplicaWrite(self.pending.next_id());
-        match cx.read_local(ItemRef::new(partition, key), address, ticket) {
-            LocalRead::Ready(copy) => Self::merge(cx, (source, header), address, partition, key, incoming, copy),
-            LocalRead::Pending => {
-                self.pending.insert(IncomingMerge { source, header, address: address.clone(), incoming });
+        let read = cx.read_part(at, &address, Ticket::ReplicaWrite(self.pending.next_id()), ReadNeed::Header);
+        self.continue_merge(cx, at, IncomingMerge { source, header, address, incoming }, read)
+    }
+
+    /// Merges a peer's item if `read` has enough of the local copy, and otherwise waits for it.
+    fn continue_merge(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        at: ItemRef<'_>,
+        merge: IncomingMerge,
+        read: LocalRead,
+    ) -> Result<(), Failure> {
+        match read {
+            LocalRead::Ready(Ok(Some(ours)))
+                if ours.is_header_only()
+                    && !replaces_values(
+                        &merge.incoming.item,
+                        &ours.item,
+                        cx.env().initial_policy(merge.address.table()),
+                    ) =>
+            {
+                let read = cx.read_local(at, &merge.address, Ticket::ReplicaWrite(self.pending.next_id()));
+                return self.continue_merge(cx, at, merge, read);
             }
+            LocalRead::Ready(copy) => {
+                let IncomingMerge { source, header, address, incoming } = merge;
+                Self::merge(cx, (source, header), &address, at.partition, at.key, incoming, copy);
+            }
+            LocalRead::Pending => self.pending.insert(merge),
             LocalRead::QueueFull => return Err(latch_full_failure()),
         }
         Ok(())
     }
 
-    /// Resumes merging a peer's item once the local copy has been read from disk, unless the request's deadline has
-    /// passed or its purge epoch or replica configuration is outdated.
-    pub(crate) fn handle_local_read(
-        &mut self,
-        cx: &mut ShardContext<'_>,
-        ItemRef { partition, key }: ItemRef<'_>,
-        id: u64,
-        copy: LocalCopy,
-    ) {
-        let Some(IncomingMerge { source, header, address, incoming }) = self.pending.remove(id) else { return };
-        if let Err(failure) = cx.check_deadline(source, &header).and_then(|()| cx.env_mut().check_purge_epoch(&header))
-        {
-            return cx.env_mut().reply_failure(source, header.correlation, &failure);
+    /// Resumes merging a peer's item once it is staged and the local copy has been read, unless the request's deadline
+    /// has passed or its purge epoch or replica configuration is outdated.
+    pub(crate) fn handle_local_read(&mut self, cx: &mut ShardContext<'_>, at: ItemRef<'_>, id: u64, copy: LocalCopy) {
+        let Some(merge) = self.pending.remove(id) else { return };
+        let IncomingMerge { source, header, .. } = merge;
+        if !cx.skips_checks_after_staging() {
+            let checked = cx.check_deadline(source, &header).and_then(|()| cx.env_mut().check_purge_epoch(&header));
+            if let Err(failure) = checked {
+                return cx.env_mut().reply_failure(source, header.correlation, &failure);
+            }
+            // Ownership may have changed during the read, and new owners may already have synced with this copy. The
+            // write must then not count toward a quorum under the old configuration.
+            if cx.env_mut().reject_if_stale(source, &header, at.partition) {
+                return;
+            }
         }
-        // Ownership may have changed during the read, and new owners may already have synced with this copy. The write
-        // must then not count toward a quorum under the old configuration.
-        if !cx.env_mut().reject_if_stale(source, &header, partition) {
-            Self::merge(cx, (source, header), &address, partition, key, incoming, copy);
+        if let Err(failure) = self.continue_merge(cx, at, merge, LocalRead::Ready(copy)) {
+            cx.env_mut().reply_failure(source, header.correlation, &failure);
         }
     }
 
@@ -174,7 +208,7 @@ impl ReplicaWriter {
                 cx.env_mut().counters.hints_rejected += 1;
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);
             }
-            if let Err(failure) = cx.check_space_for_merge(before, after)
+            if let Err(failure) = cx.check_space_for_item(key, before, after)
                 && !may_start_deletion(address.table().as_bytes(), after.saturating_sub(before))
             {
                 return cx.env_mut().reply_failure(source, header.correlation, &failure);

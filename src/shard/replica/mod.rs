@@ -25,7 +25,9 @@ use quorate_protocol::wire::{
 };
 
 use crate::env::{Destination, InjectedBug, Source, Ticket, TicketTable, decode_failure};
-use crate::local::{HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ReadDetail, ShardContext, latch_full_failure};
+use crate::local::{
+    HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ReadDetail, ReadNeed, ShardContext, latch_full_failure,
+};
 
 /// A read or inspect request that is waiting for the local copy of an item to be read from disk.
 #[derive(Debug)]
@@ -302,9 +304,13 @@ impl ReplicaReader {
         let key = ItemKey::new(address, hash);
         let item_header =
             detail.allows_header().then(|| cx.read_cached_header(ItemRef::new(partition, &key), |_| true)).flatten();
+        // A header implies that its values are intact, except in a pre-read: a delete must succeed even if they are lost.
+        let is_corrupt = detail == ReadDetail::HeaderIfLarge && cx.local().files().is_corrupt(&key);
+        let need = if detail.allows_header() && !is_corrupt { ReadNeed::Header } else { ReadNeed::Record };
+        let ticket = Ticket::ReplicaRead(self.pending.next_id());
         let local_read = match item_header {
             Some(item_header) => LocalRead::Ready(Ok(Some(item_header))),
-            None => cx.read_local(ItemRef::new(partition, &key), address, Ticket::ReplicaRead(self.pending.next_id())),
+            None => cx.read_part(ItemRef::new(partition, &key), address, ticket, need),
         };
         match local_read {
             LocalRead::Ready(copy) => Self::send_copy(cx, (source, header.correlation), partition, &key, copy, &detail),

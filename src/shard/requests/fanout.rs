@@ -17,7 +17,7 @@ use super::operation::{CoordinatorRole, Operation, ReadPurpose};
 use super::overwrite::encode_read_request;
 use super::replicate::Replicator;
 use super::timers::TimerKind;
-use crate::local::ShardContext;
+use crate::local::{ReadNeed, ShardContext};
 use crate::quorum::{ReplicaRead, Slot};
 
 /// Contacts more replicas until the received and outstanding replies are enough to meet the quorum, or until no replica
@@ -44,6 +44,7 @@ pub(super) fn fill_read_quorum(cx: &mut ShardContext<'_>, operation: &mut Operat
 pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operation) -> bool {
     // A verified owner reads its full local copy, so its peers need to send only the header of a large item.
     let has_full_local_copy = operation.role == CoordinatorRole::Owner && !cx.is_unverified(operation.partition);
+    let need = operation.read_need();
     let header = operation.request_header(cx, Kind::Read);
     loop {
         let Some(read) = &mut operation.read else { return false };
@@ -65,8 +66,8 @@ pub(super) fn send_next_read(cx: &mut ShardContext<'_>, operation: &mut Operatio
         }
         let request = ReadRequest { address: operation.address.clone(), dots: Vec::new() };
         // Ask for the full copy if values are known to be missing here.
-        let header = match has_full_local_copy && read.purpose != ReadPurpose::FetchContext && read.quorum.is_complete()
-        {
+        let has_values = need == ReadNeed::Header || has_full_local_copy && read.quorum.is_complete();
+        let header = match has_values && read.purpose != ReadPurpose::FetchContext {
             true => header.with_header_only(),
             false => header,
         };

@@ -135,6 +135,11 @@ pub(super) fn try_handle_retry(
     true
 }
 
+/// Returns whether no earlier write is known or suspected to have used the put's write ID.
+pub(super) fn is_new_write(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> bool {
+    write_id_status(cx, operation, item) == WriteIdStatus::Unused
+}
+
 /// Determines whether a put is new or a retry by looking for its write ID. The search covers the item, the local
 /// recent-writes log, and the earlier attempts that other replicas reported.
 fn write_id_status(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> WriteIdStatus {

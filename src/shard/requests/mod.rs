@@ -176,7 +176,7 @@ use self::overwrite::{is_pre_read_stale, needs_pre_read, set_pre_read_deadline};
 use self::read::{NextStep, ReadCoordinator};
 use self::replicate::Replicator;
 use self::timers::TimerKind;
-use self::write::{apply_write, covers_context, merge_remote_item, validate_put};
+use self::write::{apply_write, covers_context, keeps_unread_value, merge_remote_item, validate_put};
 use crate::env::{Destination, InjectedBug, Source, decode_failure};
 use crate::local::{ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, latch_full_failure, may_start_deletion};
 
@@ -282,6 +282,7 @@ impl RequestCoordinator {
         // Deletes are accepted on a nearly full disk, because they are the way to free space.
         if !request.mode.is_delete() && !may_start_deletion(request.address.table().as_bytes(), request.value.len()) {
             cx.check_space_for_new("new values")?;
+            cx.check_space_for_file(request.address.table().as_bytes(), request.value.len())?;
         }
         // Zero selects the default. A put needs R only for a pre-read.
         let quorum = cx.env().quorum(0, request.consistency.required)?;
@@ -289,6 +290,7 @@ impl RequestCoordinator {
         let address = request.address.clone();
         let consistency = Consistency { required: quorum.w(), ..request.consistency };
         let put = PutState {
+            skips_values: request.mode.is_delete() && cx.uses_files(address.table().as_bytes()),
             request,
             context,
             read_quorum: Consistency { required: quorum.r(), ..consistency },
@@ -382,6 +384,13 @@ impl RequestCoordinator {
         }
         operation.timings.record_local_read(cx.now());
         let mut item = merge_remote_item(cx, operation, existing.as_ref());
+        if keeps_unread_value(cx, operation, &item) {
+            let put = operation.request.put_mut();
+            put.skips_values = false;
+            put.stage = PutStage::Unread;
+            let id = replicator.in_flight.reassign_id(id).expect("the operation was looked up above");
+            return self.prepare_put(cx, id);
+        }
         if try_handle_retry(replicator, cx, id, existing.as_ref(), &mut item) {
             return;
         }

@@ -24,7 +24,7 @@ use quorate_protocol::wire::{Failure, FailureCode, Header, Kind, PutRequest, Wri
 use super::stats::Verb;
 use super::timings::RequestTimings;
 use crate::env::{InjectedBug, Now, Output, Owners, ShardEnv, Source, deadline_of, remaining_ms};
-use crate::local::{ItemRef, ShardContext, StoredItem};
+use crate::local::{ItemRef, ReadNeed, ShardContext, StoredItem};
 use crate::quorum::{ReadQuorum, Slot, SlotSet, WriteQuorum};
 
 /// A get or put that this shard coordinates.
@@ -152,6 +152,14 @@ impl Operation {
         put.stage.reads().is_none() && !is_retry && local_item.versions().iter().all(is_superseded)
     }
 
+    /// Returns the part of the local copy that the request needs.
+    pub(super) fn read_need(&self) -> ReadNeed {
+        match &self.request {
+            ClientRequest::Put(put) if put.skips_values => ReadNeed::Header,
+            ClientRequest::Put(_) | ClientRequest::Get { .. } => ReadNeed::Record,
+        }
+    }
+
     /// Starts counting the acknowledgments of a put toward its quorum.
     pub(super) fn start_write_quorum(&mut self, env: &ShardEnv) {
         let quorums = env.quorums(&self.owners, self.consistency.required, Some(InjectedBug::WriteCurrentSetOnly));
@@ -253,6 +261,9 @@ pub(crate) struct PutState {
     pub(super) pre_read_epoch: PurgeEpoch,
     /// Whether an earlier attempt of this write may have been sent. The put then leaves a receipt in the item.
     pub(super) is_repeat: bool,
+    /// Whether this is a delete that reads only headers, so that it opens no chunk file. It starts again with values if
+    /// the item would keep one.
+    pub(super) skips_values: bool,
     pub(super) stage: PutStage,
 }
 
@@ -409,6 +420,11 @@ pub(crate) struct ReadState {
 }
 
 impl ReadState {
+    /// Returns whether the merge of the replies has the values that the request needs.
+    pub(super) fn has_values(&self, need: ReadNeed) -> bool {
+        need == ReadNeed::Header || self.quorum.is_complete()
+    }
+
     /// Creates the state for a new quorum read. The coordinator starts as contacted, because its own copy is always
     /// read.
     pub(crate) fn new(quorum: ReadQuorum, purpose: ReadPurpose, local_slot: Slot) -> Self {

@@ -32,7 +32,7 @@ use super::replicate::Replicator;
 use super::timers::TimerKind;
 use super::write_order::id_time;
 use crate::env::{InjectedBug, remaining_ms};
-use crate::local::ShardContext;
+use crate::local::{ReadNeed, ShardContext};
 use crate::quorum::Slot;
 
 /// The timeout of the pre-read, as a multiple of the timeout for a replica write. The read may have to wait for the
@@ -127,12 +127,12 @@ pub(super) fn is_pre_read_stale(cx: &ShardContext<'_>, put: &PutState, policy: C
     is_cut_raised || put.is_overwrite(policy) && pre_read.has_unconfirmed
 }
 
-/// Returns the result of a read as an item that has all of its values.
+/// Returns the result of a read as an item that has all of its values, unless the put needs none.
 ///
 /// This is normally the merge of all replies. If some version arrived only as a header and its value was not fetched,
 /// the merge cannot be stored, so this function returns the local copy alone.
-pub(super) fn complete_item(read: &ReadState, local_slot: Slot) -> Siblings {
-    match read.quorum.is_complete() {
+pub(super) fn complete_item(read: &ReadState, local_slot: Slot, need: ReadNeed) -> Siblings {
+    match read.has_values(need) {
         true => read.quorum.merged().clone(),
         false => read.quorum.copy_of(local_slot).cloned().unwrap_or_default(),
     }

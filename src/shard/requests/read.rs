@@ -49,7 +49,8 @@ use super::stats::Verb;
 use super::timers::TimerKind;
 use crate::env::{Correlation, InjectedBug, Output, Ticket, TicketTable};
 use crate::local::{
-    HintRead, HintReads, ItemRef, LocalCopy, LocalRead, ShardContext, StoreCause, StoredItem, decode_header_reply,
+    HintRead, HintReads, IncomingValues, ItemRef, LocalCopy, LocalRead, ReadNeed, ShardContext, StoreCause, StoredItem,
+    decode_header_reply,
 };
 use crate::quorum::{
     GetFinalAction, GetResponse, QuorumStatus, ReadQuorum, ReplicaAck, ReplicaRead, Slot, WriteQuorum,
@@ -127,7 +128,7 @@ impl ReadCoordinator {
         next
     }
 
-    /// Starts reading the local copy of the operation's item.
+    /// Starts reading the local copy of the operation's item, after staging the values that it is about to store.
     ///
     /// If the result is `LocalRead::Pending`, `purpose` is saved in `local_reads` until storage delivers the copy.
     pub(super) fn read_local(
@@ -136,8 +137,18 @@ impl ReadCoordinator {
         operation: &Operation,
         purpose: LocalReadPurpose,
     ) -> LocalRead {
-        let result =
-            cx.read_local(operation.item_ref(), &operation.address, Ticket::Request(self.local_reads.next_id()));
+        let ticket = Ticket::Request(self.local_reads.next_id());
+        let Operation { address, deadline, .. } = operation;
+        let (incoming, need) = match (&purpose, &operation.read) {
+            (LocalReadPurpose::Write(_), _) => {
+                (Some(IncomingValues::Put(&operation.request.put().request)), operation.read_need())
+            }
+            (LocalReadPurpose::QuorumRead(_), _) => (None, operation.read_need()),
+            (_, read) => (read.as_ref().map(|read| IncomingValues::Verified(read.quorum.merged())), ReadNeed::Record),
+        };
+        let staged =
+            incoming.and_then(|values| cx.stage(operation.item_ref(), address, ticket, values, Some(*deadline)));
+        let result = staged.unwrap_or_else(|| cx.read_part(operation.item_ref(), address, ticket, need));
         if matches!(result, LocalRead::Pending) {
             self.local_reads.insert(purpose);
         }
@@ -159,6 +170,9 @@ impl ReadCoordinator {
         let unverified = cx.is_unverified(operation.partition);
         let reply = match local {
             Err(_) => ReplicaRead::Unknown,
+            Ok(Some(stored)) if stored.is_header_only() => {
+                decode_header_reply(&operation.address, &stored.record, unverified, false)
+            }
             Ok(stored) => ReplicaRead::Full { item: stored.map(|stored| stored.item).unwrap_or_default(), unverified },
         };
         if cx.poll_durable(&operation.key, Ticket::Request(self.deferred.next_id())) {
@@ -434,7 +448,9 @@ impl ReadCoordinator {
                 }
             }
             (_, QuorumStatus::Failed) => replicator.fail(cx, id),
-            (_, QuorumStatus::Met) if !read.quorum.is_complete() => return self.fetch_values(replicator, cx, id),
+            (_, QuorumStatus::Met) if !read.has_values(operation.read_need()) => {
+                return self.fetch_values(replicator, cx, id);
+            }
             (ReadPurpose::PreRead, QuorumStatus::Met) => return finish_read_before_write(cx, operation),
             (ReadPurpose::ClientRead, QuorumStatus::Met) if !cx.can_evaluate_expiry(read.quorum.merged()) => {
                 return NextStep::ForwardGet(id);
@@ -634,7 +650,8 @@ impl ReadCoordinator {
                 continue;
             }
             let merged = StoredItem::new(item.clone(), record.clone());
-            match cx.read_local(ItemRef::new(partition, key), address, Ticket::Request(self.local_reads.next_id())) {
+            let ticket = Ticket::Request(self.local_reads.next_id());
+            match cx.read_for_merge(ItemRef::new(partition, key), address, ticket, item) {
                 LocalRead::Ready(local) => {
                     cx.repair(address, ItemRef::new(partition, key), merged, local, StoreCause::Maintenance);
                 }
@@ -660,13 +677,14 @@ fn read_covers_context(operation: &Operation, read: &ReadState) -> bool {
 /// Ends the read of other replicas that precedes a put, and saves the merged item in the put's state.
 fn finish_read_before_write(cx: &mut ShardContext<'_>, operation: &mut Operation) -> NextStep {
     let Some(mut read) = operation.read.take() else { return NextStep::Wait };
+    let need = operation.read_need();
     let stage = &mut operation.request.put_mut().stage;
-    let mut merged = complete_item(&read, operation.local_slot);
+    let mut merged = complete_item(&read, operation.local_slot, need);
     if let Some(earlier) = stage.reads() {
         merged.join(&earlier.item, cx.env().initial_policy(operation.address.table()));
     }
     let reads = stage.reads_mut();
-    let is_checked = read.quorum.status() == QuorumStatus::Met && read.quorum.is_complete();
+    let is_checked = read.quorum.status() == QuorumStatus::Met && read.has_values(need);
     match (read.purpose, &mut reads.pre_read) {
         (ReadPurpose::FetchContext, _) => reads.fetched_context = true,
         (_, Some(pre_read)) => pre_read.is_checked = is_checked,

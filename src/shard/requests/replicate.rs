@@ -161,7 +161,7 @@ impl Replicator {
         if item.join(&merged, initial_policy) {
             let record = item.to_record();
             let old_bytes = stored.as_ref().map_or(0, |stored| stored.record.len());
-            let space_check = cx.check_space_for_merge(old_bytes, record.len());
+            let space_check = cx.check_space_for_item(&key, old_bytes, record.len());
             if space_check.and_then(|()| cx.check_hint_capacity(&key, old_bytes, record.len())).is_err() {
                 return self.on_replica_write_failed(cx, id, local_slot);
             }

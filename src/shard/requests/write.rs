@@ -16,6 +16,7 @@ use quorate_protocol::version::{
 };
 use quorate_protocol::wire::{Failure, FailureCode, PutRequest, WriteMode};
 
+use super::idempotency::is_new_write;
 use super::operation::{CoordinatorRole, Operation, PutStage, PutState};
 use super::replicate::Replicator;
 use super::touch::{apply_touch, touched_writes, validate_touch};
@@ -105,6 +106,23 @@ pub(super) fn merge_remote_item(
     item
 }
 
+/// Returns whether a delete that has read only headers could leave a value in `item`, and would thus lose it.
+pub(super) fn keeps_unread_value(cx: &ShardContext<'_>, operation: &Operation, item: &Siblings) -> bool {
+    let put = operation.request.put();
+    if !put.skips_values || item.is_deleted() {
+        return false;
+    }
+    let policy = cx.env().view.policy(operation.address.table());
+    let Ok(order) = WriteOrder::new(cx, put, arrival_time(cx, operation), policy) else { return true };
+    let is_new = is_new_write(cx, operation, item);
+    let is_unread = |version: &&Version| !version.tombstone && version.value.is_empty();
+    item.versions().iter().filter(is_unread).any(|version| !is_new || !order.replaces(version))
+}
+
+fn arrival_time(cx: &ShardContext<'_>, operation: &Operation) -> WallTime {
+    Now { wall_time: cx.env().corrected_wall_time(cx.now()), ..cx.now() }.wall_time_at(operation.arrived_at)
+}
+
 /// Applies a new write to `item`, stores the result in the current event-loop turn and sends it to the other owners.
 ///
 /// `existing` is the local copy and `item` is the result of [`merge_remote_item`]. Every check runs before the dot is
@@ -122,8 +140,7 @@ pub(super) fn apply_write(
 ) -> Result<(), Failure> {
     let operation = replicator.operation(id).expect("the caller checked that the operation is in flight");
     let context = resolve_context(cx, operation, item)?;
-    let arrival =
-        Now { wall_time: cx.env().corrected_wall_time(cx.now()), ..cx.now() }.wall_time_at(operation.arrived_at);
+    let arrival = arrival_time(cx, operation);
     let dot = match operation.request.put().request.mode {
         WriteMode::Touch => apply_touch(cx, operation, arrival, existing, item)?,
         _ => add_version(cx, operation, &context, arrival, existing, item)?,

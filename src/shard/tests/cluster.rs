@@ -31,7 +31,10 @@ use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 pub(super) use super::disk::TestDisk;
-use crate::{ABSENT_AFTER, FeedConfig, InjectedBug, Now, Output, Shard, ShardConfig, Source, SourceId};
+use crate::{
+    ABSENT_AFTER, ChunkFileConfig, FeedConfig, FileTables, InjectedBug, Now, Output, Shard, ShardConfig, Source,
+    SourceId,
+};
 
 /// A test node with one shard, a purge tracker and a disk. Only the disk survives a crash.
 #[derive(Default)]
@@ -102,6 +105,10 @@ const CLIENT_ID_BASE: u64 = 1 << 32;
 pub(super) const VALUE_BYTES_MAX: usize = 10_000;
 /// The limit on hint bytes per hint target, which is enough for only a few hints.
 pub(super) const HINT_BYTES_MAX: u64 = 4_000;
+
+/// The settings of the chunk files, with which a shard writes one value at a time.
+const CHUNK_FILES: ChunkFileConfig =
+    ChunkFileConfig { tables: FileTables::Chunks, value_bytes_min: 1_000, staged_bytes_max: 1 };
 
 impl TestCluster {
     pub(crate) fn new(nodes: u16, replicas: u8, durability: Durability) -> Self {
@@ -179,6 +186,7 @@ impl TestCluster {
             skew_max: HLC_AHEAD_MAX,
             receipt_window: HLC_AHEAD_MAX,
             feed: self.feed,
+            chunk_files: CHUNK_FILES,
         };
         let node = &mut self.nodes[at];
         let mut seed = [0; 32];
@@ -388,6 +396,10 @@ impl TestCluster {
             while let Some((id, range)) = node.disk.feed_reads.pop_if(|_| !node.disk.hold_feed_reads) {
                 let rows = node.disk.feed_page(&range);
                 shard.handle_feed_rows(now, id, Ok(rows), &mut node.disk);
+            }
+            while let Some((id, job)) = node.disk.file_jobs.pop_front_if(|_| !node.disk.hold_file_jobs) {
+                let outcome = job.run(&mut node.disk.files);
+                shard.handle_file_job(now, id, outcome, &mut node.disk);
             }
             let more = shard.has_turn();
             for output in outputs {

@@ -1,13 +1,14 @@
 //! In-memory storage for test nodes, which lets a test control when reads complete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use quorate_protocol::merkle::ListedItem;
 use quorate_protocol::replica::{
-    Batch, DigestRange, FeedRange, FeedRowId, FeedSeek, HintPage, HintRange, ItemKey, ItemPage, ItemRange, KeyRange,
-    Lookup, MapCursor, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage, ScanRange, ScrubPage,
-    ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family, replica_config_key, verified_header,
+    Batch, DigestRange, FeedRange, FeedRowId, FeedSeek, FileJob, HintPage, HintRange, ItemKey, ItemPage, ItemRange,
+    KeyRange, Lookup, MapCursor, MemoryChunkDir, PartitionImage, RangePage, ReadError, ReadId, RecordDigest, ScanPage,
+    ScanRange, ScrubPage, ScrubRange, Storage, StoredFeedRow, hint_prefix, is_in_hints_family, replica_config_key,
+    verified_header,
 };
 use quorate_protocol::ring::{ReplicaConfig, ReplicaSet};
 use quorate_protocol::types::PartitionId;
@@ -52,6 +53,10 @@ pub(super) struct TestDisk {
     pub(super) feed_reads: Vec<(ReadId, FeedRange)>,
     /// Whether `feed_reads` stay pending instead of completing at the end of the turn.
     pub(super) hold_feed_reads: bool,
+    pub(super) files: MemoryChunkDir,
+    pub(super) file_jobs: VecDeque<(ReadId, FileJob)>,
+    /// Whether `file_jobs` stay pending instead of running at the end of the turn.
+    pub(super) hold_file_jobs: bool,
     /// The state that the purge tracker has stored.
     pub(super) purge_record: Option<Bytes>,
 }
@@ -84,6 +89,7 @@ impl TestDisk {
 
     pub(super) fn drop_partition(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
+        self.files.files.retain(|(at, _), _| *at != partition);
         self.items.retain(|(at, key), _| *at != partition || is_in_hints_family(key));
     }
 
@@ -124,7 +130,7 @@ impl TestDisk {
         let record = |listed: &ListedItem| self.items[&(range.partition, listed.key.clone())].clone();
         let mut bytes = 0;
         let fits = |listed: &&ListedItem| {
-            bytes += record(listed).len();
+            bytes += listed.bytes as usize;
             range.record_bytes == 0 || bytes <= range.record_bytes
         };
         let limit = items.iter().take(range.limit).take_while(fits).count().max(1);
@@ -173,7 +179,9 @@ impl Storage for TestDisk {
         Some((verified_header(key.as_bytes(), record)?, RecordDigest::of(key.as_bytes(), record)))
     }
 
-    fn start_file_job(&mut self, _: ReadId, _: quorate_protocol::replica::FileJob) {}
+    fn start_file_job(&mut self, id: ReadId, job: FileJob) {
+        self.file_jobs.push_back((id, job));
+    }
 
     fn invalidate_cache(&mut self) {
         self.cache_invalidations += 1;

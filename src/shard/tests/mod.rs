@@ -2,6 +2,7 @@
 
 mod anti_entropy;
 mod backups;
+mod chunk_files;
 pub(crate) mod cluster;
 mod dead_owners;
 mod disk;

@@ -105,6 +105,7 @@ fn scrub_keeps_the_index_row_of_a_concurrent_write() {
         }
         let node = &mut cluster.nodes[1];
         node.shard.as_mut().unwrap().handle_scrub(cluster.now, id, Ok(page), &mut node.disk);
+        cluster.run_turn(1);
     }
     cluster.advance(Duration::from_millis(1));
     assert_eq!(shard(&cluster, 1).counters().corruptions_detected, 1);

@@ -1,0 +1,288 @@
+//! Staging: writing the large values of an incoming item to chunk files, before the local copy is read.
+//!
+//! A shard writes a limited number of bytes at once, and further values wait in arrival order. A request that waits
+//! keeps its share of the memory budget of its stream or shard, so a slow disk slows down the senders.
+
+use bytes::Bytes;
+use quorate_protocol::replica::{
+    ChunkFile, FileName, FileTask, ItemKey, Lookup, ReadId, UnreadableCopy, UnverifiedValues,
+};
+use quorate_protocol::types::{Address, Instant, PartitionId, WriteId};
+use quorate_protocol::version::{Dot, ItemHeader, Siblings, Version};
+use quorate_protocol::wire::PutRequest;
+
+use super::corruption::file_position;
+use super::{ChunkFiles, StoredRow};
+use crate::env::{InjectedBug, Ticket};
+use crate::local::pending::{ReadNeed, ReadWaiter, ResumedRead};
+use crate::local::{DiskLevel, ItemRef, LocalCopy, LocalRead, ShardContext};
+
+/// The bytes that a shard writes at once. They keep a disk busy, and take a hard disk a quarter of a second.
+pub(super) const STAGED_BYTES_MAX: usize = 32 << 20;
+/// The bytes that may wait to be written. The memory budgets of requests normally stop the senders long before.
+const WAITING_BYTES_MAX: usize = 512 << 20;
+
+/// The values that an operation is about to merge into a local copy.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum IncomingValues<'a> {
+    /// The value of a put, whose checksum has been verified.
+    Put(&'a PutRequest),
+    /// The values of an item whose checksums have been verified.
+    Verified(&'a Siblings),
+    /// The values of an item whose checksums staging must verify.
+    Unverified(&'a Siblings),
+}
+
+/// The identity of a value that may not have a version yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ValueId {
+    dot: Option<Dot>,
+    write_id: WriteId,
+    checksum: u64,
+    bytes: usize,
+}
+
+impl ValueId {
+    fn of(version: &Version) -> Self {
+        let Version { dot, write_id, checksum, .. } = *version;
+        Self { dot: Some(dot), write_id, checksum, bytes: version.value.len() }
+    }
+
+    fn is_known_to(self, item: &Siblings) -> bool {
+        self.dot.map_or_else(|| item.versions_of(self.write_id).next().is_some(), |dot| item.knows(dot))
+    }
+}
+
+/// A durable file that no row names yet.
+#[derive(Debug)]
+pub(crate) struct StagedFile {
+    key: ItemKey,
+    value: ValueId,
+    pub(super) file: ChunkFile,
+}
+
+impl StagedFile {
+    /// Returns whether the file has the value of this version of the item at `key`.
+    pub(super) fn holds(&self, key: &ItemKey, version: &Version) -> bool {
+        self.key == *key && self.value == ValueId { dot: self.value.dot.and(Some(version.dot)), ..ValueId::of(version) }
+    }
+}
+
+/// An operation that waits for its values to be written.
+#[derive(Debug)]
+pub(super) struct Staging {
+    partition: PartitionId,
+    key: ItemKey,
+    address: Address,
+    ticket: Ticket,
+    deadline: Option<Instant>,
+    values: Vec<(ValueId, FileName, Bytes)>,
+    unverified: Option<UnverifiedValues>,
+    /// The local copy from before the staging, for [`InjectedBug::MergeBeforeStaging`].
+    stale_copy: Option<LocalCopy>,
+}
+
+impl Staging {
+    fn bytes(&self) -> usize {
+        self.values.iter().map(|(id, ..)| id.bytes).sum()
+    }
+
+    fn fail(self, files: &mut ChunkFiles, reason: &str) -> ResumedRead {
+        for (_, name, _) in &self.values {
+            files.unsettled.remove(&name.counter);
+        }
+        let waiter = ReadWaiter::new(self.ticket, ReadNeed::Record);
+        ResumedRead { partition: self.partition, key: self.key, waiter, copy: Err(staging_error(reason)) }
+    }
+}
+
+impl ChunkFiles {
+    /// Returns whether a value of `partition` is being staged.
+    pub(crate) fn is_staging(&self, partition: PartitionId) -> bool {
+        self.writing.values().chain(&self.waiting).any(|staging| staging.partition == partition)
+    }
+}
+
+impl ShardContext<'_> {
+    /// Reads the local copy into which the verified item `theirs` is to be merged, after staging its large values.
+    pub(crate) fn read_for_merge(
+        &mut self,
+        at: ItemRef<'_>,
+        address: &Address,
+        ticket: Ticket,
+        theirs: &Siblings,
+    ) -> LocalRead {
+        let staged = self.stage(at, address, ticket, IncomingValues::Verified(theirs), None);
+        staged.unwrap_or_else(|| self.read_local(at, address, ticket))
+    }
+
+    /// Stages the values that need a file, and then reads the local copy like [`Self::read_local`]. Returns `None` and
+    /// does nothing if no value needs one.
+    ///
+    /// The copy is reported as unavailable if staging fails, or could not start before `deadline`.
+    pub(crate) fn stage(
+        &mut self,
+        at: ItemRef<'_>,
+        address: &Address,
+        ticket: Ticket,
+        incoming: IncomingValues<'_>,
+        deadline: Option<Instant>,
+    ) -> Option<LocalRead> {
+        if at.key.is_hint() || !self.uses_files(address.table().as_bytes()) {
+            return None;
+        }
+        let values = self.values_to_stage(at, incoming);
+        if values.is_empty() {
+            return None;
+        }
+        if self.local.files.waiting_bytes >= WAITING_BYTES_MAX {
+            let reason = format!("too many bytes are waiting for the disk (limit: {WAITING_BYTES_MAX})");
+            return Some(LocalRead::Ready(Err(staging_error(&reason))));
+        }
+        let position = file_position(at.key.as_bytes(), self.env.view.layout.partition_bits())?;
+        let stale_copy = self.env.has_bug(InjectedBug::MergeBeforeStaging).then(|| self.stale_copy(at, address));
+        let files = &mut self.local.files;
+        let mut name = || {
+            let counter = files.next_counter;
+            files.next_counter += 1;
+            files.unsettled.insert(counter);
+            FileName { position, writer: files.writer, counter }
+        };
+        let unverified = match incoming {
+            IncomingValues::Unverified(item) => Some(item.versions().to_vec()),
+            IncomingValues::Put(_) | IncomingValues::Verified(_) => None,
+        };
+        let staging = Staging {
+            partition: at.partition,
+            key: at.key.clone(),
+            address: address.clone(),
+            ticket,
+            deadline,
+            values: values.into_iter().map(|(id, value)| (id, name(), value)).collect(),
+            unverified: unverified.map(|versions| UnverifiedValues { address: address.clone(), versions }),
+            stale_copy: stale_copy.flatten(),
+        };
+        if files.waiting.is_empty() && files.writing_bytes < self.env.config.chunk_files.staged_bytes_max {
+            self.start_writing(staging);
+        } else {
+            self.env.counters.stagings_delayed += 1;
+            files.waiting_bytes += staging.bytes();
+            files.waiting.push_back(staging);
+        }
+        Some(LocalRead::Pending)
+    }
+
+    fn values_to_stage(&mut self, at: ItemRef<'_>, incoming: IncomingValues<'_>) -> Vec<(ValueId, Bytes)> {
+        let mut values = match incoming {
+            IncomingValues::Put(PutRequest { write_id, checksum, value, .. }) => {
+                let id = ValueId { dot: None, write_id: *write_id, checksum: *checksum, bytes: value.len() };
+                vec![(id, value.clone())]
+            }
+            IncomingValues::Verified(item) | IncomingValues::Unverified(item) => {
+                item.versions().iter().map(|version| (ValueId::of(version), version.value.clone())).collect()
+            }
+        };
+        values.retain(|(id, _)| id.bytes >= self.env.config.chunk_files.value_bytes_min);
+        // A repair replaces all files of the item, and needs no more space than they did.
+        if values.is_empty() || self.local.corrupt.is_repairing(at.key) {
+            return values;
+        }
+        // The caller's check for space will refuse the item.
+        if self.local.disk_level.max(self.local.files.level) == DiskLevel::Emergency {
+            return Vec::new();
+        }
+        if let Some(ours) = self.peek_header(at) {
+            values.retain(|(id, _)| !id.is_known_to(&ours));
+        }
+        values
+    }
+
+    /// Returns the header of the local copy if it is in memory. It may be outdated when staging ends.
+    fn peek_header(&mut self, at: ItemRef<'_>) -> Option<Siblings> {
+        if let Some(stored) = self.local.items.written.get(at.key) {
+            return Some(stored.item.clone());
+        }
+        // The result of a pending lookup is ignored, but warms the cache for the read that follows.
+        let id = self.next_read_id();
+        let Lookup::Ready(Ok(Some(stored))) = self.storage.read(id, at.partition, at.key) else { return None };
+        let header = match StoredRow::decode(at.key, &stored) {
+            Some(row) => row.decoded.header().clone(),
+            None => ItemHeader::extract(&stored).ok()?,
+        };
+        Some(ItemHeader::decode(&header).ok()?.into_parts().0)
+    }
+
+    fn stale_copy(&mut self, at: ItemRef<'_>, address: &Address) -> Option<LocalCopy> {
+        let copy = self.read_or_latch(at, address, ReadNeed::Record);
+        copy.filter(Result::is_ok)
+    }
+
+    fn start_writing(&mut self, mut staging: Staging) {
+        let id = self.next_read_id();
+        let values = staging.values.iter().map(|(_, name, value)| (*name, value.clone())).collect();
+        self.start_file_job(id, staging.partition, FileTask::Write(values, staging.unverified.take()));
+        self.local.files.writing_bytes += staging.bytes();
+        self.local.files.writing.insert(id, staging);
+    }
+
+    /// Reads the local copy for an operation whose values have been written. Returns `None` if that read is pending.
+    pub(crate) fn finish_staging(&mut self, id: ReadId, result: Result<Vec<ChunkFile>, String>) -> Option<ResumedRead> {
+        let staging = self.local.files.writing.remove(&id)?;
+        self.local.files.writing_bytes -= staging.bytes();
+        let written = match result {
+            Ok(written) => written,
+            Err(reason) => {
+                self.env.counters.stagings_failed += 1;
+                return Some(staging.fail(&mut self.local.files, &reason));
+            }
+        };
+        self.env.counters.chunk_files_written += written.len() as u64;
+        let Staging { partition, key, address, ticket, values, stale_copy, .. } = staging;
+        let staged = values.iter().zip(written).map(|(it, file)| StagedFile { key: key.clone(), value: it.0, file });
+        let waiter = ReadWaiter { ticket, need: ReadNeed::Record, staged: staged.collect() };
+        match stale_copy.or_else(|| self.read_or_latch(ItemRef::new(partition, &key), &address, waiter.need)) {
+            Some(copy) => return Some(ResumedRead { partition, key, waiter, copy }),
+            None => self.local.items.enqueue(&key, waiter),
+        }
+        None
+    }
+
+    /// Starts the waiting stagings that fit the limit now. Returns early with one whose deadline has passed.
+    pub(crate) fn poll_waiting_stagings(&mut self) -> Option<ResumedRead> {
+        while self.local.files.writing_bytes < self.env.config.chunk_files.staged_bytes_max {
+            let staging = self.local.files.waiting.pop_front()?;
+            self.local.files.waiting_bytes -= staging.bytes();
+            if staging.deadline.is_some_and(|deadline| deadline <= self.now.instant) {
+                return Some(staging.fail(&mut self.local.files, "the disk was busy until the request's deadline"));
+            }
+            self.start_writing(staging);
+        }
+        None
+    }
+
+    /// Lets `store` use the `staged` files while `resume` runs, and then removes those that it has not used.
+    pub(crate) fn with_staged(
+        &mut self,
+        partition: PartitionId,
+        staged: Vec<StagedFile>,
+        resume: impl FnOnce(&mut Self),
+    ) {
+        self.local.files.offered = staged;
+        resume(self);
+        let files = &mut self.local.files;
+        let unused: Vec<FileName> = files.offered.drain(..).map(|staged| staged.file.name).collect();
+        for name in &unused {
+            files.unsettled.remove(&name.counter);
+        }
+        self.unlink(partition, unused);
+    }
+
+    /// Returns whether an operation that resumes after staging omits its checks, because of an injected bug.
+    pub(crate) fn skips_checks_after_staging(&self) -> bool {
+        self.env.has_bug(InjectedBug::NoChecksAfterStaging) && !self.local.files.offered.is_empty()
+    }
+}
+
+fn staging_error(reason: &str) -> UnreadableCopy {
+    UnreadableCopy::Unavailable(format!("cannot write a chunk file: {reason}"))
+}

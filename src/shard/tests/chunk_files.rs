@@ -1,0 +1,315 @@
+//! Tests of I35 (rows keep their files): staging, unlinking, repairs and scrubs of chunk files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::formats::{ClusterFormats, FormatLevel};
+use quorate_protocol::replica::{FileName, FileRow, FileTask};
+use quorate_protocol::types::{Address, CHUNKS_TABLE, Consistency, Durability};
+use quorate_protocol::version::{Siblings, checksum};
+use quorate_protocol::wire::{FailureCode, Frame, Kind, PutRequest, WriteMode};
+
+use super::anti_entropy::{drop_merges_to, heal_network, locate, run_exchanges, shard, three_nodes};
+use super::cluster::{TestCluster, TestDisk, put_request, table_address, values};
+use super::rebalance::{change_layout, finish_rebalance, three_owners_of};
+use crate::{DiskLevel, DiskSpace};
+
+fn chunk(key: &str) -> Address {
+    table_address(CHUNKS_TABLE, key)
+}
+
+fn value(id: u128) -> String {
+    format!("{id:02000}")
+}
+
+fn put(address: &Address, id: u128) -> PutRequest {
+    put_request(address, id, &value(id), &Bytes::new())
+}
+
+fn delete(address: &Address, id: u128, token: &Bytes) -> PutRequest {
+    let put = put_request(address, id, "", token);
+    let mode = if token.is_empty() { WriteMode::DeleteCurrent } else { WriteMode::Delete };
+    PutRequest { mode, checksum: checksum(address, put.write_id, true, &[]), ..put }
+}
+
+fn file_counts(cluster: &TestCluster) -> Vec<usize> {
+    cluster.nodes.iter().map(|node| node.disk.files.files.len()).collect()
+}
+
+/// Returns the values that a node has for an item, all of which must be in files.
+fn values_in_files(cluster: &mut TestCluster, at: usize, address: &Address) -> Vec<Bytes> {
+    let (partition, key) = locate(cluster, address);
+    let disk = &mut cluster.nodes[at].disk;
+    let row = FileRow::decode(&key, &disk.items[&(partition, key.clone())]).expect("the item has a file row");
+    let item = Siblings::decode(&row.read(&mut disk.files, partition).unwrap()).unwrap();
+    let live = item.versions().iter().filter(|version| !version.tombstone);
+    let values: Vec<Bytes> = live.map(|version| version.value.clone()).collect();
+    assert_eq!(row.files().count(), values.len());
+    values
+}
+
+fn release_file_jobs(cluster: &mut TestCluster, at: usize) {
+    cluster.nodes[at].disk.hold_file_jobs = false;
+    cluster.run_turn(at);
+    cluster.deliver_all();
+}
+
+fn scrub(cluster: &mut TestCluster, at: usize) {
+    cluster.nodes[at].shard.as_mut().unwrap().scrub(cluster.now);
+    run_exchanges(cluster);
+}
+
+fn flip_bits(cluster: &mut TestCluster, at: usize) {
+    for contents in cluster.nodes[at].disk.files.files.values_mut() {
+        *contents = [b"x", &contents[1..]].concat().into();
+    }
+}
+
+#[test]
+fn only_large_chunks_get_files_and_only_at_format_level_2() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.put(0, &put(&table_address("t", "k"), 1)).unwrap_put();
+    cluster.put(0, &put_request(&chunk("small"), 2, "v", &Bytes::new())).unwrap_put();
+    let mut view = (*cluster.views[2]).clone();
+    view.formats = ClusterFormats::at(FormatLevel::V1);
+    let node = &mut cluster.nodes[2];
+    node.shard.as_mut().unwrap().set_view(cluster.now, Arc::new(view), &mut node.disk);
+    let k = chunk("k");
+    cluster.put(0, &put(&k, 3)).unwrap_put();
+    assert_eq!(file_counts(&cluster), [1, 1, 0]);
+    let partition = locate(&cluster, &k).0;
+    assert_eq!(shard(&cluster, 0).tree(partition), shard(&cluster, 2).tree(partition));
+    for at in 0..3 {
+        assert_eq!(values(&cluster.get(at, &k, 3).unwrap_get()), [value(3)]);
+    }
+    assert!((0..3).all(|at| shard(&cluster, at).counters().write_backs == 0));
+}
+
+#[test]
+fn i35_file_is_unlinked_only_after_the_delete_is_fsynced() {
+    for durability in [Durability::Sync, Durability::Os] {
+        let mut cluster = three_nodes(durability);
+        cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+        cluster.nodes[2].hold_fsync = true;
+        cluster.put(0, &delete(&chunk("k"), 2, &Bytes::new())).unwrap_put();
+        assert_eq!(file_counts(&cluster), [0, 0, 1]);
+        cluster.fsync(2);
+        assert_eq!(file_counts(&cluster), [0, 0, 0]);
+    }
+}
+
+#[test]
+fn delete_reads_no_file_and_succeeds_if_all_are_lost() {
+    for is_slow in [false, true] {
+        let mut cluster = three_nodes(Durability::Sync);
+        cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+        for node in &mut cluster.nodes {
+            node.disk.files.files.clear();
+            node.disk.slow = is_slow;
+        }
+        let id = cluster.send_put(1, &delete(&chunk("k"), 2, &Bytes::new()));
+        for at in (0..3).cycle().take(12) {
+            cluster.deliver_all();
+            cluster.complete_disk_reads(at);
+        }
+        cluster.wait_response(id).unwrap_put();
+        assert!((0..3).all(|at| cluster.stored_item(at, &chunk("k")).is_deleted()));
+        assert!((0..3).all(|at| shard(&cluster, at).counters().chunk_file_reads == 0));
+    }
+}
+
+#[test]
+fn sibling_that_survives_a_delete_keeps_its_file() {
+    let mut cluster = three_nodes(Durability::Sync);
+    let k = chunk("k");
+    let first = cluster.put(0, &put(&k, 1)).unwrap_put();
+    cluster.put(1, &put(&k, 2)).unwrap_put();
+    cluster.put(2, &delete(&k, 3, &first.token)).unwrap_put();
+    assert_eq!(file_counts(&cluster), [1, 1, 1]);
+    for at in 0..3 {
+        assert_eq!(values_in_files(&mut cluster, at, &k), [value(2)]);
+        assert_eq!(shard(&cluster, at).counters().chunk_files_written, 2);
+    }
+}
+
+#[test]
+fn retry_and_purge_of_its_receipt_write_no_second_file() {
+    let mut cluster = three_nodes(Durability::Sync);
+    let k = chunk("k");
+    cluster.put(0, &put(&k, 1)).unwrap_put();
+    cluster.repeat(1, &put(&k, 1)).unwrap_put();
+    cluster.purge();
+    for at in 0..3 {
+        assert_eq!(values_in_files(&mut cluster, at, &k), [value(1)]);
+        assert_eq!(shard(&cluster, at).counters().chunk_files_written, 1);
+    }
+}
+
+#[test]
+fn delete_that_overtakes_staging_is_not_undone() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.nodes[2].disk.hold_file_jobs = true;
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    cluster.put(0, &delete(&chunk("k"), 2, &Bytes::new())).unwrap_put();
+    release_file_jobs(&mut cluster, 2);
+    assert_eq!(shard(&cluster, 2).counters().chunk_files_written, 1);
+    assert_eq!(cluster.stored_item(2, &chunk("k")), cluster.stored_item(0, &chunk("k")));
+    assert_eq!(file_counts(&cluster), [0, 0, 0]);
+}
+
+#[test]
+fn writes_beyond_the_staging_limit_wait_until_their_deadline() {
+    for (delay_ms, written) in [(0, 3), (5_000, 1)] {
+        let mut cluster = three_nodes(Durability::Sync);
+        cluster.nodes[2].disk.hold_file_jobs = true;
+        for id in 1..=3 {
+            cluster.put(0, &put(&chunk(&id.to_string()), id)).unwrap_put();
+        }
+        let writes = cluster.nodes[2].disk.file_jobs.iter().filter(|(_, job)| matches!(job.task, FileTask::Write(..)));
+        assert_eq!(writes.count(), 1);
+        cluster.drop_filter = Box::new(|_| true);
+        cluster.advance(Duration::from_millis(delay_ms));
+        release_file_jobs(&mut cluster, 2);
+        assert_eq!(shard(&cluster, 2).counters().chunk_files_written, written);
+        assert_eq!(file_counts(&cluster)[2], if delay_ms == 0 { 3 } else { 0 });
+    }
+}
+
+#[test]
+fn i5_staging_rejects_a_value_that_was_corrupted_in_transit() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.send_put(0, &put(&chunk("k"), 1));
+    for packet in cluster.network.iter_mut().filter(|it| it.to == 2 && it.frame.kind() == Some(Kind::Merge)) {
+        let body = [&packet.frame.body[..packet.frame.body.len() - 1], b"x"].concat();
+        packet.frame = Frame::new(packet.frame.header, body.into());
+    }
+    cluster.deliver_all();
+    assert_eq!(file_counts(&cluster), [1, 1, 0]);
+    assert!(cluster.stored_item(2, &chunk("k")).is_empty());
+}
+
+#[test]
+fn coordinator_that_cannot_stage_forwards_the_put() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.nodes[0].disk.files.is_failing = true;
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    assert_eq!(file_counts(&cluster), [0, 1, 1]);
+    cluster.nodes[0].disk.files.is_failing = false;
+    run_exchanges(&mut cluster);
+    assert_eq!(values_in_files(&mut cluster, 0, &chunk("k")), [value(1)]);
+}
+
+#[test]
+fn read_of_a_missing_or_corrupt_file_repairs_it() {
+    for is_missing in [true, false] {
+        let mut cluster = three_nodes(Durability::Sync);
+        let k = chunk("k");
+        cluster.put(0, &put(&k, 1)).unwrap_put();
+        flip_bits(&mut cluster, 1);
+        cluster.nodes[1].disk.files.files.retain(|_, _| !is_missing);
+        assert_eq!(values(&cluster.get(1, &k, 1).unwrap_get()), [value(1)]);
+        assert_eq!(values_in_files(&mut cluster, 1, &k), [value(1)]);
+        assert_eq!(file_counts(&cluster), [1, 1, 1]);
+        let partition = locate(&cluster, &k).0;
+        assert_eq!(shard(&cluster, 1).tree(partition), shard(&cluster, 0).tree(partition), "no rebuild is needed");
+    }
+}
+
+#[test]
+fn corrupt_file_is_repaired_once_the_other_owners_are_back() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    flip_bits(&mut cluster, 1);
+    cluster.crash(2);
+    scrub(&mut cluster, 1);
+    assert_eq!(shard(&cluster, 1).counters().chunk_files_corrupt, 1);
+    cluster.boot(2, false);
+    run_exchanges(&mut cluster);
+    assert_eq!(values_in_files(&mut cluster, 1, &chunk("k")), [value(1)]);
+}
+
+#[test]
+fn daily_scrubs_find_missing_files_at_once_and_corrupt_ones_within_a_month() {
+    let mut cluster = three_nodes(Durability::Sync);
+    for id in 1..=32 {
+        cluster.put(0, &put(&chunk(&id.to_string()), id)).unwrap_put();
+    }
+    cluster.nodes[0].disk.files.files.clear();
+    flip_bits(&mut cluster, 1);
+    cluster.crash(2);
+    let corrupt = |cluster: &TestCluster, at| shard(cluster, at).counters().chunk_files_corrupt;
+    for hour in 1..=30 * 24 {
+        cluster.jump_time(Duration::from_hours(1));
+        assert!(hour != 24 || corrupt(&cluster, 0) == 32 && corrupt(&cluster, 1) < 4);
+    }
+    assert_eq!(corrupt(&cluster, 1), 32);
+}
+
+#[test]
+fn scrub_removes_orphans_but_not_staged_files_or_those_of_a_corrupt_row() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.put(0, &put(&chunk("corrupt"), 1)).unwrap_put();
+    let location = locate(&cluster, &chunk("corrupt"));
+    cluster.nodes[2].disk.items.get_mut(&location).unwrap().truncate(50);
+    let orphan = (location.0, FileName { position: 7, writer: 7, counter: 7 });
+    cluster.nodes[2].disk.files.files.insert(orphan, "orphan".into());
+    cluster.nodes[2].disk.hold_file_jobs = true;
+    cluster.put(0, &put(&chunk("staged"), 2)).unwrap_put();
+    let disk = &mut cluster.nodes[2].disk;
+    let (_, job) = disk.file_jobs.pop_front().unwrap();
+    job.run(&mut disk.files);
+    disk.hold_file_jobs = false;
+    cluster.drop_filter = Box::new(|_| true);
+    scrub(&mut cluster, 2);
+    assert!(!cluster.nodes[2].disk.files.files.contains_key(&orphan));
+    assert_eq!(file_counts(&cluster), [2, 2, 2]);
+}
+
+#[test]
+fn exchange_and_transfer_store_files() {
+    let mut cluster = three_nodes(Durability::Sync);
+    drop_merges_to(&mut cluster, 2);
+    for id in 1..=20 {
+        cluster.put(0, &put(&chunk(&id.to_string()), id)).unwrap_put();
+    }
+    heal_network(&mut cluster);
+    run_exchanges(&mut cluster);
+    cluster.swap_disk(1, TestDisk::bootstrapped(&cluster.views[1]));
+    run_exchanges(&mut cluster);
+    assert_eq!(shard(&cluster, 1).counters().transfer_received_items, 20);
+    assert_eq!(file_counts(&cluster), [20, 20, 20]);
+    assert_eq!(values_in_files(&mut cluster, 1, &chunk("7")), [value(7)]);
+}
+
+#[test]
+fn move_waits_for_staging_and_leaves_no_files_behind() {
+    let mut cluster = three_owners_of(4);
+    cluster.put(0, &put(&chunk("k"), 1)).unwrap_put();
+    cluster.nodes[3].disk.hold_file_jobs = true;
+    change_layout(&mut cluster, &[0, 1, 3]);
+    run_exchanges(&mut cluster);
+    assert_eq!(file_counts(&cluster), [1, 1, 1, 0]);
+    release_file_jobs(&mut cluster, 3);
+    finish_rebalance(&mut cluster);
+    assert_eq!(file_counts(&cluster), [1, 1, 0, 1]);
+}
+
+#[test]
+fn full_chunk_directory_refuses_only_new_files() {
+    let mut cluster = three_nodes(Durability::Sync);
+    cluster.put(0, &put(&chunk("old"), 1)).unwrap_put();
+    for (at, level) in [(1, DiskLevel::Reserve), (2, DiskLevel::Emergency)] {
+        cluster.nodes[at].shard.as_mut().unwrap().set_chunk_dir_level(level, DiskSpace::default());
+    }
+    cluster.put(0, &put(&chunk("merged"), 2)).unwrap_put();
+    assert_eq!(file_counts(&cluster), [2, 2, 1]);
+    assert!(cluster.stored_item(2, &chunk("merged")).is_empty());
+    cluster.nodes[0].shard.as_mut().unwrap().set_chunk_dir_level(DiskLevel::Reserve, DiskSpace::default());
+    let failure = cluster.put(0, &put(&chunk("new"), 3)).unwrap_failure();
+    assert!(failure.code == FailureCode::DiskFull && failure.message.contains("chunk directory"), "{failure:?}");
+    for request in [put(&table_address("t", "k"), 4), delete(&chunk("old"), 5, &Bytes::new())] {
+        cluster.put(2, &PutRequest { consistency: Consistency::strict(3), ..request }).unwrap_put();
+    }
+    assert_eq!(file_counts(&cluster), [1, 1, 0]);
+}
