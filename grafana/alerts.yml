@@ -263,6 +263,26 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations: *disk
+      - alert: QuorateChunkDirNearlyFull
+        # By default the chunk files share the file system of the data directory, which has its own alert.
+        expr: >-
+          (quorate_chunk_dir_free_bytes / quorate_chunk_dir_size_bytes < 0.1
+          unless quorate_disk_free_bytes / quorate_disk_size_bytes < 0.1)
+          or quorate_chunk_dir_free_inodes / quorate_chunk_dir_inodes < 0.1
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.cluster }}: the chunk directory of {{ $labels.node }} is running out of space or inodes"
+          description: "Below its reserve, a node rejects new chunks of objects."
+          runbook: "On {{ $labels.node }}, run `df -h` and `df -i` on storage.chunk_dir. Grow the volume, add a node or delete objects. See deploy/README.md#chunk-directory."
+      - alert: QuorateChunkIoErrors
+        expr: increase(quorate_chunk_io_errors_total[10m]) > 0
+        for: 0m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.cluster }}: {{ $labels.node }} cannot access some chunk files"
+          description: "Other replicas serve those chunks, but the disk may be failing."
+          runbook: "On {{ $labels.node }}, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`. See deploy/README.md#chunk-directory."
       - alert: QuorateWriteStalls
         expr: >-
           quorate_writes_stopped == 1

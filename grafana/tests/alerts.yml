@@ -780,6 +780,94 @@ tests:
   - eval_time: 600m
     alertname: QuorateDiskFilling
     exp_alerts: []
+- name: a nearly full chunk directory fires
+  interval: 1m
+  input_series:
+  - series: quorate_chunk_dir_free_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 9x20
+  - series: quorate_chunk_dir_size_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 100x20
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: QuorateChunkDirNearlyFull
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        instance: a:1
+        job: quorate
+        severity: page
+      exp_annotations:
+        summary: 'c: the chunk directory of n1 is running out of space or inodes'
+        description: Below its reserve, a node rejects new chunks of objects.
+        runbook: On n1, run `df -h` and `df -i` on storage.chunk_dir. Grow the volume, add a node or delete objects.
+          See deploy/README.md#chunk-directory.
+- name: a chunk directory with few inodes fires
+  interval: 1m
+  input_series:
+  - series: quorate_chunk_dir_free_inodes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 9x20
+  - series: quorate_chunk_dir_inodes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 100x20
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: QuorateChunkDirNearlyFull
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        instance: a:1
+        job: quorate
+        severity: page
+      exp_annotations:
+        summary: 'c: the chunk directory of n1 is running out of space or inodes'
+        description: Below its reserve, a node rejects new chunks of objects.
+        runbook: On n1, run `df -h` and `df -i` on storage.chunk_dir. Grow the volume, add a node or delete objects.
+          See deploy/README.md#chunk-directory.
+- name: a chunk directory on a nearly full data disk does not fire too
+  interval: 1m
+  input_series:
+  - series: quorate_chunk_dir_free_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 9x20
+  - series: quorate_chunk_dir_size_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 100x20
+  - series: quorate_disk_free_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 9x20
+  - series: quorate_disk_size_bytes{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 100x20
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: QuorateChunkDirNearlyFull
+    exp_alerts: []
+- name: an I/O error of a chunk file fires
+  interval: 1m
+  input_series:
+  - series: quorate_chunk_io_errors_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 0x5 1x10
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: QuorateChunkIoErrors
+    exp_alerts:
+    - exp_labels:
+        cluster: c
+        node: n1
+        instance: a:1
+        job: quorate
+        severity: ticket
+      exp_annotations:
+        summary: 'c: n1 cannot access some chunk files'
+        description: Other replicas serve those chunks, but the disk may be failing.
+        runbook: On n1, run `journalctl -u quorate -p err` and `smartctl -a /dev/DISK`.
+          See deploy/README.md#chunk-directory.
+- name: an old I/O error of a chunk file does not fire
+  interval: 1m
+  input_series:
+  - series: quorate_chunk_io_errors_total{cluster="c", node="n1", instance="a:1", job="quorate"}
+    values: 0x5 1x30
+  alert_rule_test:
+  - eval_time: 30m
+    alertname: QuorateChunkIoErrors
+    exp_alerts: []
 - name: a nearly full disk fires
   interval: 1m
   input_series:

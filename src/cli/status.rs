@@ -17,7 +17,8 @@ use quorate_report::findings::{
 use quorate_report::member_report::MemberReport;
 use quorate_report::member_status::{COLUMNS, MemberLiveness, MemberStatus, member_row};
 use quorate_report::status_lines::{
-    backup_lines, cluster_formats, feed_line, format_line, horizon_line, is_member, last_backups, ports_line,
+    backup_lines, chunk_line, cluster_formats, feed_line, format_line, horizon_line, is_member, last_backups,
+    ports_line,
 };
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -247,6 +248,7 @@ fn to_text(view: Option<&ViewReply>, members: &[MemberStatus], width: Option<usi
         .into_iter()
         .chain(horizon_line(members))
         .chain(feed_line(members))
+        .chain(chunk_line(members))
         .chain(backup_lines(members))
         .chain(ports_line(members));
     for (style, text) in summary {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::purge::PurgeBlocker;
 use quorate_protocol::types::NodeId;
-use quorate_protocol::wire::{BackupStatus, FeedUsage, NodeStatus};
+use quorate_protocol::wire::{BackupStatus, ChunkUsage, FeedUsage, NodeStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -58,6 +58,40 @@ pub struct NodeCondition {
     backups: Option<Vec<LastBackup>>,
     /// The usage of the logs from which the change feed is read. Null until format level 2 is enabled.
     feed: Option<FeedCondition>,
+    /// The usage of the directory that holds the chunks of objects. Null for release 0.2.
+    chunk_dir: Option<ChunkDirCondition>,
+}
+
+/// The contents of a node's chunk directory, and the space that its file system has left.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "ChunkDirectory")]
+struct ChunkDirCondition {
+    /// The number of chunk files.
+    files: u64,
+    /// The size of the chunk files, which is part of `stored_bytes`.
+    bytes: u64,
+    /// Whether the directory is on another file system than the data directory.
+    separate: bool,
+    /// Whether new chunks are rejected for lack of space or inodes.
+    full: bool,
+    free_bytes: u64,
+    reserve_bytes: u64,
+    /// The number of free inodes. Null if the file system allocates them on demand.
+    free_inodes: Option<u64>,
+}
+
+impl From<ChunkUsage> for ChunkDirCondition {
+    fn from(usage: ChunkUsage) -> Self {
+        Self {
+            files: usage.files,
+            bytes: usage.bytes,
+            separate: usage.separate_file_system.is_some(),
+            full: usage.is_full,
+            free_bytes: usage.free,
+            reserve_bytes: usage.reserve,
+            free_inodes: usage.inodes.map(|inodes| inodes.free),
+        }
+    }
 }
 
 /// The size and the age of a node's feed logs.
@@ -95,6 +129,7 @@ impl From<NodeStatus> for NodeCondition {
             settings: crate::settings::values(&status).into_iter().collect(),
             backups: status.backups.map(|backups| backups.into_iter().map(LastBackup::from).collect()),
             feed: status.health.feed.map(FeedCondition::from),
+            chunk_dir: status.health.chunks.map(ChunkDirCondition::from),
             version: status.version,
             role: status.role,
             partitions: status.partitions,

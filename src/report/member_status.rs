@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_protocol::ring::Member;
 use quorate_protocol::types::{HostPort, NodeId};
-use quorate_protocol::wire::NodeStatus;
+use quorate_protocol::wire::{ChunkUsage, NodeStatus};
 
 use crate::cell::{TableCell, TableColumn, TextStyle};
 use crate::units;
@@ -141,6 +141,9 @@ impl MemberStatus {
             "reserve" => append("disk nearly full", TextStyle::Warn),
             _ => append("disk full", TextStyle::Bad),
         }
+        if full_chunk_dir(status).is_some() {
+            append("chunk directory full", TextStyle::Warn);
+        }
         TableCell::styled(text, style)
     }
 
@@ -246,6 +249,12 @@ pub fn peers_cell(status: &NodeStatus) -> TableCell {
         _ if connected == 0 => TableCell::styled(text, TextStyle::Bad),
         _ => TableCell::styled(text, TextStyle::Warn),
     }
+}
+
+/// Returns the usage of a node's chunk directory if it is full, unless that follows from a full data directory.
+pub(crate) fn full_chunk_dir(status: &NodeStatus) -> Option<&ChunkUsage> {
+    let chunks = status.health.chunks.as_ref()?;
+    (chunks.is_full && (chunks.separate_file_system.is_some() || status.disk_level == "normal")).then_some(chunks)
 }
 
 #[cfg(test)]

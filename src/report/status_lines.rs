@@ -78,6 +78,22 @@ pub fn feed_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
     (!parts.is_empty()).then(|| (TextStyle::Dim, format!("feed logs: {}", parts.join("; "))))
 }
 
+/// Returns the status line with the number and size of the chunk files, and the least room for more. There is none if
+/// no member has chunk files or a separate file system for them.
+#[must_use]
+pub fn chunk_line(members: &[MemberStatus]) -> Option<(TextStyle, String)> {
+    let reports = members.iter().filter_map(|member| member.status.as_ref().ok());
+    let all: Vec<_> = reports.filter_map(|status| Some((&status.name, status.health.chunks.as_ref()?))).collect();
+    all.iter().find(|(_, chunks)| chunks.files > 0 || chunks.separate_file_system.is_some())?;
+    let files = all.iter().fold(0, |sum, (_, chunks)| chunks.files.saturating_add(sum));
+    let bytes = units::bytes(all.iter().fold(0, |sum, (_, chunks)| chunks.bytes.saturating_add(sum)));
+    let (free, name) = all.iter().map(|(name, chunks)| (chunks.free, name)).min()?;
+    let inodes = all.iter().filter_map(|(name, chunks)| Some((chunks.inodes?.free, name))).min();
+    let inodes = inodes.map(|(free, name)| format!(", {free} inodes on {name}")).unwrap_or_default();
+    let free = units::bytes(free);
+    Some((TextStyle::Dim, format!("chunk files: {files} with {bytes} in all; least free: {free} on {name}{inodes}")))
+}
+
 /// Returns the highest format levels that any member reports, or `None` if no member responds.
 #[must_use]
 pub fn cluster_formats(members: &[MemberStatus]) -> Option<ClusterFormats> {

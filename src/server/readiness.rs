@@ -153,7 +153,7 @@ fn check_host(shared: &NodeShared) -> Result<(), String> {
         ));
     }
     // A node that is merely below its reserve stays ready, since it still serves reads, deletes and replication.
-    if shared.disk_space.last().0 == DiskLevel::Emergency {
+    if shared.disk_space.last().level == DiskLevel::Emergency {
         return Err(shared.disk_space.warning().unwrap_or_default());
     }
     Ok(())

@@ -17,12 +17,12 @@ use quorate_protocol::types::limits::VALUE_BYTES_MAX_DEFAULT;
 use quorate_protocol::types::{BootGeneration, ClusterId, DiskId, NodeId};
 use quorate_protocol::view::View;
 use quorate_protocol::wire::{
-    ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, NodeDetails, NodeFormats, NodeHealth, NodeMoves,
-    NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
+    ChunkUsage, ClientCertificate, ExpiringCredentials, Failure, FeedUsage, Hello, NodeDetails, NodeFormats,
+    NodeHealth, NodeMoves, NodeStatsReply, NodeStatus, PROTOCOL_VERSION, PartitionCopy, PeerStatus, PurgeSummary,
 };
 use quorate_report::findings::expiring_credentials;
-use quorate_shard::DiskLevel;
-use quorate_storage::{CompactionControl, SharedStats};
+use quorate_shard::{DiskLevel, DiskSpace};
+use quorate_storage::{CompactionControl, SharedStats, chunk_dir_path};
 use quorate_transport::client_quota::ClientUsage;
 use quorate_transport::{Link, MemoryBudget, Peer, SessionBudgets};
 use tokio::sync::{oneshot, watch};
@@ -39,10 +39,10 @@ use crate::cluster::peer_clocks::PeerClocks;
 use crate::cluster::quarantine::Quarantine;
 use crate::findings::FindingsCache;
 use crate::limits::admission::{Admission, PARTIAL_FRAME_BYTES_MAX, REPLY_BYTES_MAX};
-use crate::metrics::activity::ActivityLog;
+use crate::metrics::activity::{ActivityLog, file_system_id};
 use crate::metrics::process::ProcessSampler;
 use crate::node::cert_reload::CertReloadHandle;
-use crate::node::disk_space::DiskSpaceMonitor;
+use crate::node::disk_space::{DiskMeasurement, DiskSpaceMonitor};
 use crate::quota::QuotaControl;
 use crate::readiness::Readiness;
 use crate::shard::inbox::{Inbox, ShardInput};
@@ -119,6 +119,10 @@ pub(crate) struct NodeShared {
     pub(crate) budgets: SessionBudgets,
     /// The monitor of free space on the data directory's file system.
     pub(crate) disk_space: DiskSpaceMonitor,
+    /// The monitor of free space and inodes on the chunk directory's file system.
+    pub(crate) chunk_space: DiskSpaceMonitor,
+    /// The ID of the chunk directory's file system, if it is not that of the data directory.
+    chunk_file_system: Option<String>,
     /// The trigger and the status of certificate reloads.
     pub(crate) cert_reload: Arc<CertReloadHandle>,
     /// The credentials in use, for the expiry times in the status. They are `None` only in tests.
@@ -170,7 +174,11 @@ impl NodeShared {
     ) -> Self {
         let inboxes = (0..config.shard_count()).map(|_| Arc::new(Inbox::default())).collect();
         let space = DiskSpaceMonitor::new(&config.data_dir, config.storage.disk_reserve);
+        let chunk_dir = chunk_dir_path(&config.data_dir, config.storage.chunk_dir.as_deref());
         Self {
+            chunk_space: DiskSpaceMonitor::with_inodes(&chunk_dir, config.storage.disk_reserve),
+            chunk_file_system: file_system_id(&chunk_dir)
+                .filter(|id| file_system_id(&config.data_dir).as_ref() != Some(id)),
             activity: ActivityLog::new(&config.data_dir),
             build,
             config,
@@ -310,15 +318,22 @@ impl NodeShared {
     /// Measures free disk space and sends the result to the shards. Sends nothing while space remains plentiful, or
     /// before the node joins a cluster and starts its shards.
     pub(crate) fn poll_disk_space(&self) {
-        let (before, _) = self.disk_space.last();
-        let (level, space) = self.disk_space.measure();
+        let space = self.poll_space(&self.disk_space, ShardInput::DiskLevel);
         self.compaction.set_disk_reserve(space.reserve);
-        if self.view().is_none() || (level, before) == (DiskLevel::Normal, DiskLevel::Normal) {
-            return;
+    }
+
+    /// Like [`Self::poll_disk_space`], for the chunk directory.
+    pub(crate) fn poll_chunk_space(&self) {
+        self.poll_space(&self.chunk_space, ShardInput::ChunkDiskLevel);
+    }
+
+    fn poll_space(&self, monitor: &DiskSpaceMonitor, input: fn(DiskLevel, DiskSpace) -> ShardInput) -> DiskSpace {
+        let before = monitor.last().level;
+        let DiskMeasurement { level, space, .. } = monitor.measure();
+        if self.view().is_some() && level.max(before) > DiskLevel::Normal {
+            self.inboxes.iter().for_each(|inbox| inbox.push(input(level, space)));
         }
-        for inbox in &self.inboxes {
-            inbox.push(ShardInput::DiskLevel(level, space));
-        }
+        space
     }
 
     /// Returns a snapshot of the outgoing gossip connections to other members.
@@ -427,7 +442,7 @@ impl NodeShared {
     /// Returns this node's status, which names its clients if `reader` is an administrator.
     pub(crate) fn status_for(&self, reader: Option<&Role>) -> NodeStatus {
         let view = self.view();
-        let (level, space) = self.disk_space.last();
+        let DiskMeasurement { level, space, .. } = self.disk_space.last();
         let summary = self.replica_summary();
         // Until every shard has reported, use the number of partitions that the layout assigns to this node.
         let planned = || view.as_ref().map_or(0, |view| view.layout.owned_by(self.node).count());
@@ -523,9 +538,25 @@ impl NodeShared {
             dynamodb_plain_http: self.config.dynamodb.as_ref().is_some_and(|it| it.tls.exposes_plain_http(it.listen)),
             client_certificates: self.client_certificates(reader),
             feed: self.feed_usage(),
+            chunks: self.chunk_usage(),
             member_for: Some(self.readiness.connecting_for(self.clock.instant())),
             moving_replica_set_size: moving.max().and_then(|owners| u8::try_from(owners).ok()),
         }
+    }
+
+    fn chunk_usage(&self) -> Option<ChunkUsage> {
+        let DiskMeasurement { level, space, used, inodes } = self.chunk_space.last();
+        let stats = self.storage_stats.chunks();
+        Some(ChunkUsage {
+            files: stats.files,
+            bytes: stats.bytes,
+            separate_file_system: self.chunk_file_system.clone(),
+            is_full: level > DiskLevel::Normal,
+            used: used?,
+            free: space.free,
+            reserve: space.reserve,
+            inodes,
+        })
     }
 
     fn feed_usage(&self) -> Option<FeedUsage> {

@@ -253,7 +253,7 @@ impl Database {
     }
 
     /// Records a permanent disk failure and has all shards notified. Returns the first failure that was recorded.
-    fn fail(&self, message: String) -> DiskFailure {
+    pub(crate) fn fail(&self, message: String) -> DiskFailure {
         let first = DiskFailure(self.failure.get_or_init(|| message).clone());
         self.sync_queue.report_failure();
         first

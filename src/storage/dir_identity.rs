@@ -23,7 +23,8 @@ pub(crate) fn dir_identity(directory: &DataDirectory) -> io::Result<Vec<u8>> {
     Ok(identities.join(" ").into_bytes())
 }
 
-fn file_identity(file: &Metadata) -> String {
+/// Returns the inode number and birth time of one file.
+pub(crate) fn file_identity(file: &Metadata) -> String {
     let birth_time = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
     format!("{}@{}", file.ino(), birth_time.as_nanos())
 }

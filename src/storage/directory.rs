@@ -143,7 +143,7 @@ fn restrict_permissions(path: &Path) -> Result<(), DirectoryError> {
 }
 
 /// Returns whether a directory is empty, ignoring the `lost+found` that `mkfs` creates.
-fn is_empty(path: &Path) -> io::Result<bool> {
+pub(crate) fn is_empty(path: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(path)? {
         if entry?.file_name() != "lost+found" {
             return Ok(false);
@@ -177,7 +177,7 @@ fn lock_holder(lock: &mut File) -> String {
 }
 
 /// Fsyncs a new directory and its parent, because an fsync of a file does not persist directory entries.
-fn sync_dir_entry(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir_entry(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()?;
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
@@ -186,7 +186,7 @@ fn sync_dir_entry(path: &Path) -> io::Result<()> {
 }
 
 /// Permissions of the data directory: full access for the owner only.
-const DIRECTORY_MODE: u32 = 0o700;
+pub(crate) const DIRECTORY_MODE: u32 = 0o700;
 const DATABASE_DIRECTORY: &str = "rocksdb";
 const LOCK_FILE: &str = "lock";
 const UNSYNCED_FILE: &str = "unsynced";

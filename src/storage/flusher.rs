@@ -20,6 +20,7 @@ use rocksdb::FlushOptions;
 use rocksdb::properties::{NUM_ENTRIES_ACTIVE_MEM_TABLE, NUM_IMMUTABLE_MEM_TABLE};
 
 use crate::callbacks::{ReadCompletion, ShardCallbacks};
+use crate::chunks::ChunkStore;
 use crate::column_family::{CfName, ColumnFamily};
 use crate::corruption_monitor::CorruptionMonitor;
 use crate::database::{Database, DiskFailure};
@@ -44,10 +45,14 @@ pub(crate) enum FlusherTask {
 }
 
 impl FlusherTask {
-    fn run(self, database: &Database) {
+    fn run(self, database: &Database, chunks: &ChunkStore) {
         let result = match &self {
-            Self::CreatePartition(partition, _) => database.create_family(CfName::Partition(*partition)),
-            Self::DropPartition(partition, _) => database.drop_family(CfName::Partition(*partition)),
+            Self::CreatePartition(partition, _) => {
+                database.create_family(CfName::Partition(*partition)).map(|()| chunks.create_partition(*partition))
+            }
+            Self::DropPartition(partition, _) => {
+                database.drop_family(CfName::Partition(*partition)).map(|()| chunks.drop_partition(*partition))
+            }
             Self::Stop => Ok(()),
         };
         match (self, result) {
@@ -63,7 +68,7 @@ impl FlusherTask {
 }
 
 impl Flusher {
-    pub(crate) fn spawn(database: Arc<Database>) -> Result<Self, std::io::Error> {
+    pub(crate) fn spawn(database: Arc<Database>, chunks: Arc<ChunkStore>) -> Result<Self, std::io::Error> {
         let (tasks, task_rx) = mpsc::channel();
         let run = move || {
             let mut round = 0_u32;
@@ -73,7 +78,7 @@ impl Flusher {
                 match task_rx.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) | Ok(FlusherTask::Stop) => return,
-                    Ok(task) => task.run(&database),
+                    Ok(task) => task.run(&database, &chunks),
                 }
                 // Tick between tasks too, because creating a thousand partitions takes minutes.
                 if Instant::now() < next_tick {
@@ -89,7 +94,9 @@ impl Flusher {
                 flush_round(&database, round);
                 monitor.tick(&database, round);
                 if round % ROUNDS_PER_SAMPLE == 1 {
-                    database.stats().set_sample(sample(&database));
+                    let mut stats = sample(&database);
+                    chunks.add_to_sample(&mut stats);
+                    database.stats().set_sample(stats);
                 }
             }
         };

@@ -15,6 +15,7 @@
 //!       hints                  writes held for unreachable owners
 //!       feed                   the feed logs of the shards, from format level 2 on
 //!       p0000 p0001 ..         one column family per local partition
+//!     chunks/                  the chunk directory, unless it is configured elsewhere (see `chunks`)
 //!     rebuild/                 staging area for rebuilds of corrupt column families; empty while the node runs
 //!     quarantine/p0007/        corrupt files that a rebuild set aside; the operator may inspect or remove them
 //! ```
@@ -27,6 +28,7 @@
 //! ```text
 //!   shard thread --read-------------> item cache, memtable, block cache --> Ready
 //!                     \-------------> read pool (a few threads) ----------> completed(ReadCompletion)
+//!                --start_file_job---> chunk pools ----------------------> completed(ReadCompletion)
 //!                --commit-----------> write-ahead log, memtables ---------> sequence s
 //!                --request_sync(s)--> syncer (one fsync for all shards) --> durable(s) or failed(reason)
 //! ```
@@ -66,7 +68,8 @@
 //! | `shard`, `callbacks` | A shard's access to storage, and its completion callbacks |
 //! | `cf_writer` | Writes to one column family, and trimming of recent-writes logs |
 //! | `item_cache` | The per-shard cache of recently used items |
-//! | `read_pool` | Threads for reads that may block on the disk |
+//! | `job_pool`, `read_pool` | Threads for work that may block on the disk, and the reads that they run |
+//! | `chunks` | The chunk directory and its files |
 //! | `range`, `scan` | Reads of the items of one key, and incremental listing of item keys |
 //! | `syncer`, `sync_queue` | The fsync thread, and its queue of sync requests and failure reports |
 //! | `sync_watermark` | Detection of a recovery that dropped fsynced writes |
@@ -80,6 +83,7 @@ mod blob_file;
 mod boot;
 mod callbacks;
 mod cf_writer;
+mod chunks;
 mod column_family;
 mod compactor;
 mod corruption_monitor;
@@ -92,6 +96,7 @@ mod flusher;
 mod format_file;
 mod hints;
 mod item_cache;
+mod job_pool;
 mod meta;
 mod open;
 mod options;
@@ -113,6 +118,7 @@ mod tuning;
 
 pub use boot::{BootError, BootInfo};
 pub use callbacks::{ReadCompletion, ShardCallbacks};
+pub use chunks::{ChunkDirError, chunk_dir_path};
 pub use compactor::CompactionControl;
 pub use directory::{DirectoryError, set_private_umask};
 pub use meta::{DiskIdentity, MetaError, MetaStore, MetaWriter};
@@ -120,5 +126,5 @@ pub use open::OpenError;
 pub use options::StoreOptions;
 pub use rebuild::{RebuildError, RebuildReport};
 pub use shard::{CommitError, ShardHandle, ShardStorage};
-pub use stats::{DiskStats, ItemCacheStats, SharedStats, StorageStats};
+pub use stats::{ChunkStats, DiskStats, ItemCacheStats, SharedStats, StorageStats};
 pub use store::{CloseError, Store};

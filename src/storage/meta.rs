@@ -6,6 +6,7 @@
 //!   kernel-boot     the kernel's boot ID during the latest boot
 //!   durability      the durability setting during the latest boot
 //!   dir-identity    the directory's file system identity
+//!   chunk-dir       the ID, stamp, inode and configured path of the chunk directory
 //!   clean           empty; present from a clean close until the next open
 //!   corrupt         the column families that need a rebuild, one per line
 //!   rebuilt         rebuilds that the server has not handled yet: name, items kept, gaps
@@ -211,6 +212,7 @@ pub(crate) const DIR_IDENTITY: &str = "dir-identity";
 /// A placeholder that is stored under [`DIR_IDENTITY`] when fsynced writes may have been lost. It matches no real
 /// directory, so the next boot treats the data directory as a restored copy.
 pub(crate) const ROLLED_BACK: &[u8] = b"rolled back";
+pub(crate) const CHUNK_DIR: &str = "chunk-dir";
 pub(crate) const CLEAN: &str = "clean";
 pub(crate) const CORRUPT_FAMILIES: &str = "corrupt";
 pub(crate) const REBUILT: &str = "rebuilt";

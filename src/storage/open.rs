@@ -9,6 +9,7 @@ use quorate_protocol::types::{PartitionId, plural};
 use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, Options, ReadOptions};
 
 use crate::blob_file::BlobFile;
+use crate::chunks::ChunkDirError;
 use crate::column_family::{CfName, FORMAT, FORMAT_KEY, parse_format};
 use crate::database::{Database, DiskFailure, SyncFn, is_corruption};
 use crate::directory::DirectoryError;
@@ -27,6 +28,9 @@ pub enum OpenError {
     /// The data directory cannot be created or locked.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    /// The chunk directory cannot be used with this data directory.
+    #[error(transparent)]
+    ChunkDir(#[from] ChunkDirError),
     /// Shards of this process still hold the database, which is a bug in the caller.
     #[error("cannot reopen {}: it is in use by {}; stop all shards first", path.display(), plural(shards, "shard"))]
     ShardsRunning { path: PathBuf, shards: usize },
@@ -108,8 +112,8 @@ impl OpenError {
 fn recovery_advice(database: &Path) -> String {
     let data_dir = database.parent().unwrap_or(database).display();
     format!(
-        "to restore this node from the other replicas, move {data_dir} away and restart the node, which \
-         rejoins through its `seeds`; `quorate status` shows when the restore is complete"
+        "to restore this node from the other replicas, move {data_dir} away, empty storage.chunk_dir if it is set, and \
+         restart the node, which rejoins through its `seeds`; `quorate status` shows when the restore is complete"
     )
 }
 

@@ -10,6 +10,10 @@ use quorate_protocol::types::Durability;
 pub struct StoreOptions {
     /// The data directory. It is created if it does not exist.
     pub path: PathBuf,
+    /// The chunk directory, which must exist, or `None` for `chunks` in the data directory.
+    pub chunk_dir: Option<PathBuf>,
+    /// Whether to open the store although the chunk directory is empty or incomplete.
+    pub accept_lost_chunks: bool,
     /// Size in bytes of the cache for blocks, blobs, filters and indexes, shared by all partitions. A larger cache
     /// saves disk reads.
     pub block_cache_bytes: usize,

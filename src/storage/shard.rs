@@ -34,15 +34,17 @@ use quorate_protocol::types::PartitionId;
 use rocksdb::{ReadOptions, ReadTier, WriteBatch, WriteOptions};
 
 use crate::ItemCacheStats;
-use crate::callbacks::{ReadCompletion, ShardCallbacks};
+use crate::callbacks::ShardCallbacks;
 use crate::cf_writer::CfWriter;
+use crate::chunks::{ChunkJob, ChunkQueues};
 use crate::column_family::{CfName, ColumnFamily};
 use crate::database::{Database, DiskFailure, is_cache_miss};
 use crate::feed::{load_feed_row, write_feed};
 use crate::flusher::FlusherTask;
 use crate::hints::visit_hints;
 use crate::item_cache::ItemCache;
-use crate::read_pool::{ReadJob, ReadQueue, ReadTask};
+use crate::job_pool::JobQueue;
+use crate::read_pool::{ReadJob, ReadTask};
 use crate::scan::{missing_partition, rows_of_kind};
 use crate::space::write_with_replaced;
 
@@ -66,12 +68,19 @@ pub enum CommitError {
     FeedMissing,
 }
 
+/// The queues through which a shard hands work to the storage threads.
+#[derive(Debug)]
+pub(crate) struct ThreadQueues {
+    pub(crate) reads: Arc<JobQueue<ReadJob>>,
+    pub(crate) chunks: ChunkQueues,
+    pub(crate) flusher: Sender<FlusherTask>,
+}
+
 /// An owned handle to the database that can be sent to a shard's thread.
 #[derive(Debug)]
 pub struct ShardHandle {
     database: Arc<Database>,
-    queue: Arc<ReadQueue>,
-    tasks: Sender<FlusherTask>,
+    queues: ThreadQueues,
     callbacks: Arc<ShardCallbacks>,
     item_cache_bytes: usize,
     /// A reference that lets the store count the live shard handles.
@@ -81,8 +90,7 @@ pub struct ShardHandle {
 /// One shard's interface to RocksDB. Commits and cached reads run on the shard's own thread.
 pub struct ShardStorage<'db> {
     database: &'db Database,
-    queue: &'db ReadQueue,
-    tasks: &'db Sender<FlusherTask>,
+    queues: &'db ThreadQueues,
     callbacks: &'db Arc<ShardCallbacks>,
     /// The column family writers, indexed by partition. An entry is `None` until the partition's column family handle
     /// has been looked up.
@@ -104,14 +112,14 @@ pub struct ShardStorage<'db> {
 impl ShardHandle {
     pub(crate) fn new(
         database: Arc<Database>,
-        (queue, tasks): (Arc<ReadQueue>, Sender<FlusherTask>),
+        queues: ThreadQueues,
         callbacks: ShardCallbacks,
         item_cache_bytes: usize,
         token: Arc<()>,
     ) -> Self {
         let callbacks = Arc::new(callbacks);
         database.sync_queue().register(&callbacks);
-        Self { database, queue, tasks, callbacks, item_cache_bytes, _token: token }
+        Self { database, queues, callbacks, item_cache_bytes, _token: token }
     }
 
     /// Creates the shard's storage interface, with the column family handles of all partitions resolved.
@@ -121,8 +129,7 @@ impl ShardHandle {
         cache_only.set_read_tier(ReadTier::BlockCache);
         let mut storage = ShardStorage {
             database: &self.database,
-            queue: &self.queue,
-            tasks: &self.tasks,
+            queues: &self.queues,
             callbacks: &self.callbacks,
             writers: Vec::new(),
             unavailable: BTreeSet::new(),
@@ -211,8 +218,8 @@ impl<'db> ShardStorage<'db> {
         self.database.sync_queue().request(sequence);
     }
 
-    /// Starts creating a partition's column family in the background. When [`ReadCompletion::PartitionCreated`]
-    /// arrives, call [`ShardStorage::activate_partition`].
+    /// Starts creating a partition's column family in the background. When
+    /// [`crate::ReadCompletion::PartitionCreated`] arrives, call [`ShardStorage::activate_partition`].
     pub fn create_partition(&mut self, partition: PartitionId) {
         self.unavailable.insert(partition);
         self.send_task(FlusherTask::CreatePartition(partition, Arc::clone(self.callbacks)));
@@ -223,7 +230,7 @@ impl<'db> ShardStorage<'db> {
         self.unavailable.remove(&partition);
     }
 
-    /// Makes a partition unavailable, and drops its column family with all data in the background.
+    /// Makes a partition unavailable, and drops its column family and its chunk files in the background.
     pub fn drop_partition(&mut self, partition: PartitionId) {
         self.unavailable.insert(partition);
         if let Some(writer) = self.writers.get_mut(partition.as_index()) {
@@ -235,7 +242,7 @@ impl<'db> ShardStorage<'db> {
     }
 
     fn send_task(&self, task: FlusherTask) {
-        if self.tasks.send(task).is_err() {
+        if self.queues.flusher.send(task).is_err() {
             tracing::debug!("the store is closing; a partition will not be created or dropped until the next start");
         }
     }
@@ -274,8 +281,13 @@ impl<'db> ShardStorage<'db> {
         }
     }
 
-    fn submit_read(&self, id: ReadId, task: ReadTask) -> Result<(), ReadError> {
-        self.queue.push(ReadJob { id, task, callbacks: Arc::clone(self.callbacks) })
+    fn read_job(&self, id: ReadId, task: ReadTask) -> ReadJob {
+        ReadJob { id, task, callbacks: Arc::clone(self.callbacks) }
+    }
+
+    /// Starts a read that can only complete through the callback.
+    fn start_read(&self, id: ReadId, task: ReadTask) {
+        self.queues.reads.push_or_reject(self.read_job(id, task));
     }
 }
 
@@ -301,7 +313,7 @@ impl Storage for ShardStorage<'_> {
                 Lookup::Ready(Ok(record))
             }
             Err(error) if is_cache_miss(&error) => {
-                match self.submit_read(id, ReadTask::Read { partition, key: key.clone() }) {
+                match self.queues.reads.push(self.read_job(id, ReadTask::Read { partition, key: key.clone() })) {
                     Ok(()) => Lookup::Pending,
                     Err(error) => Lookup::Ready(Err(error)),
                 }
@@ -315,8 +327,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn start_file_job(&mut self, id: ReadId, job: FileJob) {
-        let outcome = job.reject("this node has no chunk directory".to_owned());
-        (self.callbacks.completed)(ReadCompletion::File { id, outcome });
+        self.queues.chunks.submit(ChunkJob { id, job, callbacks: Arc::clone(self.callbacks) });
     }
 
     fn invalidate_cache(&mut self) {
@@ -324,40 +335,27 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn scan(&mut self, id: ReadId, partition: PartitionId, range: ScanRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Scan(partition, range)) {
-            // A scan can only complete through the callback, which is safe to call here because it does not block.
-            (self.callbacks.completed)(ReadCompletion::Scan { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Scan(partition, range));
     }
 
     fn list_items(&mut self, id: ReadId, range: ItemRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Items(range)) {
-            (self.callbacks.completed)(ReadCompletion::Items { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Items(range));
     }
 
     fn list_digests(&mut self, id: ReadId, range: DigestRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Digests(range)) {
-            (self.callbacks.completed)(ReadCompletion::Items { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Digests(range));
     }
 
     fn scrub(&mut self, id: ReadId, range: ScrubRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Scrub(range)) {
-            (self.callbacks.completed)(ReadCompletion::Scrub { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Scrub(range));
     }
 
     fn read_range(&mut self, id: ReadId, range: KeyRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Range(range)) {
-            (self.callbacks.completed)(ReadCompletion::Range { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Range(range));
     }
 
     fn list_hints(&mut self, id: ReadId, range: HintRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Hints(range)) {
-            (self.callbacks.completed)(ReadCompletion::Hints { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Hints(range));
     }
 
     fn load_feed_row(&mut self, seek: FeedSeek) -> Result<Option<StoredFeedRow>, ReadError> {
@@ -365,9 +363,7 @@ impl Storage for ShardStorage<'_> {
     }
 
     fn read_feed(&mut self, id: ReadId, range: FeedRange) {
-        if let Err(error) = self.submit_read(id, ReadTask::Feed(range)) {
-            (self.callbacks.completed)(ReadCompletion::Feed { id, result: Err(error) });
-        }
+        self.start_read(id, ReadTask::Feed(range));
     }
 
     fn load_hints(&mut self, visit: &mut dyn FnMut(&ItemKey, usize)) -> Result<(), ReadError> {

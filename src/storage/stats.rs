@@ -40,6 +40,12 @@ impl SharedStats {
         self.sample().obsolete_bytes
     }
 
+    /// Returns the stats of the chunk files, as of the latest sample.
+    #[must_use]
+    pub fn chunks(&self) -> ChunkStats {
+        self.sample().chunks
+    }
+
     /// Records the duration of one fsync.
     pub(crate) fn record_fsync(&self, time: Duration) {
         self.fsyncs().record_time(time);
@@ -73,7 +79,7 @@ impl SharedStats {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
 pub struct StorageStats {
-    /// The size in bytes of each partition, including table files, blob files and memtables.
+    /// The size in bytes of each partition, including table files, blob files, chunk files and memtables.
     pub partitions: Vec<(PartitionId, u64)>,
     pub obsolete_bytes: u64,
     pub table_bytes: u64,
@@ -95,6 +101,17 @@ pub struct StorageStats {
     pub corrupt: u64,
     /// The size and free space of the data directory's file system, if known.
     pub disk: Option<DiskStats>,
+    pub chunks: ChunkStats,
+}
+
+/// The number and size of the chunk files, and stats of their writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the metrics catalog of `quorate-server` describes each field")]
+pub struct ChunkStats {
+    pub files: u64,
+    pub bytes: u64,
+    pub write_times: Histogram<Seconds>,
+    pub io_errors: u64,
 }
 
 /// The size and free space of a file system, in bytes.

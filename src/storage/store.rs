@@ -17,18 +17,20 @@ use rocksdb::{WriteBatch, WriteOptions};
 
 use crate::boot::{BootError, BootInfo, BootParams, BootState};
 use crate::callbacks::ShardCallbacks;
+use crate::chunks::{ChunkStore, ChunkThreads};
 use crate::column_family::CfName;
 use crate::compactor::{CompactionControl, CompactorThread};
 use crate::database::{Database, DiskFailure, SyncFn, sync_wal};
 use crate::dir_identity::dir_identity;
 use crate::directory::DataDirectory;
 use crate::flusher::Flusher;
+use crate::job_pool::JobPool;
 use crate::meta::{MetaError, MetaStore, MetaWriter};
 use crate::open::{OpenError, open_database};
 use crate::options::StoreOptions;
-use crate::read_pool::ReadPool;
+use crate::read_pool::{self, ReadJob};
 use crate::rebuild::{RebuildReport, parse_reports};
-use crate::shard::ShardHandle;
+use crate::shard::{ShardHandle, ThreadQueues};
 use crate::stats::SharedStats;
 use crate::syncer::Syncer;
 use crate::tuning::Tuning;
@@ -50,11 +52,13 @@ pub enum CloseError {
 #[derive(Debug)]
 pub struct Store {
     // Fields drop in order: the threads must be joined before the database closes and the lock is released.
-    pool: ReadPool,
+    pool: JobPool<ReadJob>,
+    chunk_threads: ChunkThreads,
     syncer: Syncer,
     flusher: Flusher,
     compactor: CompactorThread,
     compaction: Arc<CompactionControl>,
+    pub(crate) chunks: Arc<ChunkStore>,
     pub(crate) database: Arc<Database>,
     options: StoreOptions,
     /// Whether the clean-shutdown marker existed when the store was opened.
@@ -95,17 +99,21 @@ impl Store {
         let tuning = Tuning::new(&options);
         let database = open_database(&directory.database_path(), &tuning, partitions, sync, stats)?;
         let database = Arc::new(database);
+        let chunks = Arc::new(ChunkStore::open(&database, &options)?);
         let spawn_error = |source| OpenError::Thread { path: options.path.clone(), source };
-        let pool = ReadPool::spawn(&database, options.read_threads).map_err(spawn_error)?;
+        let pool = JobPool::spawn(&database, read_pool::limits(options.read_threads)).map_err(spawn_error)?;
+        let chunk_threads = ChunkThreads::spawn(&chunks, database.partitions()).map_err(spawn_error)?;
         let syncer = Syncer::spawn(Arc::clone(&database), options.durability, options.interval).map_err(spawn_error)?;
-        let flusher = Flusher::spawn(Arc::clone(&database)).map_err(spawn_error)?;
+        let flusher = Flusher::spawn(Arc::clone(&database), Arc::clone(&chunks)).map_err(spawn_error)?;
         let compactor = CompactorThread::spawn(Arc::clone(&database), Arc::clone(&compaction)).map_err(spawn_error)?;
         Ok(Self {
             pool,
+            chunk_threads,
             syncer,
             flusher,
             compactor,
             compaction,
+            chunks,
             database,
             options,
             found_clean: false,
@@ -141,7 +149,7 @@ impl Store {
         let Self { pool, syncer, flusher, database, options, found_clean, booted, boot_state, directory, .. } = self;
         let (sync, stats) = (database.sync_fn(), Arc::clone(database.stats()));
         // This joins the threads and drops the last reference to the database, which closes it.
-        drop((pool, syncer, flusher, self.compactor, database));
+        drop((pool, self.chunk_threads, syncer, flusher, self.compactor, self.chunks, database));
         let reopened = Self::start(directory, options, partitions, sync, stats, self.compaction)?;
         let path = reopened.options.path.clone();
         match reopened.meta().record(meta::DIR_IDENTITY) {
@@ -287,8 +295,12 @@ impl Store {
     pub fn shard_handle(&self, callbacks: ShardCallbacks) -> ShardHandle {
         let token = Arc::clone(&self.handle_token);
         let items = self.options.item_cache_bytes;
-        let helpers = (Arc::clone(self.pool.queue()), self.flusher.task_sender());
-        ShardHandle::new(Arc::clone(&self.database), helpers, callbacks, items, token)
+        let queues = ThreadQueues {
+            reads: self.pool.queue(),
+            chunks: self.chunk_threads.queues(),
+            flusher: self.flusher.task_sender(),
+        };
+        ShardHandle::new(Arc::clone(&self.database), queues, callbacks, items, token)
     }
 
     /// Closes the store cleanly. All commits become durable, and memtables are flushed so that the next boot has no log
@@ -301,6 +313,7 @@ impl Store {
         self.compactor.request_stop();
         self.pool.stop();
         self.flusher.stop();
+        self.chunks.renew_stamp();
         self.syncer.stop();
         // A tool that opens the directory without booting must not hide an earlier unclean shutdown.
         if self.booted || self.found_clean {

@@ -384,6 +384,8 @@ fn power_loss_without_fsync_is_detected_after_switching_to_sync() {
 fn forget_kernel_boot(directory: &Path) {
     let options = StoreOptions {
         path: directory.to_owned(),
+        chunk_dir: None,
+        accept_lost_chunks: false,
         block_cache_bytes: 8 << 20,
         item_cache_bytes: 1 << 20,
         write_buffer_bytes: 16 << 20,

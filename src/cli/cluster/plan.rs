@@ -8,7 +8,7 @@ use anyhow::ensure;
 use quorate_pki::Credentials;
 use quorate_protocol::ring::{ClusterMetadata, Layout};
 use quorate_protocol::types::{NodeId, PartitionId, plural};
-use quorate_protocol::wire::NodeStatus;
+use quorate_protocol::wire::{ChunkUsage, NodeStatus};
 use quorate_report::findings::{Observation, findings};
 use quorate_report::member_report::MemberReport;
 
@@ -76,7 +76,9 @@ pub(super) fn render_plan(
     for member in &members {
         let impact = NodeImpact::new(member.id, before, after, &sizes);
         let status = reports.get(&member.id).and_then(|reports| reports.status.as_ref());
-        check_disk_space(&member.name, &impact, status)?;
+        if let Some(status) = status {
+            check_disk_space(&member.name, status, impact.incoming_bytes, chunk_part(impact.incoming_bytes, reports))?;
+        }
         moved += impact.incoming;
         moved_bytes += impact.incoming_bytes;
         max_bytes = max_bytes.max(impact.incoming_bytes);
@@ -87,7 +89,7 @@ pub(super) fn render_plan(
         };
         let outgoing = impact.before + impact.incoming - impact.after;
         let number = |count: usize| if count == 0 { TableCell::none() } else { TableCell::new(count.to_string()) };
-        let free = status.map(|status| format!(" used of {}", units::bytes(status.disk_free + status.stored_bytes)));
+        let free = status.map(|status| format!(" used of {}", units::bytes(capacity(status))));
         rows.push(vec![
             TableCell::new(label),
             TableCell::new(member.weight.to_string()),
@@ -189,15 +191,44 @@ fn warnings(current: &ClusterMetadata, next: &ClusterMetadata, reports: &BTreeMa
     text
 }
 
-fn check_disk_space(name: &str, impact: &NodeImpact, status: Option<&NodeStatus>) -> anyhow::Result<()> {
-    let Some(status) = status else { return Ok(()) };
+/// Returns the usage of a node's chunk directory, if it has a file system of its own.
+fn separate_chunk_dir(status: &NodeStatus) -> Option<&ChunkUsage> {
+    status.health.chunks.as_ref().filter(|chunks| chunks.separate_file_system.is_some())
+}
+
+/// Returns the size of a node's items and the free space of its file systems.
+fn capacity(status: &NodeStatus) -> u64 {
+    let free = status.disk_free.saturating_add(separate_chunk_dir(status).map_or(0, |chunks| chunks.free));
+    free.saturating_add(status.stored_bytes)
+}
+
+/// Estimates the part of `bytes` that is in chunk files, from their share of all stored data.
+fn chunk_part(bytes: u64, reports: &BTreeMap<NodeId, MemberReport>) -> u64 {
+    let statuses = || reports.values().filter_map(|report| report.status.as_ref());
+    let stored: u128 = statuses().map(|status| u128::from(status.stored_bytes)).sum();
+    let chunks: u128 = statuses().flat_map(|status| &status.health.chunks).map(|it| u128::from(it.bytes)).sum();
+    let part = u128::from(bytes).saturating_mul(chunks).checked_div(stored).unwrap_or(0);
+    u64::try_from(part).map_or(bytes, |part| part.min(bytes))
+}
+
+/// Checks that a node has room for `bytes`, of which `chunk_bytes` are in chunk files.
+fn check_disk_space(name: &str, status: &NodeStatus, bytes: u64, chunk_bytes: u64) -> anyhow::Result<()> {
     let available = status.disk_free.saturating_sub(status.disk_reserve);
-    ensure!(
-        impact.incoming_bytes <= available,
-        "not enough disk space on {name}: {} available, {} needed; nothing was changed; give it a larger disk or a \
-         smaller --weight",
-        units::bytes(available),
-        units::bytes(impact.incoming_bytes)
-    );
+    let demands = match separate_chunk_dir(status) {
+        None => vec![("", available, bytes)],
+        Some(chunks) => vec![
+            ("", available, bytes - chunk_bytes),
+            (" for chunk files", chunks.free.saturating_sub(chunks.reserve), chunk_bytes),
+        ],
+    };
+    for (purpose, available, needed) in demands {
+        ensure!(
+            needed <= available,
+            "not enough disk space on {name}{purpose}: {} available, {} needed; nothing was changed; give it a larger \
+             disk or a smaller --weight",
+            units::bytes(available),
+            units::bytes(needed)
+        );
+    }
     Ok(())
 }

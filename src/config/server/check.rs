@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_pki::CredentialFiles;
@@ -60,7 +60,7 @@ pub(super) fn check(document: &ConfigDocument) -> Result<ServerConfig, ConfigErr
     let name = node_name(document, &document.require(file.name, "name", "name = \"n1\"")?)?;
     let data_dir = path(document, &document.require(file.data_dir, "data_dir", "data_dir = \"data\"")?)?;
     let (durability, interval) = durability(document, file.durability.as_ref(), &file.interval)?;
-    let storage = storage(document, &file.storage)?;
+    let storage = storage(document, &file.storage, &data_dir)?;
     let http = http(document, &file.http)?;
     let s3 = s3(document, &file.s3, storage.memory)?;
     let dynamodb = dynamodb(document, &file.dynamodb)?;
@@ -431,7 +431,15 @@ fn dynamodb(document: &ConfigDocument, dynamodb: &raw::DynamoDb) -> Result<Optio
     Ok(Some(DynamoDbConfig { listen, tls, region, account }))
 }
 
-fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageConfig, ConfigError> {
+fn chunk_dir(document: &ConfigDocument, text: &Spanned<String>, data_dir: &Path) -> Result<PathBuf, ConfigError> {
+    let chunk_dir = path(document, text)?;
+    if data_dir.starts_with(&chunk_dir) {
+        return Err(document.reject(text.span(), "must not be or contain data_dir; use a directory of its own"));
+    }
+    Ok(chunk_dir)
+}
+
+fn storage(document: &ConfigDocument, storage: &raw::Storage, data_dir: &Path) -> Result<StorageConfig, ConfigError> {
     let memory = match storage.memory {
         Some(_) => size_in_range(document, &storage.memory, MEMORY_MIN, MEMORY_MIN, MEMORY_MAX)?,
         // Without access to `/proc`, the field is required.
@@ -454,6 +462,7 @@ fn storage(document: &ConfigDocument, storage: &raw::Storage) -> Result<StorageC
             1..=READ_THREADS_MAX,
         )?,
         hint_bytes_max: size_in_range(document, &storage.hint_bytes_max, HINTS_DEFAULT, HINTS_MIN, MEMORY_MAX)?,
+        chunk_dir: storage.chunk_dir.as_ref().map(|text| chunk_dir(document, text, data_dir)).transpose()?,
         disk_reserve: match storage.disk_reserve {
             None => None,
             Some(_) => {

@@ -170,7 +170,7 @@ impl ListenerTls {
 }
 
 /// The `[storage]` section: node-wide cache sizes, read threads and disk limits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageConfig {
     /// `memory`: the memory from which the next three defaults are derived, 128 MiB to 1 TiB. The default is the
     /// machine's memory or the cgroup's limit, whichever is lower.
@@ -191,6 +191,8 @@ pub struct StorageConfig {
     /// `hint_bytes_max`: the disk space for hints per unreachable node, 0 to 1 TiB. Default 1 GiB. Hints beyond the
     /// limit are rejected and do not count toward W. A higher limit covers a longer outage without anti-entropy.
     pub hint_bytes_max: ByteSize,
+    /// `chunk_dir`: the directory for chunk files, which must exist. The default is `chunks` in `data_dir`.
+    pub chunk_dir: Option<PathBuf>,
     /// `disk_reserve`: the free disk space below which new values and hints are rejected, 16 MiB to 1 TiB. Below half
     /// of the reserve, replication that would enlarge an item is rejected too. The default is 2% of the disk, at least
     /// 1 GiB and at most an eighth of the disk. Compaction needs the reserve to free the space of deleted data.

@@ -63,6 +63,7 @@ impl ServerConfig {
             ("storage.write_buffers", Some(text(&self.storage.write_buffers))),
             ("storage.read_threads", Some(self.storage.read_threads.to_string())),
             ("storage.hint_bytes_max", Some(text(&self.storage.hint_bytes_max))),
+            ("storage.chunk_dir", self.storage.chunk_dir.as_deref().map(path)),
             ("storage.disk_reserve", self.storage.disk_reserve.map(|bytes| text(&bytes))),
             ("feed.retention", Some(time(self.feed.retention))),
             ("feed.bytes_max", Some(text(&self.feed.bytes_max))),

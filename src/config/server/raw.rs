@@ -271,11 +271,16 @@ section! {
         /// The same limit applies separately to key hints. With "0 B", only anti-entropy repairs missed writes.
         hint_bytes_max: Bytes = Default "\"1 GiB\"",
 
+        /// Directory for the files that hold the chunks of objects, for example on hard disks. It must exist, and be
+        /// empty at first. Defaults to "chunks" in data_dir. To move it, stop the node and move its contents.
+        chunk_dir: Text = Example "\"/srv/quorate-chunks\"",
+
         /// Free space to keep on the file system of data_dir, at least 16 MiB. Defaults to 2% of the disk, but at least
         /// 1 GiB and at most an eighth of the disk. Below the reserve, new values and hints are rejected (HTTP 507,
         /// disk_full). Below half of it, replication that would enlarge an item is rejected too. Reads and deletes
         /// still work. Compaction needs the reserve to free the space of deleted data. Keep it above write_buffers, or
         /// the node may be unable to flush its write-ahead log and restart on a full disk.
+        /// The file system of chunk_dir has such a reserve too, below which only chunks are rejected.
         disk_reserve: Bytes = Example "\"1 GiB\"",
     }
 }

@@ -76,6 +76,7 @@ item_cache = "128 MiB"
 write_buffers = 67108864
 read_threads = 8
 hint_bytes_max = "2 GiB"
+chunk_dir = "/srv/chunks"
 disk_reserve = "3 GiB"
 
 [feed]
@@ -145,6 +146,7 @@ fn minimal_file_uses_all_defaults() {
         storage: StorageConfig {
             memory: crate::memory::detect().unwrap().min(MEMORY_MAX),
             read_threads: 2,
+            chunk_dir: None,
             disk_reserve: None,
             hint_bytes_max: ByteSize::new(1 << 30),
             ..config.storage
@@ -207,6 +209,7 @@ fn full_file_sets_every_field() {
             item_cache: ByteSize::new(128 << 20),
             write_buffers: ByteSize::new(64 << 20),
             read_threads: 8,
+            chunk_dir: Some("/srv/chunks".into()),
             disk_reserve: Some(ByteSize::new(3 << 30)),
             hint_bytes_max: ByteSize::new(2 << 30),
         },

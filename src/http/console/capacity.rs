@@ -26,9 +26,15 @@ struct DiskUsage {
 }
 
 impl DiskUsage {
-    fn new(member: &MemberStatus, activity: &NodeActivity) -> Option<Self> {
-        let status = member.status.as_ref().ok()?;
-        Some(Self { used: activity.disk_used?, free: status.disk_free.saturating_sub(status.disk_reserve) })
+    /// Returns the ID and usage of the data directory's file system, and of the chunk directory's if that is another.
+    fn of_member<'a>(member: &'a MemberStatus, activity: &'a NodeActivity) -> Vec<(Option<&'a String>, Self)> {
+        let (Ok(status), Some(used)) = (&member.status, activity.disk_used) else { return Vec::new() };
+        let data = Self { used, free: status.disk_free.saturating_sub(status.disk_reserve) };
+        let chunks = status.health.chunks.iter().filter_map(|chunks| {
+            let usage = Self { used: chunks.used, free: chunks.free.saturating_sub(chunks.reserve) };
+            Some((Some(chunks.separate_file_system.as_ref()?), usage))
+        });
+        chunks.chain([(activity.file_system.as_ref(), data)]).collect()
     }
 
     /// Returns the used share in parts per million, rounded down.
@@ -56,12 +62,12 @@ pub(super) fn tiles(members: &[MemberStatus], activity: &BTreeMap<NodeId, NodeAc
     let mut disks = Vec::new();
     for member in members {
         let Some(activity) = member.node.and_then(|node| activity.get(&node)) else { continue };
-        let Some(usage) = DiskUsage::new(member, activity) else { continue };
-        if activity.file_system.as_ref().is_none_or(|id| file_systems.insert(id)) {
+        let usages = DiskUsage::of_member(member, activity);
+        for (_, usage) in usages.iter().filter(|(id, _)| id.is_none_or(|id| file_systems.insert(id))) {
             total.used = total.used.saturating_add(usage.used);
             total.free = total.free.saturating_add(usage.free);
         }
-        disks.push((member, usage));
+        disks.extend(usages.into_iter().map(|(_, usage)| (member, usage)).max_by_key(|(_, usage)| usage.millionths()));
     }
     // Among equally full nodes, the first one is named.
     let Some((member, fullest)) = disks.iter().rev().max_by_key(|(_, usage)| usage.millionths() / 1_000) else {

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use quorate_protocol::ring::Roster;
+use quorate_protocol::types::plural;
 use quorate_protocol::wire::{NodeDetails, NodeMoves, NodeStatus};
 use quorate_report::cell::{TableCell, TableColumn, TextStyle};
 use quorate_report::member_status::{COLUMNS, hints_cell, member_row, repair_age_cell};
@@ -53,6 +54,10 @@ fn tiles(status: &NodeStatus) -> Element {
         Tile::new("Hints", hints_cell(status), "waiting for delivery"),
         Tile::new("Repair age", repair_age_cell(status), "since all replicas matched"),
     ];
+    tiles.extend(status.health.chunks.as_ref().map(|chunks| {
+        let detail = format!("in {}, with {} free", plural(chunks.files, "file"), units::bytes(chunks.free));
+        Tile::new("Chunks", size(chunks.bytes), &detail)
+    }));
     tiles.extend(status.health.feed.map(|feed| match feed.bytes_max {
         0 => Tile::new("Feed logs", Cell::new("off"), "feed.bytes_max is 0"),
         max => {

@@ -713,6 +713,7 @@ fn node_status() -> NodeStatus {
             expiring_credentials: Some(wire::ExpiringCredentials { count: 28, first_expires_in: purge_after }),
             down_for: vec![(node, Duration::from_secs(29))],
             feed: Some(wire::FeedUsage { bytes: 30, bytes_max: 31, retained: purge_after, retention: purge_after }),
+            chunks: Some(wire::ChunkUsage { files: 32, bytes: 33, ..wire::ChunkUsage::default() }),
             ..wire::NodeHealth::default()
         },
     }

@@ -399,7 +399,7 @@ pub struct NodeStatus {
     pub disk_free: u64,
     /// The configured disk reserve in bytes.
     pub disk_reserve: u64,
-    /// The size of the node's items in SST files, blob files and memtables, in bytes, sampled every few seconds.
+    /// The size of the node's items in files and memtables, in bytes, sampled every few seconds.
     pub stored_bytes: u64,
     /// The size of the current records of the node's items in bytes, before compression.
     pub live_bytes: u64,
@@ -481,6 +481,40 @@ pub struct NodeHealth {
     pub member_for: Option<Duration>,
     /// The usage of the node's feed logs, or `None` until format level 2 is enabled.
     pub feed: Option<FeedUsage>,
+    /// The usage of the node's chunk directory.
+    pub chunks: Option<ChunkUsage>,
+}
+
+/// The contents of a node's chunk directory, and the space that its file system has left.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ChunkUsage {
+    /// The number of chunk files.
+    pub files: u64,
+    /// The size of the chunk files, which is part of [`NodeStatus::stored_bytes`].
+    pub bytes: u64,
+    /// An ID of the file system, if it is not that of the data directory. It is equal on nodes that share it.
+    pub separate_file_system: Option<String>,
+    /// Whether new chunks are rejected for lack of space or inodes.
+    pub is_full: bool,
+    /// The used bytes of the file system.
+    pub used: u64,
+    /// The free bytes of the file system.
+    pub free: u64,
+    /// The free bytes below which new chunks are rejected.
+    pub reserve: u64,
+    /// The inodes of the file system, unless it allocates them on demand.
+    pub inodes: Option<InodeUsage>,
+}
+
+/// The numbers of inodes of a file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodeUsage {
+    /// The number of all inodes.
+    pub total: u64,
+    /// The number of free inodes.
+    pub free: u64,
+    /// The number of free inodes below which new chunks are rejected.
+    pub reserve: u64,
 }
 
 /// The size and the age of a node's feed logs, with their limits.

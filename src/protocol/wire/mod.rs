@@ -44,11 +44,11 @@ pub use changes::{
 };
 pub use codec::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, WireError};
 pub use control::{
-    AbsentMember, ClientCertificate, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest, DiskEpoch,
-    EpochCheck, EpochCheckReply, ExpiringCredentials, FeedUsage, Hello, NodeDetails, NodeFormats, NodeHealth,
-    NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary, ReachRequest, ReachTarget,
-    RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply, decode_control,
-    decode_with_layout, encode_control, encode_with_layout,
+    AbsentMember, ChunkUsage, ClientCertificate, ClusterSpec, CompactRequest, CompactionProgress, CreateRequest,
+    DiskEpoch, EpochCheck, EpochCheckReply, ExpiringCredentials, FeedUsage, Hello, InodeUsage, NodeDetails,
+    NodeFormats, NodeHealth, NodeMoves, NodeState, NodeStatus, PartitionCopy, PeerStatus, ProcessId, PurgeSummary,
+    ReachRequest, ReachTarget, RejoinReply, RekeyRequest, TableAdminCheck, TableChange, TableRecord, ViewReply,
+    decode_control, decode_with_layout, encode_control, encode_with_layout,
 };
 pub use exchange::{
     BulkRepair, CompareReply, CompareRequest, DiffReply, DiffRequest, KeysReply, PageReply, PageRequest, PageStatus,

@@ -77,6 +77,9 @@ kinds! {
     DiskFull = "disk_full", Critical,
         "the node rejects new values; reads and deletes still work",
         ["grow the volume, or delete files outside the data directory", "add a node, or delete data"];
+    ChunkDirFull = "chunk_dir_full", Critical,
+        "the node rejects new chunks of objects; other writes, reads and deletes still work",
+        ["grow the volume of `storage.chunk_dir`, or delete other files on it", "add a node, or delete objects"];
     ClockSkew = "clock_skew", Critical,
         "other owners must coordinate its writes to last-writer-wins tables and its requests with a TTL",
         ["check `timedatectl` and `chronyc tracking` on the node, and fix its time; it needs no restart"];

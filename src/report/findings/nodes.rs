@@ -9,7 +9,7 @@ use quorate_protocol::wire::{NodeStatus, PeerStatus};
 
 use super::{CONNECT_GRACE, Finding, FindingKind, Observation};
 use crate::member_report::ALIVE_TO_PEERS;
-use crate::member_status::MemberStatus;
+use crate::member_status::{MemberStatus, full_chunk_dir};
 use crate::units;
 
 /// The time for which a member must have been down before its removal is mentioned. It exceeds a reboot, a rollout and
@@ -170,6 +170,12 @@ fn own_problems(status: &NodeStatus) -> Vec<Finding> {
         let free = units::bytes(status.disk_free);
         let reserve = units::bytes(status.disk_reserve);
         add(FindingKind::DiskFull, format!("the disk of {name} is nearly full ({free} free, {reserve} reserved)"));
+    }
+    if let Some(chunks) = full_chunk_dir(status) {
+        let space = format!("{} free, {} reserved", units::bytes(chunks.free), units::bytes(chunks.reserve));
+        let inodes = chunks.inodes.map(|it| format!("; {} inodes free, {} reserved", it.free, it.reserve));
+        let inodes = inodes.unwrap_or_default();
+        add(FindingKind::ChunkDirFull, format!("the chunk directory of {name} is nearly full ({space}{inodes})"));
     }
     // A node that has just been added is admitted once it has connected.
     let is_new = status.health.member_for.is_some_and(|time| time < CONNECT_GRACE);

@@ -70,7 +70,7 @@ impl ActivityLog {
 /// Returns the node's reply to an `Activity` request.
 pub(crate) fn report(shared: &NodeShared) -> NodeActivity {
     let samples = lock(&shared.activity.samples).iter().copied().collect();
-    NodeActivity { samples, disk_used: shared.disk_space.used(), file_system: shared.activity.file_system.clone() }
+    NodeActivity { samples, disk_used: shared.disk_space.last().used, file_system: shared.activity.file_system.clone() }
 }
 
 /// Samples the counts of the shards and of the HTTP listeners until the node stops.
@@ -94,7 +94,7 @@ pub(crate) async fn run(shared: Arc<NodeShared>) {
 }
 
 /// Identifies a file system by the running kernel and the device. Its own UUID is equal on cloned machines.
-fn file_system_id(path: &Path) -> Option<String> {
+pub(crate) fn file_system_id(path: &Path) -> Option<String> {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{}/{}", boot_id.trim(), path.metadata().ok()?.dev()))
 }

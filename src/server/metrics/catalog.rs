@@ -499,7 +499,7 @@ const METRICS: &[Metric] = &[
         "quorate_partition_bytes",
         Gauge,
         &["partition"],
-        "Size of the partition on this node, including SST files, blob files and memtables.",
+        "Size of the partition on this node, including SST files, blob files, chunk files and memtables.",
         |n, out| {
             for (partition, bytes) in &n.storage.partitions {
                 out.push(&[&partition.to_string()], *bytes as f64);
@@ -578,6 +578,30 @@ const METRICS: &[Metric] = &[
     }),
     gauge("quorate_disk_full", "1 if new values are rejected because disk space is low.", |n| {
         f64::from(u8::from(!matches!(&*n.status.disk_level, "" | "normal")))
+    }),
+    // Chunk files.
+    gauge("quorate_chunk_files", "Number of chunk files.", |n| n.storage.chunks.files as f64),
+    gauge("quorate_chunk_file_bytes", "Total size of all chunk files.", |n| n.storage.chunks.bytes as f64),
+    family("quorate_chunk_write_seconds", Distribution, &[], "Time to write and fsync a chunk file.", |n, out| {
+        out.push_histogram(&[], &n.storage.chunks.write_times);
+    }),
+    counter("quorate_chunk_io_errors_total", "Number of I/O errors in the chunk directory.", |n| {
+        n.storage.chunks.io_errors
+    }),
+    optional_gauge("quorate_chunk_dir_free_bytes", "Available space on the chunk directory's file system.", |n| {
+        Some(n.status.health.chunks.as_ref()?.free as f64)
+    }),
+    optional_gauge("quorate_chunk_dir_size_bytes", "Usable size of the chunk directory's file system.", |n| {
+        n.status.health.chunks.as_ref().map(|chunks| chunks.used.saturating_add(chunks.free) as f64)
+    }),
+    optional_gauge("quorate_chunk_dir_free_inodes", "Free inodes on the chunk directory's file system.", |n| {
+        Some(n.status.health.chunks.as_ref()?.inodes?.free as f64)
+    }),
+    optional_gauge("quorate_chunk_dir_inodes", "Number of inodes of the chunk directory's file system.", |n| {
+        Some(n.status.health.chunks.as_ref()?.inodes?.total as f64)
+    }),
+    optional_gauge("quorate_chunk_dir_full", "1 if new chunks are rejected for lack of space or inodes.", |n| {
+        Some(f64::from(u8::from(n.status.health.chunks.as_ref()?.is_full)))
     }),
     // Connections.
     gauge("quorate_quic_connections", "Number of open QUIC sessions with nodes and clients.", |n| {

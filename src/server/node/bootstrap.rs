@@ -116,6 +116,8 @@ mod tests {
     fn store(path: &std::path::Path) -> Store {
         let options = StoreOptions {
             path: path.to_owned(),
+            chunk_dir: None,
+            accept_lost_chunks: false,
             block_cache_bytes: 1 << 20,
             item_cache_bytes: 1 << 20,
             write_buffer_bytes: 1 << 20,

@@ -135,7 +135,7 @@ impl ControlPlane {
         quic_client_config(&credentials, ExpectedNode::AnyNode)?;
         phase_reporter.enter(NodePhase::RecoveringStorage);
         let derived_shards = super::settings::derive_shards(&config);
-        let mut store = open_store(&mut config, fd_limits, derived_shards)?;
+        let mut store = open_store(&mut config, fd_limits, derived_shards, accept_loss)?;
         let cluster = credentials.cluster();
         let boot = store.start_boot(node, cluster, entropy::disk_id())?;
         record_rebuilt(&store)?;
@@ -157,6 +157,7 @@ impl ControlPlane {
         shared.credentials = Some(current.clone());
         let shared = Arc::new(shared);
         shared.poll_disk_space();
+        shared.poll_chunk_space();
         let stats = Arc::new(TransportStats::default());
         phase_reporter.enter(NodePhase::OpeningPorts);
         let accepting = quic_server_config(&current.current())?;
@@ -263,6 +264,8 @@ impl ControlPlane {
         seeds::spawn(&self.cx);
         let shared = self.shared.clone();
         tokio::spawn(watch_disk(move || shared.poll_disk_space()));
+        let shared = self.shared.clone();
+        tokio::spawn(watch_disk(move || shared.poll_chunk_space()));
         Ok(())
     }
 
@@ -336,6 +339,7 @@ impl ControlPlane {
         self.shared.set_view(view.clone());
         self.shared.set_metadata(metadata.clone());
         self.shared.poll_disk_space();
+        self.shared.poll_chunk_space();
         self.cx.accept_policy.authorizer.set_roster(view.roster.clone(), view.registry.clone());
         self.phase_reporter.enter(NodePhase::StartingShards);
         let started = self.start_shards(&store, &view).await;
@@ -455,11 +459,18 @@ impl ControlPlane {
 }
 
 /// Opens the store, and sets `config.shards` to the count that this data directory uses.
-fn open_store(config: &mut ServerConfig, fd_limits: FdLimits, derived_shards: Option<u16>) -> Result<Store, NodeError> {
+fn open_store(
+    config: &mut ServerConfig,
+    fd_limits: FdLimits,
+    derived_shards: Option<u16>,
+    accept_loss: bool,
+) -> Result<Store, NodeError> {
     let StorageConfig { memory, block_cache, item_cache, write_buffers, .. } = config.storage;
     tracing::info!(%memory, %block_cache, %item_cache, %write_buffers, "opening the store");
     let mut store = Store::open(StoreOptions {
         path: config.data_dir.clone(),
+        chunk_dir: config.storage.chunk_dir.clone(),
+        accept_lost_chunks: accept_loss,
         block_cache_bytes: to_usize(block_cache),
         item_cache_bytes: to_usize(item_cache),
         write_buffer_bytes: to_usize(write_buffers),

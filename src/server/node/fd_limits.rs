@@ -16,8 +16,8 @@ use crate::api::thread::worker_count;
 use crate::error::NodeError;
 
 /// File descriptors reserved per node for RocksDB's log, manifest, locks and flush or compaction outputs, for the
-/// control and HTTP threads, and for reading configuration and `/proc` files.
-const NODE_RESERVED_FDS: u64 = 64;
+/// control and HTTP threads, for the threads that access chunk files, and for reading configuration and `/proc` files.
+const NODE_RESERVED_FDS: u64 = 80;
 /// File descriptors reserved per shard, for its socket and the three descriptors of its runtime.
 const SHARD_RESERVED_FDS: u64 = 6;
 /// File descriptors reserved per HTTP worker, for its runtime and for a connection that is moving to it.

@@ -6,7 +6,6 @@
 //! 3. Member: the shards serve requests, and the node keeps links to the other members.
 //! 4. Stop: reject new requests, finish those in flight, fsync and close the store.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -160,8 +159,8 @@ impl Node {
     }
 
     /// Creates a health check that probes the node's threads and disk.
-    pub(crate) fn health_check(&self, data_dir: &Path) -> std::io::Result<HealthCheck> {
-        HealthCheck::new(self.shared.clone(), self.commands.clone(), data_dir)
+    pub(crate) fn health_check(&self) -> std::io::Result<HealthCheck> {
+        HealthCheck::new(self.shared.clone(), self.commands.clone())
     }
 
     /// Makes the node fail `/readyz` and close each HTTP connection after its next response. It keeps serving.

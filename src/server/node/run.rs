@@ -37,7 +37,7 @@ fn run_supervised(
     // Install the SIGHUP handler first, so that a reload during startup is deferred instead of killing the process.
     // SIGTERM still kills a starting node, which is safe: nothing is acknowledged yet, and startup tolerates crashes.
     let mut hangup = listen(&runtime, SignalKind::hangup())?;
-    let (data_dir, slow_requests) = (options.config.data_dir.clone(), options.config.log.slow_requests);
+    let slow_requests = options.config.log.slow_requests;
     let drain_time = options.config.drain_time;
     let node = Node::start(options)?;
     let mut stop = StopSignals::listen(&runtime)?;
@@ -59,7 +59,7 @@ fn run_supervised(
         Ok(Some(wanted.map_or_else(|| "logging disabled".to_owned(), describe)))
     });
     ready(&node);
-    supervisor.ready(|| node.health_check(&data_dir))?;
+    supervisor.ready(|| node.health_check())?;
     loop {
         let reload = runtime.block_on(async {
             tokio::select! {

@@ -373,6 +373,7 @@ impl<'db> ShardDriver<'db> {
             }
             ShardInput::PeerConnected(peer) => self.links.on_inbound_certificate(&peer),
             ShardInput::DiskLevel(level, space) => self.shard.set_disk_level(level, space),
+            ShardInput::ChunkDiskLevel(level, space) => self.shard.set_chunk_dir_level(level, space),
             ShardInput::Verification(verification) => self.shard.set_verification(now, verification),
             ShardInput::AcceptLoss => self.shard.accept_majority_loss(),
             ShardInput::CloseFeed => self.shard.close_feed(now, &mut self.storage),

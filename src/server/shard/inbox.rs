@@ -84,6 +84,8 @@ pub(crate) enum ShardInput {
     Failed(String),
     /// A new measurement of free disk space.
     DiskLevel(DiskLevel, DiskSpace),
+    /// A new measurement of the chunk directory.
+    ChunkDiskLevel(DiskLevel, DiskSpace),
     /// The state of this node's disk, which decides whether the node counts toward read quorums.
     Verification(Verification),
     /// An administrator accepts the majority losses that the shard has detected.
@@ -206,6 +208,7 @@ fn input_bytes(input: &ShardInput) -> usize {
         | ShardInput::CloseFeed
         | ShardInput::PurgeState(_)
         | ShardInput::DiskLevel(..)
+        | ShardInput::ChunkDiskLevel(..)
         | ShardInput::ClockBounds(_)
         | ShardInput::SlowLogThreshold(_)
         | ShardInput::View(_)

@@ -16,7 +16,7 @@ use crate::shard::inbox::ShardInput;
 use crate::shard::status::ShardReport;
 use crate::state::NodeShared;
 
-/// The file in the data directory that the disk probe writes.
+/// The file that a disk probe writes in its directory.
 const PROBE_FILE: &str = "disk-probe";
 
 /// The liveness probes of a node's control thread, shards and disk, for the systemd watchdog.
@@ -25,25 +25,29 @@ pub(crate) struct HealthCheck {
     shared: Arc<NodeShared>,
     commands: mpsc::Sender<ControlCommand>,
     disk: DiskProbe,
+    chunk_disk: Option<DiskProbe>,
     control: Option<oneshot::Receiver<NodeState>>,
     shards: Vec<Option<oneshot::Receiver<ShardReport>>>,
 }
 
 impl HealthCheck {
-    /// Creates the health check and spawns the thread that probes the disk of `data_dir`.
-    pub(crate) fn new(
-        shared: Arc<NodeShared>,
-        commands: mpsc::Sender<ControlCommand>,
-        data_dir: &Path,
-    ) -> io::Result<Self> {
+    /// Creates the health check and spawns the threads that probe the disks.
+    pub(crate) fn new(shared: Arc<NodeShared>, commands: mpsc::Sender<ControlCommand>) -> io::Result<Self> {
         let shards = shared.inboxes.iter().map(|_| None).collect();
-        Ok(Self { shared, commands, disk: DiskProbe::start(data_dir.join(PROBE_FILE))?, control: None, shards })
+        let disk = DiskProbe::start(shared.config.data_dir.join(PROBE_FILE))?;
+        let chunk_disk = shared.config.storage.chunk_dir.as_ref().map(|dir| DiskProbe::start(dir.join(PROBE_FILE)));
+        Ok(Self { shared, commands, disk, chunk_disk: chunk_disk.transpose()?, control: None, shards })
     }
 
     /// Returns the components to probe. Shards are included only once the node is a member.
     pub(crate) fn components(&self) -> Vec<Component> {
         let shards = if self.shared.view().is_some() { self.shards.len() } else { 0 };
-        [Component::Control, Component::Disk].into_iter().chain((0..shards).map(Component::Shard)).collect()
+        let chunk_disk = self.chunk_disk.as_ref().map(|_| Component::ChunkDisk);
+        [Component::Control, Component::Disk]
+            .into_iter()
+            .chain(chunk_disk)
+            .chain((0..shards).map(Component::Shard))
+            .collect()
     }
 
     /// Sends a probe to a component, which must not have one outstanding.
@@ -61,6 +65,7 @@ impl HealthCheck {
                 self.shards[number] = Some(reply_rx);
             }
             Component::Disk => self.disk.probe(),
+            Component::ChunkDisk => self.chunk_disk.iter().for_each(DiskProbe::probe),
         }
     }
 
@@ -75,6 +80,7 @@ impl HealthCheck {
                 self.shards[number].as_mut().is_some_and(|reply_rx| reply_rx.try_recv().is_ok())
             }
             Component::Disk => self.disk.has_responded(),
+            Component::ChunkDisk => self.chunk_disk.as_ref().is_none_or(DiskProbe::has_responded),
         }
     }
 }

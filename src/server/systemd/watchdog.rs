@@ -1,7 +1,7 @@
 //! Decides whether the process is healthy enough to ping the systemd watchdog.
 //!
 //! A hung process that still accepts connections is harder for peers to detect than a dead one. Each round therefore
-//! probes every component: the control thread must handle a command, each shard must process its inbox, and the disk
+//! probes every component: the control thread must handle a command, each shard must process its inbox, and each disk
 //! must complete a write and an fsync. The watchdog is pinged only if all of them respond.
 //!
 //! ```text
@@ -24,6 +24,8 @@ pub(crate) enum Component {
     Shard(usize),
     /// The disk that holds the data directory.
     Disk,
+    /// The disk that holds `storage.chunk_dir`.
+    ChunkDisk,
 }
 
 impl fmt::Display for Component {
@@ -32,6 +34,7 @@ impl fmt::Display for Component {
             Self::Control => f.write_str("the control thread"),
             Self::Shard(number) => write!(f, "shard {number}"),
             Self::Disk => f.write_str("the disk"),
+            Self::ChunkDisk => f.write_str("the disk of the chunk directory"),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod block_cache;
 mod boot;
+mod chunks;
 mod compaction;
 mod corruption;
 mod durable;
@@ -66,6 +67,8 @@ fn wait_for(what: &str, condition: impl Fn() -> bool) {
 fn options(path: &Path, durability: Durability) -> StoreOptions {
     StoreOptions {
         path: path.to_owned(),
+        chunk_dir: None,
+        accept_lost_chunks: false,
         block_cache_bytes: 8 << 20,
         item_cache_bytes: 1 << 20,
         write_buffer_bytes: 16 << 20,

@@ -376,7 +376,7 @@ fn full_read_queue_fails_reads_without_blocking() {
     let Lookup::Ready(Err(error)) = storage.read(ReadId::new(u64::MAX), ZERO, &key) else {
         unreachable!("the queue is full")
     };
-    assert!(error.0.contains(&format!("{JOBS_MAX} reads wait")), "{error}");
+    assert!(error.0.contains(&format!("{JOBS_MAX} jobs wait")), "{error}");
     storage.scan(ReadId::new(u64::MAX), ZERO, range);
     let rejected = next_event(&events);
     assert!(matches!(&rejected, Event::Completed(ReadCompletion::Scan { result: Err(_), .. })), "{rejected:?}");

@@ -1,0 +1,68 @@
+//! The check at startup that every row has its files.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use quorate_protocol::replica::{FileRow, ItemKey, ScanRange};
+use quorate_protocol::types::{CHUNKS_TABLE, PartitionId};
+
+use super::files::{file_path, partition_path};
+use super::identity::{MissingFiles, Origin};
+use crate::column_family::FORMAT;
+use crate::database::Database;
+use crate::digest_index::read_scan_page;
+use crate::format_file;
+use crate::read_pool::lookup;
+
+/// The number of index rows that are read at a time.
+const PAGE_ROWS: usize = 4096;
+
+/// Returns the files that rows name, but that are missing from `root` or have another length.
+///
+/// In the directory that the previous process left, only partitions without a directory are checked. The scrub finds
+/// the loss of single files.
+pub(super) fn find_missing(database: &Database, root: &Path, origin: Origin) -> io::Result<MissingFiles> {
+    let mut missing = MissingFiles::default();
+    // Reading the rows would read all chunks that are stored in the database.
+    let is_level_1 = matches!(format_file::check(database.db().path()), Ok(Some(FORMAT)));
+    if origin == Origin::New || is_level_1 {
+        return Ok(missing);
+    }
+    for partition in database.partitions() {
+        if origin == Origin::Replaced || !partition_path(root, partition).try_exists()? {
+            check_partition(database, root, partition, &mut missing)?;
+        }
+    }
+    Ok(missing)
+}
+
+/// Unreadable rows are skipped. The database has recorded them as corrupt, and its rebuild discards them.
+fn check_partition(
+    database: &Database,
+    root: &Path,
+    partition: PartitionId,
+    missing: &mut MissingFiles,
+) -> io::Result<()> {
+    let mut range = ScanRange { table: CHUNKS_TABLE.into(), after: None, limit: PAGE_ROWS };
+    while let Ok(page) = read_scan_page(database, partition, &range) {
+        for key in page.items.into_iter().filter_map(|item| ItemKey::from_bytes(item.key)) {
+            let stored = lookup(database, partition, &key).ok().flatten();
+            let row = stored.and_then(|stored| FileRow::decode(key.as_bytes(), &stored));
+            for file in row.iter().flat_map(FileRow::files) {
+                let path = file_path(root, partition, file.name);
+                match fs::metadata(&path) {
+                    Ok(metadata) if metadata.len() == u64::from(file.length) => continue,
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    Ok(_) | Err(_) => missing.count += 1,
+                }
+                missing.example.get_or_insert(path);
+            }
+            range.after = Some(key);
+        }
+        if !page.more {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,279 @@
+//! Ties the chunk directory to its data directory.
+//!
+//! Anti-entropy compares rows, so it would not notice a chunk directory that is unmounted, emptied or outdated. The file
+//! `identity` in the directory and the record `chunk-dir` in the database therefore share two random numbers:
+//!
+//! - The *ID* never changes. A directory with another ID, or with none, is refused.
+//! - The *stamp* changes whenever the store is opened or closed. If the stamps differ, the two directories are from
+//!   different times. If the file's inode differs from the recorded one, the directory is a copy. In both cases, every
+//!   row must have its file.
+//!
+//! The file is locked with flock(2), because a cloned data directory has the same ID.
+
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use quorate_protocol::types::plural;
+
+use crate::dir_identity::file_identity;
+use crate::directory::{DIRECTORY_MODE, is_empty, sync_dir_entry};
+use crate::meta::{self, MetaError, MetaStore};
+use crate::options::StoreOptions;
+
+const DEFAULT_DIRECTORY: &str = "chunks";
+const IDENTITY_FILE: &str = "identity";
+/// The length of the ID and of the stamp, in hexadecimal digits.
+const DIGITS: usize = 16;
+const LOST_DISK: &str = "if the files are lost, empty both the data directory and the chunk directory, and the node \
+    restores them from the other replicas";
+
+/// An error from opening the chunk directory. No row and no chunk file has changed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
+pub enum ChunkDirError {
+    /// The directory cannot be read or written.
+    #[error("cannot use the chunk directory {}: {source}; check its disk, permissions and free space", path.display())]
+    Unusable { path: PathBuf, source: io::Error },
+    /// The configured directory does not exist. It is not created, because its disk may be unmounted.
+    #[error(
+        "the chunk directory {} does not exist; mount its disk, create it, or correct storage.chunk_dir", path.display()
+    )]
+    Missing { path: PathBuf },
+    /// The directory has no identity, but the node has used one before.
+    #[error(
+        "the chunk directory {} is empty or lacks its file `identity`, but this node has kept its chunk files in {}; \
+         mount that disk, or move those files here; {LOST_DISK}", path.display(), previous.display()
+    )]
+    Empty { path: PathBuf, previous: PathBuf },
+    /// The directory has the identity of another data directory.
+    #[error(
+        "the chunk directory {} belongs to another data directory; correct storage.chunk_dir or data_dir; if you have \
+         emptied the data directory, empty the chunk directory too", path.display()
+    )]
+    Foreign { path: PathBuf },
+    /// The directory has no identity, and holds unrelated files.
+    #[error(
+        "the chunk directory {} is not empty, and lacks the file `identity`; use a new subdirectory", path.display()
+    )]
+    NotEmpty { path: PathBuf },
+    /// Another process has locked the directory. A retry is safe once it has exited.
+    #[error(
+        "the chunk directory {} is in use by another process; give each node its own storage.chunk_dir", path.display()
+    )]
+    InUse { path: PathBuf },
+    /// Rows name files that the directory lacks.
+    #[error(
+        "the chunk directory {} lacks {}, such as {}; it is an incomplete copy, or is not from the same time as the \
+         data directory; complete or restore it; {LOST_DISK}",
+        path.display(), plural(count, "file"), example.display()
+    )]
+    Incomplete { path: PathBuf, count: u64, example: PathBuf },
+    /// The directory's record in the database cannot be read or written.
+    #[error(transparent)]
+    Meta(#[from] MetaError),
+}
+
+/// Returns the path of the chunk directory, given the settings `data_dir` and `storage.chunk_dir`.
+#[must_use]
+pub fn chunk_dir_path(data_dir: &Path, configured: Option<&Path>) -> PathBuf {
+    configured.map_or_else(|| data_dir.join(DEFAULT_DIRECTORY), Path::to_owned)
+}
+
+/// The relation of a chunk directory to the rows of the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The database has never had a chunk directory, so no row names a file.
+    New,
+    /// The directory is the one that the previous process left.
+    Resumed,
+    /// The directory may lack files that rows name.
+    Replaced,
+}
+
+/// The files that rows name, but that the chunk directory lacks.
+#[derive(Debug, Default)]
+pub(super) struct MissingFiles {
+    pub(super) count: u64,
+    pub(super) example: Option<PathBuf>,
+}
+
+/// The record of the chunk directory in the database. It is stored as `id \n fingerprint \n configured path`.
+#[derive(Debug)]
+struct Record {
+    id: Vec<u8>,
+    /// The stamp and the inode of the identity file, or empty if the first one has not been written yet.
+    fingerprint: Vec<u8>,
+    configured: Option<PathBuf>,
+}
+
+impl Record {
+    fn load(meta: MetaStore<'_>) -> Result<Option<Self>, MetaError> {
+        let Some(record) = meta.record(meta::CHUNK_DIR)? else { return Ok(None) };
+        let fields: Vec<_> = record.splitn(3, |byte| *byte == b'\n').collect();
+        let [id, fingerprint, path] = fields[..] else {
+            return Err(MetaError::Malformed { record: meta::CHUNK_DIR, found: record.len() });
+        };
+        let configured = (!path.is_empty()).then(|| std::ffi::OsStr::from_bytes(path).into());
+        Ok(Some(Self { id: id.to_vec(), fingerprint: fingerprint.to_vec(), configured }))
+    }
+
+    fn store(&self, meta: MetaStore<'_>) -> Result<(), MetaError> {
+        let path = self.configured.as_deref().map(|path| path.as_os_str().as_bytes()).unwrap_or_default();
+        meta.put_record(meta::CHUNK_DIR, &[&self.id[..], &self.fingerprint, path].join(&b'\n'))
+    }
+}
+
+/// A chunk directory that belongs to the open database, and that this process has locked.
+#[derive(Debug)]
+pub(super) struct ChunkDirectory {
+    path: PathBuf,
+    configured: Option<PathBuf>,
+    id: Vec<u8>,
+    /// The identity file. Dropping it releases the lock.
+    file: File,
+    inode: String,
+}
+
+impl ChunkDirectory {
+    /// Opens and locks the directory, or claims an empty one. `find_missing` compares it with the rows.
+    pub(super) fn open(
+        options: &StoreOptions,
+        meta: MetaStore<'_>,
+        find_missing: impl FnOnce(&Path, Origin) -> io::Result<MissingFiles>,
+    ) -> Result<Self, ChunkDirError> {
+        let configured = options.chunk_dir.clone();
+        let path = chunk_dir_path(&options.path, configured.as_deref());
+        let unusable = |source| ChunkDirError::Unusable { path: path.clone(), source };
+        if !path.try_exists().map_err(unusable)? {
+            if configured.is_some() {
+                return Err(ChunkDirError::Missing { path });
+            }
+            DirBuilder::new().mode(DIRECTORY_MODE).create(&path).map_err(unusable)?;
+        }
+        let existing = match File::options().read(true).write(true).open(path.join(IDENTITY_FILE)) {
+            Ok(file) => Some(lock(file, &path)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(unusable(error)),
+        };
+        // The file is empty after a crash during its creation.
+        let mut contents = Vec::new();
+        if let Some(file) = &existing {
+            file.take(2 * DIGITS as u64).read_to_end(&mut contents).map_err(unusable)?;
+        }
+        let record = Record::load(meta)?;
+        let (id, stamp) = contents.split_at_checked(DIGITS).unwrap_or((&contents, &[]));
+        if !id.is_empty() && record.as_ref().is_none_or(|record| record.id != id) {
+            return Err(ChunkDirError::Foreign { path });
+        }
+        let inode = existing.as_ref().map(inode_of).transpose().map_err(unusable)?;
+        let used = record.as_ref().filter(|record| !record.fingerprint.is_empty());
+        let origin = match (used, &inode) {
+            (None, _) => Origin::New,
+            (Some(used), Some(inode)) if used.fingerprint == [stamp, inode.as_bytes()].concat() => Origin::Resumed,
+            (Some(_), _) => Origin::Replaced,
+        };
+        let missing = find_missing(&path, origin).map_err(unusable)?;
+        if options.accept_lost_chunks {
+            if missing.count > 0 {
+                let path = path.display();
+                tracing::error!(%path, files = missing.count, "--accept-loss: the chunk directory lacks files");
+            }
+        } else if let Some(used) = used.filter(|_| id.is_empty())
+            // Even if no row names a file, an empty mount point must not receive the next ones.
+            && (missing.count > 0 || configured.is_some() && used.configured == configured)
+        {
+            let previous = chunk_dir_path(&options.path, used.configured.as_deref());
+            return Err(ChunkDirError::Empty { path, previous });
+        } else if let Some(example) = missing.example {
+            return Err(ChunkDirError::Incomplete { path, count: missing.count, example });
+        } else if existing.is_none() && !is_empty(&path).map_err(unusable)? {
+            return Err(ChunkDirError::NotEmpty { path });
+        }
+        let id = match record {
+            Some(record) => record.id,
+            None => {
+                // After a crash, the next process must recognize the file that this one is about to write.
+                let id = random_digits().map_err(unusable)?;
+                Record { id: id.clone(), fingerprint: Vec::new(), configured: configured.clone() }.store(meta)?;
+                id
+            }
+        };
+        let file = match existing {
+            Some(file) => file,
+            None => lock(claim(&path).map_err(unusable)?, &path)?,
+        };
+        let inode = inode_of(&file).map_err(unusable)?;
+        let directory = Self { path, configured, id, file, inode };
+        match directory.renew_stamp(meta) {
+            // A full copy-on-write file system cannot even overwrite a file, but the node must start to empty it.
+            Err(ChunkDirError::Unusable { source, .. }) if is_full(&source) && origin == Origin::Resumed => {}
+            renewed => renewed?,
+        }
+        Ok(directory)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Durably gives the directory and the database a new common stamp.
+    pub(super) fn renew_stamp(&self, meta: MetaStore<'_>) -> Result<(), ChunkDirError> {
+        let unusable = |source| ChunkDirError::Unusable { path: self.path.clone(), source };
+        let stamp = random_digits().map_err(unusable)?;
+        let written = self.file.write_all_at(&[&self.id[..], &stamp, b"\n"].concat(), 0);
+        written.and_then(|()| self.file.sync_all()).map_err(unusable)?;
+        let fingerprint = [&stamp[..], self.inode.as_bytes()].concat();
+        Ok(Record { id: self.id.clone(), fingerprint, configured: self.configured.clone() }.store(meta)?)
+    }
+
+    /// Checks that the path still leads to the directory that was opened. Otherwise describes the problem.
+    pub(super) fn check_present(&self) -> Result<(), String> {
+        let reason = match fs::metadata(self.path.join(IDENTITY_FILE)) {
+            Ok(metadata) if file_identity(&metadata) == self.inode => return Ok(()),
+            Ok(_) => "it was replaced".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let path = self.path.display();
+        Err(format!("the chunk directory {path} has disappeared ({reason}); mount its disk; {LOST_DISK}"))
+    }
+}
+
+/// Returns whether `error` means that the file system lacks space or inodes.
+pub(super) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Durably creates an empty identity file.
+fn claim(path: &Path) -> io::Result<File> {
+    let file = File::create_new(path.join(IDENTITY_FILE))?;
+    // The root of a volume may belong to another user. The directories of the partitions are private in any case.
+    if let Err(error) = fs::set_permissions(path, Permissions::from_mode(DIRECTORY_MODE)) {
+        tracing::debug!(%error, "cannot restrict the chunk directory to its owner");
+    }
+    sync_dir_entry(path)?;
+    Ok(file)
+}
+
+fn lock(file: File, path: &Path) -> Result<File, ChunkDirError> {
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(ChunkDirError::InUse { path: path.to_owned() }),
+        Err(TryLockError::Error(source)) => Err(ChunkDirError::Unusable { path: path.to_owned(), source }),
+    }
+}
+
+fn inode_of(file: &File) -> io::Result<String> {
+    Ok(file_identity(&file.metadata()?))
+}
+
+/// Returns a random number from the operating system.
+pub(super) fn random() -> io::Result<u64> {
+    getrandom::u64().map_err(|error| io::Error::other(error.to_string()))
+}
+
+fn random_digits() -> io::Result<Vec<u8>> {
+    Ok(format!("{:0DIGITS$x}", random()?).into_bytes())
+}
